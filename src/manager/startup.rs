@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::join::{self, Admission, Joiner};
-use super::recovery::probe::probe_all;
+use super::recovery::probe::{find_engines, probe_all};
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};
@@ -75,9 +75,9 @@ pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerErro
     };
     let request = request(config, data.as_mut().ok())?;
     let (condition, addrs) = summarize(config, &data)?;
-    let members = data.as_ref().map_or(0, |data| data.members.len());
+    let members = data.as_ref().map(|data| data.members.clone()).unwrap_or_default();
     let history = EpochHistory::load(&config.state_dir)?;
-    let mode = match choose_mode(config, request, condition, &history, members, addrs).await {
+    let mode = match choose_mode(config, request, condition, &history, &members, addrs).await {
         // The error from opening names the corrupt file.
         Err(error @ StartError::Corrupt) => {
             return Err(with_used_flag(config, data.err().unwrap_or(error.into())));
@@ -259,7 +259,7 @@ async fn choose_mode(
     request: Request,
     data: RaftData,
     history: &EpochHistory,
-    members: usize,
+    members: &[RaftMember],
     mut addrs: BTreeSet<String>,
 ) -> Result<StartMode, StartError> {
     // This process holds the port, so no copy of it can be running there.
@@ -272,12 +272,21 @@ async fn choose_mode(
     } else {
         RECOVERY_PROBE_TIMEOUT
     };
+    let mut engine_addrs = BTreeSet::new();
+    if request == Request::ForceNewCluster {
+        let listed = members.iter().map(|member| member.addr.clone());
+        engine_addrs.extend(listed.filter(|addr| addrs.contains(addr)));
+    }
+    let hello = Hello::default();
     // Peers need up to two election timeouts to notice that they have lost the quorum.
     let election = config.raft_tick * config.election_ticks * 2;
     let start = Instant::now();
     loop {
         let elapsed = start.elapsed();
-        let peers = probe_all(&config.security, &Hello::default(), &addrs, timeout).await;
+        let (peers, engines) = tokio::join!(
+            probe_all(&config.security, &hello, &addrs, timeout),
+            find_engines(&config.security, &engine_addrs, timeout),
+        );
         let facts = StartFacts {
             request,
             data,
@@ -290,7 +299,10 @@ async fn choose_mode(
             Err(StartError::ClusterAlive(_)) if elapsed < election => {}
             // A majority without a leader may be about to elect one. Allow for one split vote.
             Ok(StartMode::Force { detached: false })
-                if peers.len() > members / 2 && elapsed < election * 2 => {}
+                if peers.len() > members.len() / 2 && elapsed < election * 2 => {}
+            Ok(StartMode::Force { detached: false }) => {
+                return start_mode::force_beside_engines(&facts, &engines, members.len());
+            }
             result => return result,
         }
         tokio::time::sleep(PROBE_INTERVAL).await;

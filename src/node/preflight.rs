@@ -13,7 +13,9 @@ use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::enroll::join::download_root;
 use crate::identity::tls::connect::{Address, connect_manager};
 use crate::identity::{JoinToken, SecurityConfig};
+use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
+use crate::storage::log::{LogError, Overlay, RaftLog};
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::recovery::ReadOnlyEngines;
 use crate::storage::safety::{FlagState, OneShotFlag};
@@ -48,6 +50,11 @@ pub enum PreflightError {
          `swarmd leave` first, or start without --join-addr and --join-token"
     )]
     OtherCluster { addr: String, cluster_id: String },
+    #[error(
+        "cannot check this node's removal against its raft data (use --rejoin to join as a new \
+         node anyway): {0}"
+    )]
+    UnreadableLog(Box<ManagerError>),
 }
 
 /// The state of a node's identity after [`check_token`].
@@ -99,13 +106,16 @@ pub async fn check_token(
         PROBE_TIMEOUT
     };
     // The other side of a split brain cannot remove a manager from this side.
-    let is_binding = |conflict: &Conflict| matches!(conflict, Conflict::Removed { epoch } if local_epoch(dir, security).is_none_or(|local| local == *epoch));
+    let is_binding = |conflict: &Conflict| match conflict {
+        Conflict::Removed { epoch } => local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch)),
+        _ => Ok(false),
+    };
     match tokio::time::timeout(timeout, probe(security, addr, token, is_rejoin)).await {
         Ok(Some(Conflict::OtherCluster)) => Err(PreflightError::OtherCluster {
             addr: addr.to_owned(),
             cluster_id: credentials.cluster_id().to_owned(),
         }),
-        Ok(Some(conflict)) if is_rejoin || (pending.is_none() && is_binding(&conflict)) => {
+        Ok(Some(conflict)) if is_rejoin || (pending.is_none() && is_binding(&conflict)?) => {
             tracing::warn!(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
@@ -174,17 +184,43 @@ async fn probe(
     }
 }
 
-/// Returns the epoch of a manager's raft data, if it is readable.
-fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Option<u64> {
-    if security.current().role() != Role::Manager {
-        return None;
+/// Returns the epoch of a manager's raft data, or `None` if it has no entries.
+fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>, PreflightError> {
+    let is_absent = |path: PathBuf| matches!(path.try_exists(), Ok(false));
+    if security.current().role() != Role::Manager
+        || (is_absent(dir.raft_format()) && is_absent(dir.raft_mark()))
+    {
+        return Ok(None);
     }
-    let ring = security.key_file().deks().ring().ok()?;
-    let engines = ReadOnlyEngines::open(dir, &ring, &RaftStoreOptions::default()).ok()?;
-    let log = engines
-        .log
-        .as_ref()
-        .ok()
-        .filter(|log| log.last_index() > 0)?;
-    Some(log.epoch().ok()?.id)
+    read_log(dir, security, |log| Ok((log.last_index() > 0).then_some(log.epoch()?.id)))
+        .map_err(|error| PreflightError::UnreadableLog(error.into()))
+}
+
+/// Calls `read` with the raft log of a stopped manager. Blocks.
+pub(super) fn read_log<T>(
+    dir: &StateDir,
+    security: &SecurityConfig,
+    read: impl FnOnce(&RaftLog<Overlay>) -> Result<T, LogError>,
+) -> Result<T, ManagerError> {
+    let ring = security.key_file().deks().ring();
+    let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
+    let raft_store = ReadOnlyEngines::open(dir, &ring, &RaftStoreOptions::default())?;
+    let log = raft_store.log?;
+    Ok(read(&log)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::testutil::TestCluster;
+
+    #[tokio::test]
+    async fn unreadable_raft_data_does_not_count_as_absent() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let node = TestCluster::new().node("node", Role::Manager);
+        assert_eq!(local_epoch(&dir, &node.security).unwrap(), None);
+        std::fs::create_dir_all(dir.raft_format()).unwrap();
+        assert!(local_epoch(&dir, &node.security).is_err());
+    }
 }

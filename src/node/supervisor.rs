@@ -20,6 +20,8 @@ use tonic::transport::Channel;
 use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
+use super::preflight::read_log;
+use crate::raft::ROLLBACK_MARKER;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
@@ -338,10 +340,21 @@ impl Supervisor {
         false
     }
 
-    /// Quarantines the raft data of a member that its group has removed.
+    /// Quarantines the raft data of a member that its group has removed. After a rollback the group
+    /// may lack some of its committed entries, so that copy outlives a demotion.
     async fn quarantine_raft_data(&self) -> Result<(), NodeError> {
-        let state_dir = self.state_dir.clone();
-        blocking(move || quarantine::create(&state_dir, Kind::Superseded)).await?;
+        let (state_dir, security) = (self.state_dir.clone(), self.security.clone());
+        blocking(move || {
+            let kind = match read_log(&state_dir, &security, |log| log.marker(ROLLBACK_MARKER)) {
+                Ok(None) => Kind::Superseded,
+                Ok(Some(_)) => Kind::Raft,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot check raft data for a rollback; keeping it");
+                    Kind::Raft
+                }
+            };
+            quarantine::create(&state_dir, kind)
+        }).await?;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use super::config::Retention;
 use super::convert;
 use super::error::Fatal;
 use super::membership::Members;
-use super::node::inbox::{Inbox, Progress};
+use super::node::inbox::{Inbox, ApplyProgress};
 use super::storage::{DiskError, entry_cost};
 use crate::api::types::Cluster;
 use crate::storage::log::{LogError, RaftLog};
@@ -215,7 +215,7 @@ impl ApplyQueue {
     }
 
     /// Records the applier's report. Returns whether the applied index advanced.
-    pub fn advance(&mut self, progress: &Progress) -> bool {
+    pub fn advance(&mut self, progress: &ApplyProgress) -> bool {
         self.applied_bytes = progress.applied_bytes;
         std::mem::replace(&mut self.applied, progress.applied) < progress.applied
     }
@@ -329,7 +329,7 @@ impl<M: Machine> Applier<M> {
         }
         if is_retry && !self.abandoned {
             tracing::info!("store writes resumed");
-            self.inbox.report(|progress| progress.full = None);
+            self.inbox.report(|progress| progress.disk_full_error = None);
         }
         Ok(if matches!(task, Task::Stop) {
             ApplyStep::Stopped
@@ -386,7 +386,7 @@ impl<M: Machine> Applier<M> {
         self.machine
             .end_term(ProposeError::DiskFull(reason.clone()));
         self.inbox.report(|progress| {
-            progress.full = Some(reason);
+            progress.disk_full_error = Some(reason);
             progress.full_count += 1;
         });
     }

@@ -6,7 +6,7 @@ use super::error::RaftError;
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
-use super::node::inbox::{Inbox, Progress, Request};
+use super::node::inbox::{Inbox, ApplyProgress, Request};
 use super::node::watchdog::StallDetector;
 use super::storage::HistoryPart;
 use crate::api::admin::CapabilitiesResponse;
@@ -130,7 +130,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub fn new(config: &Config, progress: Progress, members: Members) -> Shared {
+    pub fn new(config: &Config, progress: ApplyProgress, members: Members) -> Shared {
         Shared {
             raft_id: config.raft_id,
             tick: config.tick,
@@ -345,7 +345,7 @@ impl Handle {
 
     /// Asks the leader, which may be a Docker Engine, to transfer leadership to this member.
     pub(crate) fn request_leadership(&self) {
-        self.shared.inbox.request(Request::Lead);
+        self.shared.inbox.request(Request::TakeLeadership);
     }
 
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
@@ -388,7 +388,7 @@ impl Handle {
 
     /// Reports that a peer's process has exited: it closed its connections and refuses new ones.
     pub(super) fn report_gone(&self, raft_id: u64) {
-        self.shared.inbox.request(Request::Gone { raft_id });
+        self.shared.inbox.request(Request::PeerExited { raft_id });
     }
 
     /// Reports how many bytes of a snapshot a peer has stored.

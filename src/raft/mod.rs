@@ -53,6 +53,7 @@ pub use membership::survivors::RecoveryPlan;
 pub(crate) use membership::{QuorumStatus, Shortage, check_removal};
 pub use node::start::start;
 pub(crate) use node::watchdog::TRANSFER_BACKOFF;
+pub(crate) use storage::ROLLBACK_MARKER;
 pub use transport::NoPeers;
 #[cfg(test)]
 pub(crate) use transport::Outbox;

@@ -24,7 +24,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Entry bytes per history read, limited to keep an iteration short.
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The log marker that holds `raft_id:index:term`. A new raft ID voids it.
-const ROLLBACK_MARKER: &str = "rolled-back";
+pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
 
 /// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

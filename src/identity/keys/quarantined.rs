@@ -32,7 +32,7 @@ impl QuarantinedKeys {
         if *new == Kek::default() {
             return;
         }
-        for kind in [Kind::Raft, Kind::Removed] {
+        for kind in [Kind::Raft, Kind::Removed, Kind::Node] {
             for copy in quarantine::list_in(&self.root, kind).unwrap_or_default() {
                 if let Err(error) = rewrap(&copy.join("certificates"), old, new) {
                     tracing::warn!(%error, "quarantined copy keeps an earlier unlock key");
@@ -65,6 +65,21 @@ mod tests {
     use super::*;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
+
+    #[test]
+    fn later_autolock_covers_the_copy_from_a_forced_leave() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let live = KeyFile::new(&dir.certificates(), Kek::default());
+        let pair = TestCluster::new().pair("node", Role::Manager);
+        live.write(&pair.certificate_pem, &pair.key, None).unwrap();
+        let copy = quarantine::create(&dir, Kind::Node).unwrap();
+        let opens = |kek| KeyFile::new(&copy.join("certificates"), kek).read().is_ok();
+
+        let kek = Kek::new(b"one", 1);
+        QuarantinedKeys::follow(&dir, &KeyFile::new(&dir.certificates(), kek.clone()));
+        assert!(!opens(Kek::default()) && opens(kek));
+    }
 
     #[test]
     fn copy_follows_the_unlock_key_and_stays_locked_on_a_worker() {

@@ -121,7 +121,7 @@ impl JoinGroupError {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
             }
-            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) => true,
+            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) | JoinGroupError::OldRaftId => true,
             _ => false,
         }
     }
@@ -164,6 +164,7 @@ pub async fn join(
         return Err(JoinGroupError::NoManager);
     }
     JoinStage::RaftJoin.begin();
+    let raft_id = capabilities.raft_id;
     let stop = CancellationToken::new();
     let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
@@ -176,6 +177,7 @@ pub async fn join(
     let client = JoinClient {
         security,
         advertise,
+        raft_id,
         hello: None,
         allow_engine_managers,
         accepts,
@@ -199,6 +201,7 @@ pub async fn update_address(
     let client = JoinClient {
         security: &security,
         advertise,
+        raft_id: member.raft_id(),
         hello: Some(directory.hello()),
         allow_engine_managers: true,
         accepts: &|epoch| epoch == directory.epoch().id,
@@ -293,6 +296,8 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
 struct JoinClient<'a> {
     security: &'a SecurityConfig,
     advertise: SocketAddr,
+    /// The raft ID of the local log, or a new one.
+    raft_id: u64,
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
     allow_engine_managers: bool,
@@ -300,45 +305,6 @@ struct JoinClient<'a> {
 }
 
 impl JoinClient<'_> {
-    /// Recovers an interrupted join of a sole Docker Engine manager. The Engine has already made this
-    /// node a voter, so it has no quorum and cannot answer `Join` again. Voting with an empty log is
-    /// safe here, because the other of two voters has every committed entry.
-    async fn resume(&self, engine: Channel, address: &str) -> Option<Admission> {
-        let filters = Some(list_nodes_request::Filters {
-            roles: vec![NodeRole::Manager.into()],
-            ..Default::default()
-        });
-        let mut request = Request::new(ListNodesRequest { filters });
-        request.set_timeout(JOIN_TIMEOUT);
-        let nodes = ControlClient::new(engine)
-            .list_nodes(request)
-            .await
-            .ok()?
-            .into_inner()
-            .nodes;
-        let members = Vec::from_iter(nodes.into_iter().filter_map(|node| {
-            let ManagerStatus { raft_id, addr, .. } = node.manager_status?;
-            Some(RaftMember {
-                raft_id,
-                node_id: node.id,
-                addr,
-                status: None,
-            })
-        }));
-        let credentials = self.security.current();
-        let raft_id = members
-            .iter()
-            .find(|member| member.node_id == credentials.node_id())?
-            .raft_id;
-        (members.len() == 2).then(|| Admission {
-            raft_id,
-            members,
-            epoch: Epoch::default(),
-            via: address.to_owned(),
-            awaited: true,
-        })
-    }
-
     async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
@@ -367,11 +333,24 @@ impl JoinClient<'_> {
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));
         }
-        if peer.is_none()
-            && self.hello.is_none()
-            && let Some(admission) = self.resume(channel.clone(), address).await
-        {
-            return Ok(admission);
+        // An Engine leader gives a known node its old raft ID, even if the node has lost that log.
+        let mut old_raft_id = None;
+        if self.allow_engine_managers && self.hello.is_none() {
+            let members = list_members(channel.clone()).await.map_err(refused)?;
+            let credentials = self.security.current();
+            let own = members.iter().find(|member| member.node_id == credentials.node_id());
+            old_raft_id = own.map(|member| member.raft_id);
+            // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
+            // Voting with an empty log is safe: the other of two voters has every committed entry.
+            if let Some(raft_id) = old_raft_id && peer.is_none() && members.len() == 2 {
+                return Ok(Admission {
+                    raft_id,
+                    members,
+                    epoch: Epoch::default(),
+                    via: address.to_owned(),
+                    awaited: true,
+                });
+            }
         }
         let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
         let mut hello = self.hello.cloned();
@@ -396,6 +375,9 @@ impl JoinClient<'_> {
         if response.raft_id == 0 {
             return Err(JoinGroupError::NoRaftId(address.to_owned()));
         }
+        if old_raft_id == Some(response.raft_id) && response.raft_id != self.raft_id {
+            return Err(JoinGroupError::OldRaftId);
+        }
         let epoch = match epoch {
             Some(epoch) => epoch,
             None => epoch_of_any(self.security, &response.members)
@@ -410,6 +392,22 @@ impl JoinClient<'_> {
             awaited: false,
         })
     }
+}
+
+/// Lists the raft members through the control API, which an Engine serves even without a quorum.
+async fn list_members(channel: Channel) -> Result<Vec<RaftMember>, Status> {
+    let filters = Some(list_nodes_request::Filters {
+        roles: vec![NodeRole::Manager.into()],
+        ..Default::default()
+    });
+    let mut request = Request::new(ListNodesRequest { filters });
+    request.set_timeout(JOIN_TIMEOUT);
+    let response = ControlClient::new(channel).list_nodes(request).await?;
+    let members = response.into_inner().nodes.into_iter().filter_map(|node| {
+        let ManagerStatus { raft_id, addr, .. } = node.manager_status?;
+        Some(RaftMember { raft_id, node_id: node.id, addr, status: None })
+    });
+    Ok(members.collect())
 }
 
 /// Returns the epoch that one of `members` reports. Docker Engines have none.

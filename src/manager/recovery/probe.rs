@@ -36,6 +36,22 @@ pub async fn probe_all(
         .collect()
 }
 
+/// Returns those of `addrs` at which a Docker Engine manager responds within `timeout`.
+pub async fn find_engines(
+    security: &SecurityConfig,
+    addrs: &BTreeSet<String>,
+    timeout: Duration,
+) -> Vec<String> {
+    let probes = addrs.iter().map(|addr| {
+        tokio::time::timeout(timeout, async move {
+            let channel = connect_manager(security, addr).await.ok()?;
+            let capabilities = handshake::fetch_capabilities(channel).await.ok()?;
+            capabilities.is_none().then(|| addr.clone())
+        })
+    });
+    join_all(probes).await.into_iter().flatten().flatten().collect()
+}
+
 async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<PeerReport> {
     if addr.is_empty() {
         return None;

@@ -173,6 +173,18 @@ fn has_engine_manager(views: &[MemberView], allowed: bool) -> bool {
     })
 }
 
+/// Fails if a member other than the node `joiner` is down. A voter that has yet to catch up could
+/// then cost the quorum.
+fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status> {
+    if views.iter().any(|view| !view.reachable && view.node_id != joiner) {
+        return Err(Status::failed_precondition(
+            "cannot add a voter to a group with Docker Engines while a manager is unreachable; \
+             start or remove that manager first",
+        ));
+    }
+    Ok(())
+}
+
 /// A predicate for whether the cluster has a node with this ID.
 pub type KnownNodes = dyn Fn(&str) -> bool + Send + Sync;
 
@@ -295,6 +307,7 @@ impl MembershipService {
                 "cannot add a Docker Engine while another manager is catching up; try again",
             ));
         }
+        check_all_reachable(&self.member.status().members, node_id)?;
         let raft_id = new_raft_id();
         let joiner = RaftMember {
             raft_id,
@@ -419,12 +432,8 @@ impl RaftMembership for MembershipService {
                      that data, or use --force-new-cluster on the other manager",
                 ));
             }
-            let is_down = |view: &MemberView| !view.reachable && view.node_id != caller.node_id;
-            if has_engine && before.members.iter().any(is_down) {
-                return Err(Status::failed_precondition(
-                    "cannot add a voter to a group with Docker Engines while a manager is \
-                     unreachable; start or remove that manager first",
-                ));
+            if has_engine {
+                check_all_reachable(&before.members, &caller.node_id)?;
             }
         }
 
@@ -479,6 +488,17 @@ mod tests {
             addr: addr.into(),
             status: None,
         }
+    }
+
+    #[test]
+    fn voter_is_not_added_while_another_member_is_down() {
+        let views = [("a", true), ("b", false)].map(|(node_id, reachable)| MemberView {
+            node_id: node_id.into(),
+            reachable,
+            ..Default::default()
+        });
+        assert!(check_all_reachable(&views, "b").is_ok());
+        assert!(check_all_reachable(&views, "c").is_err());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! responses of its peers. `docs/design/membership.md` shows the same rules as a table.
 
 use super::epoch::Epoch;
+use super::quorum;
 use crate::storage::log::LogPosition;
 use crate::storage::safety::EpochHistory;
 
@@ -165,6 +166,12 @@ pub enum StartError {
          outdated, or stop the other managers first"
     )]
     ClusterAlive(String),
+    /// `--force-new-cluster` although a quorum that includes these Docker Engines is running.
+    #[error(
+        "cannot force a new cluster (raft data unchanged): a quorum of managers is running, \
+         including Docker Engines at {0}; start without the flag, or stop them first"
+    )]
+    EngineQuorum(String),
     /// `--force-new-cluster` although the manager at this address has a more up-to-date log.
     #[error(
         "cannot force a new cluster (raft data unchanged): the manager at {0} has entries that \
@@ -219,6 +226,22 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
         (RaftData::Intact(log), Request::None) => resume(&log, facts.peers, facts.history),
         (RaftData::Intact(log), Request::ForceNewCluster) => force(&log, facts.peers),
         (RaftData::Intact(log), Request::Rejoin) => rejoin(&log, facts),
+    }
+}
+
+/// Checks a forced start against the Docker Engines that responded in a group of `members`.
+/// Engines report no leader, so a running quorum is assumed to have one.
+pub fn force_beside_engines(
+    facts: &StartFacts<'_>,
+    engines: &[String],
+    members: usize,
+) -> Result<StartMode, StartError> {
+    if engines.is_empty() || engines.len() + facts.peers.len() < quorum(members) {
+        return Ok(StartMode::Force { detached: false });
+    }
+    match facts.data {
+        RaftData::Intact(log) if log.restored && log.new_address => Ok(StartMode::Force { detached: true }),
+        _ => Err(StartError::EngineQuorum(engines.join(", "))),
     }
 }
 
@@ -287,7 +310,7 @@ fn resume(
 
 fn force(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> {
     let is_ahead = |peer: &&PeerReport| {
-        peer.epoch.id == log.epoch
+        (peer.epoch.id == log.epoch || peer.epoch.covers(log.epoch, log.last))
             && (peer.last.term, peer.last.index) > (log.last.term, log.last.index)
     };
     match with_leader(log, peers).next() {
@@ -331,6 +354,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn forced_start_is_refused_beside_a_quorum_with_engines() {
+        let facts = StartFacts {
+            request: ForceNewCluster,
+            data: Intact(LocalLog::default()),
+            can_bootstrap: false,
+            has_join_addr: false,
+            history: &EpochHistory::default(),
+            peers: &[PeerReport::default()],
+        };
+        for (engines, members, refused) in [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)] {
+            let engines = vec!["m3:2377".to_owned(); engines];
+            let result = force_beside_engines(&facts, &engines, members);
+            assert_eq!(result.is_err(), refused, "{engines:?} of {members}");
+        }
+    }
+
+    #[test]
     #[rustfmt::skip]
     fn start_table() {
         let at = |index| LogPosition { index, term: 2 };
@@ -348,6 +388,7 @@ mod tests {
         let stale = PeerReport { leader: Some(1), ..idle.clone() };
         let copy = PeerReport { raft_id: 1, ..stale.clone() };
         let successor = PeerReport { epoch: Epoch::new(7).fork(8, at(10), 10, &[]), ..live.clone() };
+        let idle_successor = PeerReport { leader: None, last: at(12), ..successor.clone() };
         let abandoned = PeerReport { epoch: Epoch::new(7).fork(6, at(10), 10, &[]), ..live.clone() };
         let unrelated = PeerReport { epoch: Epoch::new(9), ..live.clone() };
         let denies = PeerReport { standing: Standing::NodeRemoved, ..idle.clone() };
@@ -383,6 +424,7 @@ mod tests {
             (member,   plain,           vec![&foreign_denies],   Ok(StartMode::Resume)),
             (member,   ForceNewCluster, vec![&idle, &stale],     force(false)),
             (member,   ForceNewCluster, vec![&longer],           Err(StartError::Outdated(addr()))),
+            (member,   ForceNewCluster, vec![&idle_successor],   Err(StartError::Outdated(addr()))),
             (ahead,    ForceNewCluster, vec![&longer],           force(false)),
             (member,   ForceNewCluster, vec![&live],             alive()),
             (member,   ForceNewCluster, vec![&copy],             alive()),

@@ -3,7 +3,7 @@
 //! An entry may be dropped only once its effect is durable in the state machine. A compaction
 //! therefore has two steps: request a sync from the applier, then truncate the log.
 
-use super::inbox::Progress;
+use super::inbox::ApplyProgress;
 use crate::raft::config::Retention;
 use crate::raft::storage::{DiskError, LogStore, LogView};
 use std::time::{Duration, Instant};
@@ -148,7 +148,7 @@ impl Compactor {
     }
 
     /// Starts a compaction if one is due. On true, the caller must have the applier sync.
-    pub fn start(&mut self, progress: &Progress) -> bool {
+    pub fn start(&mut self, progress: &ApplyProgress) -> bool {
         if self.syncing.is_some() {
             return false;
         }
@@ -171,7 +171,7 @@ impl Compactor {
     pub fn finish<L: LogStore>(
         &mut self,
         log: &mut LogView<L>,
-        progress: &Progress,
+        progress: &ApplyProgress,
         needs: PeerNeeds,
         now: Instant,
     ) -> Result<(), DiskError> {
@@ -186,7 +186,7 @@ impl Compactor {
     }
 
     /// Returns the last index to drop, if the applier has synced.
-    fn take_target(&mut self, progress: &Progress, needs: PeerNeeds) -> Option<u64> {
+    fn take_target(&mut self, progress: &ApplyProgress, needs: PeerNeeds) -> Option<u64> {
         let keep = match self
             .syncing
             .take_if(|_| progress.synced >= self.started_at)?
@@ -233,12 +233,12 @@ mod tests {
         Compactor::new(truncated, RETENTION, LIMIT, Instant::now())
     }
 
-    fn at(index: u64) -> Progress {
-        Progress {
+    fn at(index: u64) -> ApplyProgress {
+        ApplyProgress {
             applied: index,
             synced: index,
             retention: RETENTION,
-            ..Progress::default()
+            ..ApplyProgress::default()
         }
     }
 
@@ -266,7 +266,7 @@ mod tests {
             interval: 0,
             slow: 500,
         };
-        let progress = Progress {
+        let progress = ApplyProgress {
             retention,
             ..at(1000)
         };

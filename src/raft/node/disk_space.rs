@@ -5,7 +5,7 @@
 //! applied later. Reads continue in both cases, and a leader transfers leadership. With a full log
 //! it only falls silent, and is replaced after an election timeout.
 
-use super::inbox::{Progress, Restriction};
+use super::inbox::{ApplyProgress, Restriction};
 use super::watchdog::TRANSFER_BACKOFF;
 use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ pub(super) struct DiskSpace {
     below_reserve: Option<String>,
     log_full: Option<String>,
     store_full: Option<String>,
-    /// The last seen [`Progress::full_count`].
+    /// The last seen [`ApplyProgress::full_count`].
     store_full_count: u64,
     /// Limits transfers, because the other members may be out of space too.
     next_transfer: Instant,
@@ -122,18 +122,18 @@ impl DiskSpace {
 
     /// Records the applier's state. The applier ends the term whenever a write fails, so that is
     /// reported even if it has resumed since.
-    pub fn observe_store(&mut self, progress: &Progress) -> Option<Event> {
+    pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
         let failed = self.store_full_count != progress.full_count;
-        if !failed && self.store_full == progress.full {
+        if !failed && self.store_full == progress.disk_full_error {
             return None;
         }
         self.store_full_count = progress.full_count;
-        self.store_full.clone_from(&progress.full);
+        self.store_full.clone_from(&progress.disk_full_error);
         if !failed {
             return Some(Event::Resumed);
         }
         let reason = progress
-            .full
+            .disk_full_error
             .as_deref()
             .unwrap_or("the disk was briefly full");
         Some(Event::WriteFailed(ProposeError::DiskFull(reason.into())))

@@ -68,11 +68,11 @@ pub enum Request {
         reply: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     },
     /// Ask the leader to transfer leadership to this member.
-    Lead,
+    TakeLeadership,
     /// A message could not be delivered to a peer.
     Unreachable { raft_id: u64 },
     /// A peer's process has exited.
-    Gone { raft_id: u64 },
+    PeerExited { raft_id: u64 },
     /// A snapshot transfer ended.
     SnapshotSent {
         raft_id: u64,
@@ -86,7 +86,7 @@ pub enum Request {
 
 /// The applier's latest report. Counters start at 0 when the member starts.
 #[derive(Debug, Clone, Default)]
-pub struct Progress {
+pub struct ApplyProgress {
     /// The last applied index.
     pub applied: u64,
     /// The total cost of the applied entries.
@@ -96,7 +96,7 @@ pub struct Progress {
     /// The applied index at the last sync.
     pub synced: u64,
     /// The write error, while the disk is full.
-    pub full: Option<String>,
+    pub disk_full_error: Option<String>,
     /// The number of times the disk was full. A shortage may end before the raft loop sees it.
     pub full_count: u64,
     /// The log retention as of `applied`.
@@ -111,7 +111,7 @@ pub struct InboxBatch {
     pub proposals: Vec<Proposal>,
     pub messages: Vec<Message>,
     pub requests: Vec<Request>,
-    pub progress: Progress,
+    pub progress: ApplyProgress,
     /// A graceful stop was requested.
     pub stop: bool,
 }
@@ -136,7 +136,7 @@ struct State {
     proposal_bytes: usize,
     messages: VecDeque<Message>,
     requests: VecDeque<Request>,
-    progress: Progress,
+    progress: ApplyProgress,
     /// The applier has reported since the last batch.
     reported: bool,
     /// A stop was requested since the last batch.
@@ -156,7 +156,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    pub fn new(progress: Progress) -> Inbox {
+    pub fn new(progress: ApplyProgress) -> Inbox {
         let state = State {
             progress,
             ..State::default()
@@ -226,7 +226,7 @@ impl Inbox {
     }
 
     /// Updates the applier's report.
-    pub fn report(&self, change: impl FnOnce(&mut Progress)) {
+    pub fn report(&self, change: impl FnOnce(&mut ApplyProgress)) {
         let mut state = self.state.lock();
         change(&mut state.progress);
         state.reported = true;

@@ -18,6 +18,7 @@ mod election;
 pub(super) mod inbox;
 mod leadership;
 mod read_index;
+mod rollback;
 pub(super) mod start;
 pub(super) mod watchdog;
 
@@ -40,8 +41,9 @@ use crate::storage::{Membership, Proposal, ProposeError};
 use compaction::{Compactor, PeerNeeds};
 use crossbeam_channel::{Receiver, TryRecvError};
 use disk_space::DiskSpace;
-use election::{ElectionTimer, RollbackGuard};
-use inbox::{InboxBatch, Progress, Request, WakeOn};
+use election::ElectionTimer;
+use rollback::RollbackGuard;
+use inbox::{InboxBatch, ApplyProgress, Request, WakeOn};
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
@@ -130,10 +132,10 @@ impl<L: LogStore> Node<L> {
     ) -> Result<(Node<L>, Applier<M>), Fatal> {
         let members = Members::from(&applied.membership);
         outbox.follow(&members);
-        let progress = Progress {
+        let progress = ApplyProgress {
             applied: applied.index,
             retention: applied.retention,
-            ..Progress::default()
+            ..ApplyProgress::default()
         };
         let shared = Arc::new(Shared::new(config, progress, members.clone()));
         let (apply, applier) = ApplyQueue::new(machine, shared.inbox.clone(), applied.index);
@@ -312,7 +314,7 @@ impl<L: LogStore> Node<L> {
 
     // Inputs
 
-    fn observe_applier(&mut self, progress: &Progress, now: Instant) -> Result<(), Fatal> {
+    fn observe_applier(&mut self, progress: &ApplyProgress, now: Instant) -> Result<(), Fatal> {
         if self.apply.advance(progress) {
             self.raw.advance_apply_to(progress.applied);
             self.raw.mut_store().set_applied(progress.applied);
@@ -394,12 +396,12 @@ impl<L: LogStore> Node<L> {
                 Request::ReadIndex { reply } => readers.push(reply),
                 Request::Change(change) => self.begin_conf_change(change, now),
                 Request::Transfer { reply } => self.begin_transfer(reply, now),
-                Request::Lead if self.pending.is_none() => {
+                Request::TakeLeadership if self.pending.is_none() => {
                     self.raw.transfer_leader(self.raw.raft.id)
                 }
-                Request::Lead => {}
+                Request::TakeLeadership => {}
                 Request::Unreachable { raft_id } => self.raw.report_unreachable(raft_id),
-                Request::Gone { raft_id } => {
+                Request::PeerExited { raft_id } => {
                     self.timer
                         .peer_exited(&mut self.raw.raft, &self.members, raft_id, now);
                 }
@@ -846,7 +848,7 @@ impl<L: LogStore> Node<L> {
 
     // Disk
 
-    fn compact(&mut self, progress: &Progress, now: Instant) -> Result<(), Fatal> {
+    fn compact(&mut self, progress: &ApplyProgress, now: Instant) -> Result<(), Fatal> {
         if let Some(reason) = self.raw.store().take_corruption()
             && self.compactor.request_repair(reason, progress.applied)
             && let Some(counter) = &*LOG_REPAIRS
@@ -890,7 +892,7 @@ impl<L: LogStore> Node<L> {
         self.handle_disk_event(event)
     }
 
-    fn observe_store_space(&mut self, progress: &Progress) -> Result<(), Fatal> {
+    fn observe_store_space(&mut self, progress: &ApplyProgress) -> Result<(), Fatal> {
         let event = self.disk_space.observe_store(progress);
         self.handle_disk_event(event)
     }
