@@ -307,7 +307,13 @@ impl MembershipService {
                 "cannot add a Docker Engine while another manager is catching up; try again",
             ));
         }
-        check_all_reachable(&self.member.status().members, node_id)?;
+        // Engines are promoted together, and the previous one counts as down until it responds.
+        let deadline = tokio::time::Instant::now() + DIAL_BACK_TIMEOUT;
+        let check = || check_all_reachable(&self.member.status().members, node_id);
+        while check().is_err() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(self.member.tick()).await;
+        }
+        check()?;
         let raft_id = new_raft_id();
         let joiner = RaftMember {
             raft_id,
