@@ -75,7 +75,10 @@ pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerErro
     };
     let request = request(config, data.as_mut().ok())?;
     let (condition, addrs) = summarize(config, &data)?;
-    let members = data.as_ref().map(|data| data.members.clone()).unwrap_or_default();
+    let members = data
+        .as_ref()
+        .map(|data| data.members.clone())
+        .unwrap_or_default();
     let history = EpochHistory::load(&config.state_dir)?;
     let mode = match choose_mode(config, request, condition, &history, &members, addrs).await {
         // The error from opening names the corrupt file.

@@ -107,7 +107,9 @@ pub async fn check_token(
     };
     // The other side of a split brain cannot remove a manager from this side.
     let is_binding = |conflict: &Conflict| match conflict {
-        Conflict::Removed { epoch } => local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch)),
+        Conflict::Removed { epoch } => {
+            local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch))
+        }
         _ => Ok(false),
     };
     match tokio::time::timeout(timeout, probe(security, addr, token, is_rejoin)).await {
@@ -192,8 +194,10 @@ fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>,
     {
         return Ok(None);
     }
-    read_log(dir, security, |log| Ok((log.last_index() > 0).then_some(log.epoch()?.id)))
-        .map_err(|error| PreflightError::UnreadableLog(error.into()))
+    read_log(dir, security, |log| {
+        Ok((log.last_index() > 0).then_some(log.epoch()?.id))
+    })
+    .map_err(|error| PreflightError::UnreadableLog(error.into()))
 }
 
 /// Calls `read` with the raft log of a stopped manager. Blocks.

@@ -21,13 +21,13 @@ use super::addresses;
 use super::config::NodeConfig;
 use super::error::NodeError;
 use super::preflight::read_log;
-use crate::raft::ROLLBACK_MARKER;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
 use crate::identity::tls::connect::connect_control;
 use crate::manager::{Manager, ManagerConfig, ManagerError};
+use crate::raft::ROLLBACK_MARKER;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
 use crate::services::control::DirectReader;
@@ -354,7 +354,8 @@ impl Supervisor {
                 }
             };
             quarantine::create(&state_dir, kind)
-        }).await?;
+        })
+        .await?;
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use super::config::Retention;
 use super::convert;
 use super::error::Fatal;
 use super::membership::Members;
-use super::node::inbox::{Inbox, ApplyProgress};
+use super::node::inbox::{ApplyProgress, Inbox};
 use super::storage::{DiskError, entry_cost};
 use crate::api::types::Cluster;
 use crate::storage::log::{LogError, RaftLog};
@@ -329,7 +329,8 @@ impl<M: Machine> Applier<M> {
         }
         if is_retry && !self.abandoned {
             tracing::info!("store writes resumed");
-            self.inbox.report(|progress| progress.disk_full_error = None);
+            self.inbox
+                .report(|progress| progress.disk_full_error = None);
         }
         Ok(if matches!(task, Task::Stop) {
             ApplyStep::Stopped

@@ -6,7 +6,7 @@ use super::error::RaftError;
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
-use super::node::inbox::{Inbox, ApplyProgress, Request};
+use super::node::inbox::{ApplyProgress, Inbox, Request};
 use super::node::watchdog::StallDetector;
 use super::storage::HistoryPart;
 use crate::api::admin::CapabilitiesResponse;

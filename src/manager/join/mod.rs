@@ -121,7 +121,9 @@ impl JoinGroupError {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
             }
-            JoinGroupError::Stopped | JoinGroupError::EngineManager(_) | JoinGroupError::OldRaftId => true,
+            JoinGroupError::Stopped
+            | JoinGroupError::EngineManager(_)
+            | JoinGroupError::OldRaftId => true,
             _ => false,
         }
     }
@@ -338,11 +340,16 @@ impl JoinClient<'_> {
         if self.allow_engine_managers && self.hello.is_none() {
             let members = list_members(channel.clone()).await.map_err(refused)?;
             let credentials = self.security.current();
-            let own = members.iter().find(|member| member.node_id == credentials.node_id());
+            let own = members
+                .iter()
+                .find(|member| member.node_id == credentials.node_id());
             old_raft_id = own.map(|member| member.raft_id);
             // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
             // Voting with an empty log is safe: the other of two voters has every committed entry.
-            if let Some(raft_id) = old_raft_id && peer.is_none() && members.len() == 2 {
+            if let Some(raft_id) = old_raft_id
+                && peer.is_none()
+                && members.len() == 2
+            {
                 return Ok(Admission {
                     raft_id,
                     members,
@@ -405,7 +412,12 @@ async fn list_members(channel: Channel) -> Result<Vec<RaftMember>, Status> {
     let response = ControlClient::new(channel).list_nodes(request).await?;
     let members = response.into_inner().nodes.into_iter().filter_map(|node| {
         let ManagerStatus { raft_id, addr, .. } = node.manager_status?;
-        Some(RaftMember { raft_id, node_id: node.id, addr, status: None })
+        Some(RaftMember {
+            raft_id,
+            node_id: node.id,
+            addr,
+            status: None,
+        })
     });
     Ok(members.collect())
 }

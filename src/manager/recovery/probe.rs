@@ -49,7 +49,12 @@ pub async fn find_engines(
             capabilities.is_none().then(|| addr.clone())
         })
     });
-    join_all(probes).await.into_iter().flatten().flatten().collect()
+    join_all(probes)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
 }
 
 async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<PeerReport> {

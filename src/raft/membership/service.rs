@@ -176,7 +176,10 @@ fn has_engine_manager(views: &[MemberView], allowed: bool) -> bool {
 /// Fails if a member other than the node `joiner` is down. A voter that has yet to catch up could
 /// then cost the quorum.
 fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status> {
-    if views.iter().any(|view| !view.reachable && view.node_id != joiner) {
+    if views
+        .iter()
+        .any(|view| !view.reachable && view.node_id != joiner)
+    {
         return Err(Status::failed_precondition(
             "cannot add a voter to a group with Docker Engines while a manager is unreachable; \
              start or remove that manager first",

@@ -240,7 +240,9 @@ pub fn force_beside_engines(
         return Ok(StartMode::Force { detached: false });
     }
     match facts.data {
-        RaftData::Intact(log) if log.restored && log.new_address => Ok(StartMode::Force { detached: true }),
+        RaftData::Intact(log) if log.restored && log.new_address => {
+            Ok(StartMode::Force { detached: true })
+        }
         _ => Err(StartError::EngineQuorum(engines.join(", "))),
     }
 }
@@ -363,7 +365,9 @@ mod tests {
             history: &EpochHistory::default(),
             peers: &[PeerReport::default()],
         };
-        for (engines, members, refused) in [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)] {
+        for (engines, members, refused) in
+            [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)]
+        {
             let engines = vec!["m3:2377".to_owned(); engines];
             let result = force_beside_engines(&facts, &engines, members);
             assert_eq!(result.is_err(), refused, "{engines:?} of {members}");

@@ -37,7 +37,8 @@ use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
 
 pub(crate) use error::LogError;
-pub(super) use files::{Disk, Overlay};
+pub(super) use files::Disk;
+pub(crate) use files::Overlay;
 pub use records::{Identity, LogPosition};
 pub(super) use reseal::{RESEALED_MARKER, REWRITE_BYTES_MAX};
 pub use restore::FORCED_MARKER;
