@@ -5,6 +5,11 @@
 
 use super::types::{Node, Task};
 
+/// Returns true if the image selects a host process. The Docker CLI appends the default tag.
+pub fn is_host_image(image: &str) -> bool {
+    matches!(image, "host" | "host:latest")
+}
+
 /// Returns the task's explicit name, or else `<service>.<slot>.<task id>`. Tasks of global services
 /// use the node ID in place of the slot.
 pub(crate) fn task_name(task: &Task) -> String {

@@ -52,7 +52,16 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         ),
     ];
     if !response.update_state.is_empty() {
-        let update = format!("{}: {}", response.update_state, response.update_message);
+        // Every other message states how far the update is.
+        let update = match response.update_state.as_str() {
+            "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
+            "ROLLBACK_PAUSED" => {
+                response
+                    .update_message
+                    .replacen("update paused", "rollback paused", 1)
+            }
+            _ => response.update_message.clone(),
+        };
         lines.push(("Update", update));
     }
     if response.unfilled > 0 {

@@ -102,7 +102,10 @@ pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, Addres
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
     }
-    if let Ok(ip) = text.parse::<IpAddr>() {
+    let bracketed = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    if let Ok(ip) = bracketed.unwrap_or(text).parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, DEFAULT_REMOTE_PORT));
     }
     let (host, port) = match text.rsplit_once(':') {
@@ -283,6 +286,7 @@ mod tests {
         assert_eq!(parse("127.0.0.1"), Ok("127.0.0.1:2377".parse().unwrap()));
         assert_eq!(parse("lo:99"), Ok("127.0.0.1:99".parse().unwrap()));
         assert_eq!(parse("[::1]:5"), Ok("[::1]:5".parse().unwrap()));
+        assert_eq!(parse("[::1]"), Ok("[::1]:2377".parse().unwrap()));
         for wrong in ["", "nowhere0:1", "127.0.0.1:x", "127.0.0.1:70000"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }

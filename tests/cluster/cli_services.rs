@@ -261,6 +261,9 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             &format!("{kind} ls -f label=team=db --format {{{{.Name}}}}"),
         );
         assert_eq!(names, "pw\npw-v2\npw-v4");
+
+        ok(&node, &format!("{kind} create pw-v5 {}", data.display()));
+        assert_eq!(ok(&node, &rotate), "pw-v6");
     }
 }
 

@@ -75,6 +75,7 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
 fn failures_that_must_not_be_retried_exit_with_2() {
     for (setting, error) in [
         ("colour = true", "swarmd.toml:1: unknown key"),
+        ("availability = 'x'", "invalid --availability"),
         ("force-new-cluster = true", "nothing to recover"),
     ] {
         let mut node = Swarmd::prepare(IDLE);

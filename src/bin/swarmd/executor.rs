@@ -34,6 +34,7 @@ fn none() -> ExecutorFactory {
 }
 
 fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
+    let hostname = flags.hostname.clone().filter(|name| !name.is_empty());
     let task_tmpfs = flags.task_tmpfs.clone();
     let generic_resources = match &flags.generic_node_resources {
         Some(text) => generic::parse(text).context("--generic-node-resources")?,
@@ -41,6 +42,7 @@ fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     };
     Ok(Arc::new(move |parts: ExecutorParts| {
         let config = ProcessConfig {
+            hostname: hostname.clone(),
             task_tmpfs: task_tmpfs.clone(),
             generic_resources: generic_resources.clone(),
             ..ProcessConfig::new(parts.node_id, parts.worker_dir)

@@ -111,6 +111,10 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 preview::print(&cli.node, &cli.keys)?;
                 return Ok(ExitCode::SUCCESS);
             }
+            if let Err(error) = check_values(&cli.node, &cli.backups) {
+                eprintln!("Error: {}", causes(&error));
+                return Ok(ExitCode::from(EXIT_USAGE));
+            }
             let backups = backup_options(cli.backups)?;
             let daemon = daemon_config(&cli.node)?;
             runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
@@ -216,8 +220,8 @@ fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
     })
 }
 
-/// Validates the flags and builds the node's configuration.
-fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
+/// Rejects values that no retry can make valid. Addresses and files may still appear later.
+fn check_values(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
     }
@@ -227,6 +231,20 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     if flags.heartbeat_tick == 0 || flags.election_tick <= flags.heartbeat_tick {
         bail!("--election-tick must be larger than --heartbeat-tick, which must be at least 1");
     }
+    let interval = backups.backup_interval;
+    if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
+        bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
+    }
+    if backups.backup_keep == 0 {
+        bail!("--backup-keep must be at least 1");
+    }
+    availability(&flags.availability)?;
+    flags.network.config()?;
+    executor::factory(flags).map(drop)
+}
+
+/// Builds the node's configuration.
+fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     // Keeps hostnames unique where both nodes of a pair are listed.
     let paired_hostname = flags.pair_engine.is_some().then(|| {
         format!(
@@ -268,15 +286,9 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     })
 }
 
-/// Validates the backup flags.
+/// Builds the backup options.
 fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     let interval = flags.backup_interval;
-    if !interval.is_zero() && interval < BACKUP_INTERVAL_MIN {
-        bail!("--backup-interval must be 0s or at least {BACKUP_INTERVAL_MIN:?}");
-    }
-    if flags.backup_keep == 0 {
-        bail!("--backup-keep must be at least 1");
-    }
     let absolute = |path: PathBuf| {
         std::path::absolute(&path).with_context(|| format!("cannot use {}", path.display()))
     };

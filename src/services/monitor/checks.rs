@@ -346,18 +346,21 @@ impl Checks<'_> {
 
     fn failures(&mut self, service: &ServiceFacts) {
         let name = &service.name;
-        let fix = |flag| {
-            format!(
-                "find the cause with `swarmctl service logs {name}`, then \
-                 `swarmctl service update{flag} {name}`"
-            )
+        let fix = |action: &str| {
+            format!("find the cause with `swarmctl service logs {name}`, then {action}")
         };
         if let Some((task, failures)) = &service.restarting
             && failures.count >= CRASH_LOOP_FAILURES
         {
             let message = format!("task {task} has failed {} times in a row", failures.count);
-            self.add("crash_loop", WARNING, name, message, fix(""))
-                .task_error = failures.error.clone();
+            self.add(
+                "crash_loop",
+                WARNING,
+                name,
+                message,
+                fix("correct the service or roll it back"),
+            )
+            .task_error = failures.error.clone();
         }
         if let Some(error) = &service.last_error
             && service.unfilled > 0
@@ -372,7 +375,7 @@ impl Checks<'_> {
                 WARNING,
                 name,
                 message,
-                fix(" --force"),
+                fix(&format!("`swarmctl service update --force {name}`")),
             )
             .task_error = error.clone();
         }

@@ -2,6 +2,7 @@
 
 use super::task;
 use crate::api::constraint::{self, Constraint};
+use crate::api::naming::is_host_image;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, TaskSpec, node_status};
@@ -9,9 +10,8 @@ use crate::api::types::{Node, Service, TaskSpec, node_status};
 /// The plugin type through which a node advertises its executor.
 const EXECUTOR_PLUGIN: &str = "Executor";
 
-/// The name of the process executor and the only image that it accepts.
+/// The name of the process executor.
 const PROCESS_EXECUTOR: &str = "process";
-const PROCESS_IMAGE: &str = "host";
 
 /// The eligibility of a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
 
 /// Returns whether the spec needs the process executor.
 pub(crate) fn is_process(spec: &TaskSpec) -> bool {
-    matches!(&spec.runtime, Some(Runtime::Container(container)) if container.image == PROCESS_IMAGE)
+    matches!(&spec.runtime, Some(Runtime::Container(container)) if is_host_image(&container.image))
 }
 
 /// Returns whether the node can run this kind of task. A node that advertises no executor runs

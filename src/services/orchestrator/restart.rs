@@ -7,7 +7,7 @@ use tracing::warn;
 use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
-use super::updater::is_dirty;
+use super::updater::{self, is_dirty};
 use crate::api::failures::Failures;
 use crate::api::time;
 use crate::api::types::service_spec::Mode;
@@ -77,6 +77,7 @@ pub fn restart(
         }
         failures.record(&mut replacement);
     }
+    updater::begin_on_restart(tx, service, task, context.factory)?;
     let replacement = tx.create(replacement)?;
 
     let delay = if unaccepted || node.as_deref().is_some_and(task::is_drained) {

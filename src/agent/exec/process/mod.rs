@@ -86,6 +86,8 @@ impl Default for ShimCommand {
 #[derive(Debug, Clone)]
 pub struct ProcessConfig {
     pub node_id: String,
+    /// Overrides the system's hostname.
+    pub hostname: Option<String>,
     /// `<state directory>/worker`.
     pub worker_dir: PathBuf,
     /// A tmpfs directory for task files. For root it defaults to `/run/swarmd`, if on a tmpfs.
@@ -104,6 +106,7 @@ impl ProcessConfig {
     pub fn new(node_id: impl Into<String>, worker_dir: impl Into<PathBuf>) -> ProcessConfig {
         ProcessConfig {
             node_id: node_id.into(),
+            hostname: None,
             worker_dir: worker_dir.into(),
             task_tmpfs: None,
             engine_labels: BTreeMap::new(),
@@ -214,6 +217,9 @@ fn failure(attempt: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
 fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     let mut description =
         machine::describe().map_err(|error| failure("describe this machine", &error))?;
+    if let Some(hostname) = &config.hostname {
+        description.hostname.clone_from(hostname);
+    }
     if let Some(resources) = &mut description.resources {
         resources.generic.clone_from(&config.generic_resources);
     }

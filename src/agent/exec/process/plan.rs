@@ -93,7 +93,7 @@ pub(crate) fn plan(
     let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
         return Err(rejected("only container specs can run on this node"));
     };
-    if container.image != HOST_IMAGE {
+    if !naming::is_host_image(&container.image) {
         return Err(rejected(format!(
             "image {:?} needs a container engine; this node runs only host processes (image \
              \"{HOST_IMAGE}\")",
@@ -455,6 +455,18 @@ mod tests {
 
     fn plan_error(spec: ContainerSpec) -> String {
         plan_of(spec).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn host_image_may_have_the_default_tag() {
+        for (image, runs) in [("host:latest", true), ("host:1", false)] {
+            let mut spec = container();
+            spec.image = image.to_owned();
+            assert_eq!(
+                plan(&task(spec), &node(), Strictness::default()).is_ok(),
+                runs
+            );
+        }
     }
 
     #[test]

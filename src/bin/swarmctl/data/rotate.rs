@@ -11,15 +11,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::kind::{Entry, Kind, read};
 use crate::resolve::service_name;
+use crate::service::convergence::update_state;
 use crate::service::{self, flags::container_mut, wait::Waiting};
 use crate::{Context, one_line};
+use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{ListServicesRequest, Service, ServiceSpec};
 use swarm_manager::cli::output::print_text;
 use swarm_manager::services::orchestrator::task::is_job;
 
 /// Label with the name of the first version.
 const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
-/// Label with the ID of the version that was in use when this one was created.
+/// Label with the ID of the version that a rollback of this one restores.
 const REPLACES_LABEL: &str = "swarmmanager.replaces";
 
 #[derive(clap::Args)]
@@ -54,11 +56,20 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             args.name
         );
         let mut next = newest.clone();
-        next.name = format!("{}-v{}", base_name(newest), u64::from(number(newest)) + 1);
+        next.name = next_name(newest, &kind.list(context).await?);
         next.labels
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
-        next.labels
-            .insert(REPLACES_LABEL.into(), in_use.unwrap_or(newest).id.clone());
+        let current = in_use.unwrap_or(newest);
+        // After an unfinished rotation, the version to roll back to stays the same.
+        let is_unfinished = current.id == newest.id
+            && versions.iter().any(|old| replaces(newest, old))
+            && services
+                .iter()
+                .any(|service| is_switching(kind, service, newest));
+        if !is_unfinished {
+            next.labels
+                .insert(REPLACES_LABEL.into(), current.id.clone());
+        }
         next.id = kind.create(context, &next, read(file)?).await?;
         next
     } else if args.rollback {
@@ -177,6 +188,34 @@ fn references(kind: Kind, spec: &mut ServiceSpec) -> Vec<(&mut String, &mut Stri
         Kind::Config => configs
             .map(|to| (&mut to.config_id, &mut to.config_name))
             .collect(),
+    }
+}
+
+/// Returns true if the update that gave the service this version is in progress or paused.
+fn is_switching(kind: Kind, service: &Service, version: &Entry) -> bool {
+    let mut previous = service.previous_spec.clone().unwrap_or_default();
+    let is_new = references(kind, &mut previous)
+        .iter()
+        .all(|(id, _)| **id != version.id);
+    let was_resumed = service.previous_spec == service.spec;
+    matches!(
+        update_state(service),
+        UpdateState::Updating | UpdateState::Paused
+    ) && (is_new || was_resumed)
+}
+
+/// Returns the name of the next version, skipping names that unrelated objects have.
+fn next_name(newest: &Entry, all: &[Entry]) -> String {
+    let mut version = u64::from(number(newest));
+    loop {
+        version += 1;
+        let name = format!("{}-v{version}", base_name(newest));
+        if !all
+            .iter()
+            .any(|entry| entry.name.eq_ignore_ascii_case(&name))
+        {
+            return name;
+        }
     }
 }
 

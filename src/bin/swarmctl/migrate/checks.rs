@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
-use swarm_manager::api::naming::node_name;
+use swarm_manager::api::naming::{is_host_image, node_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
@@ -236,7 +236,8 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     findings.add(
         Severity::Blocker,
         "Engines cannot schedule process tasks",
-        inventory.services(|service| container(service).is_some_and(|spec| spec.image == "host")),
+        inventory
+            .services(|service| container(service).is_some_and(|spec| is_host_image(&spec.image))),
         "Remove these services.",
     );
     findings.add(

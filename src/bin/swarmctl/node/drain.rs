@@ -6,15 +6,16 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::Instant;
 
+use crate::service::convergence::monitor_period;
 use crate::service::wait::{Progress, observed};
 use crate::{Context, node, resolve};
 use swarm_manager::api::admin::RebalanceRequest;
-use swarm_manager::api::failures::Failures;
+use swarm_manager::api::failures::{self, Failures};
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::services::orchestrator::task::{
-    is_done, is_down, is_drained, is_inactive, is_runnable,
+    is_done, is_down, is_drained, is_inactive, is_runnable, is_terminal, sequence,
 };
 
 const POLL: Duration = Duration::from_millis(500);
@@ -47,9 +48,12 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     let node = resolve::node(context, &args.node).await?;
     let before = on_node(context, &node.id).await?;
     let services: BTreeSet<String> = before.iter().map(|task| task.service_id.clone()).collect();
-    let deadline = Instant::now() + args.timeout;
+    let mut deadline = Instant::now() + args.timeout;
     if args.start_first && !is_drained(&node) {
-        move_replicas(context, &node.id, deadline).await?;
+        move_replicas(context, &node.id, &services, deadline).await?;
+        let moved_at = Instant::now();
+        monitor_moved(context, &before).await?;
+        deadline += moved_at.elapsed();
     }
     node::availability(context, &node.id, Availability::Drain).await?;
     let mut progress = Progress::new("moved");
@@ -89,6 +93,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
 async fn move_replicas(
     context: &mut Context,
     node_id: &str,
+    services: &BTreeSet<String>,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     node::update_spec(context, node_id, false, |spec| {
@@ -124,18 +129,90 @@ async fn move_replicas(
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let notes: String = response
-                .notes
-                .iter()
-                .map(|note| format!("; {note}"))
-                .collect();
+            let mut notes = response.notes;
+            notes.extend(blockers(
+                &[],
+                &replacements(context, services, node_id).await?,
+            ));
+            if notes.is_empty() {
+                notes = blockers(&on_node(context, node_id).await?, &[]);
+            }
+            let notes: String = notes.iter().map(|note| format!("; {note}")).collect();
             bail!(
-                "{left} tasks have not moved, so the node is only paused{notes}; try again, or \
-                 drain without --start-first"
+                "{left} of {all} tasks did not move, so the node is only paused{notes}; try \
+                 again, or drain without --start-first"
             );
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Watches the replacements of the replicas in `before` for their service's monitor period, and
+/// fails if one stops.
+async fn monitor_moved(context: &mut Context, before: &[Task]) -> anyhow::Result<()> {
+    let is_replica =
+        |task: &&Task| task.slot != 0 && task.job_iteration.is_none() && is_serving(task);
+    let moved: Vec<&Task> = before.iter().filter(is_replica).collect();
+    let response = context
+        .control
+        .list_services(ListServicesRequest::default());
+    let mut services = response.await?.into_inner().services;
+    services.retain(|service| moved.iter().any(|task| task.service_id == service.id));
+    let mut watched: BTreeMap<String, String> = BTreeMap::new();
+    let mut progress = Progress::new("services monitored");
+    let (started, all) = (Instant::now(), services.len() as u64);
+    while !services.is_empty() {
+        let elapsed = started.elapsed();
+        let filters = list_tasks_request::Filters {
+            service_ids: services.iter().map(|service| service.id.clone()).collect(),
+            ..Default::default()
+        };
+        let mut tasks = resolve::tasks(context, filters).await?;
+        tasks.retain(|task| task.desired_state < TaskState::Remove as i32);
+        tasks.sort_by_key(sequence);
+        for old in &moved {
+            if let Some(cause) = replacement_failure(old, &tasks, &mut watched) {
+                bail!(
+                    "{} stopped after it moved, so the node is only paused: {cause}",
+                    short_task_name(old)
+                );
+            }
+        }
+        services.retain(|service| elapsed < monitor_period(service));
+        progress.show(all - services.len() as u64, all, "");
+        tokio::time::sleep(POLL).await;
+    }
+    progress.done();
+    Ok(())
+}
+
+/// Returns the cause if the replacement of `old` has stopped. `tasks` are sorted oldest first, and
+/// `watched` maps the ID of each moved task to that of its first replacement.
+fn replacement_failure(
+    old: &Task,
+    tasks: &[Task],
+    watched: &mut BTreeMap<String, String>,
+) -> Option<String> {
+    let mut slot = tasks.iter().filter(|task| {
+        task.slot == old.slot && task.service_id == old.service_id && task.id != old.id
+    });
+    let newest = slot.clone().next_back()?;
+    let first = watched
+        .entry(old.id.clone())
+        .or_insert_with(|| newest.id.clone());
+    if *first == newest.id && is_serving(newest) {
+        return None;
+    }
+    let cause = slot.rfind(|task| is_terminal(task)).map(failures::cause);
+    Some(
+        cause
+            .filter(|cause| !cause.is_empty())
+            .unwrap_or_else(|| "it was replaced".to_owned()),
+    )
+}
+
+fn is_serving(task: &Task) -> bool {
+    is_runnable(task) && observed(task) == TaskState::Running
 }
 
 /// Returns the node's service tasks that have not terminated.
@@ -220,6 +297,27 @@ mod tests {
             }),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn restart_does_not_hide_a_failed_replacement() {
+        let old = task(1, TaskState::Running, "");
+        let new = |id: &str, state, err: &str| Task {
+            id: id.to_owned(),
+            ..task(1, state, err)
+        };
+        let mut watched = BTreeMap::new();
+        let tasks = [new("b", TaskState::Running, "")];
+        assert_eq!(replacement_failure(&old, &tasks, &mut watched), None);
+        let tasks = [
+            new("b", TaskState::Failed, "boom"),
+            new("c", TaskState::Running, ""),
+        ];
+        assert!(
+            replacement_failure(&old, &tasks, &mut watched)
+                .unwrap()
+                .contains("boom")
+        );
     }
 
     #[test]

@@ -272,7 +272,7 @@ impl Tracker {
 }
 
 /// Returns the time for which a new task must run to count as started.
-fn monitor_period(service: &Service) -> Duration {
+pub fn monitor_period(service: &Service) -> Duration {
     let config = service
         .spec
         .as_ref()

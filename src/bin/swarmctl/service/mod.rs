@@ -1,6 +1,6 @@
 //! `swarmctl service`: create, update, roll back, scale, list, inspect, remove.
 
-mod convergence;
+pub(super) mod convergence;
 pub(super) mod flags;
 mod list;
 mod logs;

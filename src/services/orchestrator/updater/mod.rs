@@ -66,6 +66,21 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
             .any(is_outdated))
 }
 
+/// Begins the update if restarting `task` is the first use of a new spec. The survey might
+/// otherwise find no outdated slot, and the new tasks would not be monitored.
+pub(super) fn begin_on_restart(
+    tx: &mut Tx,
+    service: &Service,
+    task: &Task,
+    factory: &TaskFactory,
+) -> Result<(), StoreError> {
+    let is_revised = service.update_status.is_none() && service.previous_spec.is_some();
+    if is_revised && !task::is_job(service) && dirty::is_always_dirty(service, task) {
+        write_status(tx, service, &StatusChange::Begin, factory)?;
+    }
+    Ok(())
+}
+
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
@@ -218,7 +233,8 @@ impl Updates {
             && !run.is_finished()
             && run.is_for(&survey.service)
         {
-            if survey.service.update_status.is_none() {
+            let is_unreported = policy::is_in_progress(&survey.service) && !run.reports;
+            if survey.service.update_status.is_none() || is_unreported {
                 run.announce_again();
             }
             run.monitor_existing(&survey.current, now);

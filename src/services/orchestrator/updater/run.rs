@@ -53,7 +53,7 @@ pub struct Run {
     /// The `UPDATING` status has not been written yet.
     unannounced: bool,
     /// The run writes a final status. False when it only cleans up after a completed update.
-    reports: bool,
+    pub reports: bool,
     /// Slots that have not been started.
     waiting: VecDeque<SlotKey>,
     /// Slots whose task is unschedulable. Nothing runs there, so they do not count towards

@@ -261,7 +261,7 @@ struct ContainerFlags {
     #[arg(long, value_parser = parse_duration)]
     stop_grace_period: Option<Duration>,
     /// Maximum number of processes, 0 for no limit
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     limit_pids: Option<i64>,
     /// -1000 to 1000; higher is killed first when memory runs out
     #[arg(long, allow_negative_numbers = true)]

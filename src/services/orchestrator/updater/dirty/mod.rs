@@ -38,6 +38,16 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         && !(only_placement_differs(desired, &actual) && satisfies_constraints(desired, node))
 }
 
+/// Returns true if the task is outdated whatever its node and state.
+pub(super) fn is_always_dirty(service: &Service, task: &Task) -> bool {
+    let mut task = task.clone();
+    if let (Some(actual), Some(desired)) = (&mut task.spec, &service.spec().task) {
+        actual.placement.clone_from(&desired.placement);
+        ignore_pull_options(actual, desired);
+    }
+    is_dirty(service, &task, None)
+}
+
 fn same_endpoint(service: &Service, task: &Task) -> bool {
     let desired: Option<&EndpointSpec> = service.spec().endpoint.as_ref();
     task.endpoint
