@@ -169,7 +169,7 @@ struct Migration<'a> {
 }
 
 impl Migration<'_> {
-    /// Connects anew, because either manager on this host may have started or stopped.
+    /// Connects again, because either manager on this host may have started or stopped.
     async fn observe(&self) -> anyhow::Result<(Client, State)> {
         let client = Client::connect(self.socket, self.engine_socket).await?;
         let state = client.state().await?;
