@@ -76,7 +76,7 @@ async fn stalled_learner_is_removed_and_joins_again() {
     let mut joiner = prepare_joiner(&leader);
     joiner.hold_at("join::Snapshot");
     joiner.spawn();
-    leader.wait_line("AddedLearner");
+    leader.wait_line("admitted manager");
     create(&leader, "while-stalled").await;
     leader.wait_line("removing stalled learner");
     joiner.release();

@@ -471,7 +471,7 @@ mod tests {
 
     #[test]
     fn only_host_image_is_accepted() {
-        for image in ["nginx", "host:latest", "HOST", ""] {
+        for image in ["nginx", "host:1", "HOST", ""] {
             let mut spec = container();
             spec.image = image.to_owned();
             let text = plan_error(spec);

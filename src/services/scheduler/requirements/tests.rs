@@ -100,8 +100,9 @@ fn executors() {
     let processes = with_plugins(&[("Executor", "process")]);
     let containers = with_plugins(&[("Volume", "local")]);
     assert_eq!(rejected(&image("host"), &processes), None);
+    assert_eq!(rejected(&image("host:latest"), &processes), None);
     assert_eq!(
-        rejected(&image("host:latest"), &processes),
+        rejected(&image("host:1"), &processes),
         Some(Filter::Executor)
     );
     assert_eq!(
