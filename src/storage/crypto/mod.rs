@@ -1,3 +1,3 @@
-//! Encryption at rest. Data key rotation is in [`super::rotation`].
+//! Encryption at rest. Data key rotation is in [`super::dek_rotation`].
 
 pub mod seal;
