@@ -7,7 +7,7 @@
 //! raft/snap-v3-encrypted/*.snap   etcd's snapshot files
 //! ```
 //!
-//! [`Source`] validates the files, and [`convert`] writes them to a state directory through the
+//! [`Source`] validates the files, and [`convert()`] writes them to a state directory through the
 //! code that a follower uses. Commands that only read work on a [`Scratch`] conversion.
 
 mod convert;
