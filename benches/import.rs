@@ -17,10 +17,10 @@ use testutil::{Cipher, Writer, request, unpack};
 
 const SWARM_DB: &str = env!("CARGO_BIN_EXE_swarm-db");
 /// The most changes that an Engine puts in one entry.
-const BATCH: usize = 200;
+const TASKS_PER_ENTRY: usize = 200;
 const SEGMENT_BYTES: usize = 64_000_000;
 
-/// Multiplies a task that an Engine wrote, with two networks, a published port and a secret.
+/// Returns copies of a task that an Engine wrote, with two networks, a published port and a secret.
 fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
     let dir = unpack("engine-20.10");
     Command::new(SWARM_DB)
@@ -43,7 +43,7 @@ fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
     Ok((0..count).map(task).collect())
 }
 
-fn in_snapshot(mut tasks: Vec<Task>) -> Writer {
+fn write_snapshot(mut tasks: Vec<Task>) -> Writer {
     tasks.sort_by(|a, b| a.id.cmp(&b.id));
     let mut writer = Writer::new(Cipher::Secretbox);
     let store = Some(StoreSnapshot {
@@ -62,10 +62,10 @@ fn in_snapshot(mut tasks: Vec<Task>) -> Writer {
     writer
 }
 
-fn in_log(tasks: &[Task]) -> Writer {
+fn write_log(tasks: &[Task]) -> Writer {
     let mut writer = Writer::new(Cipher::Secretbox);
     writer.snapshot(1, 2, &[]);
-    for (batch, index) in tasks.chunks(BATCH).zip(2..) {
+    for (batch, index) in tasks.chunks(TASKS_PER_ENTRY).zip(2..) {
         let batch = batch.iter().cloned().map(Target::Task);
         writer.entry(
             index,
@@ -123,6 +123,6 @@ fn measure(name: &str, writer: &Writer) -> anyhow::Result<()> {
 
 fn main() -> anyhow::Result<()> {
     let count = std::env::var("SWARM_BENCH_TASKS").map_or(Ok(100_000), |text| text.parse())?;
-    measure("snapshot", &in_snapshot(tasks(count)?))?;
-    measure("log", &in_log(&tasks(count)?))
+    measure("snapshot", &write_snapshot(tasks(count)?))?;
+    measure("log", &write_log(&tasks(count)?))
 }

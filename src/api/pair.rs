@@ -20,6 +20,7 @@ const PREFIX: &str = "swarmmanager.pair.";
 const ENGINE: &str = "swarmmanager.pair.engine";
 const SWARMD: &str = "swarmmanager.pair.swarmd";
 const ROLE: &str = "swarmmanager.pair.role";
+const JOIN_ADDR: &str = "swarmmanager.pair.join-addr";
 
 /// Returns the ID of the Engine that a `swarmd` node is paired with.
 pub fn engine_id(node: &Node) -> Option<&str> {
@@ -42,10 +43,6 @@ pub fn role(node: &Node) -> i32 {
 
 /// Records the pair in both nodes, replacing any previous record.
 pub fn link(swarmd: &mut Node, engine: &mut Node) {
-    let entry = |key: &str, val: &str| IndexEntry {
-        key: key.to_owned(),
-        val: val.to_owned(),
-    };
     set(
         swarmd.spec.get_or_insert_default(),
         [entry(ENGINE, &engine.id)],
@@ -54,7 +51,28 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
         entry(SWARMD, &swarmd.id),
         entry(ROLE, swarmd.role().as_str_name()),
     ];
-    set(engine.spec.get_or_insert_default(), entries);
+    let join_addr = join_addr(engine).map(|addr| entry(JOIN_ADDR, addr));
+    set(
+        engine.spec.get_or_insert_default(),
+        entries.into_iter().chain(join_addr),
+    );
+}
+
+/// Returns the only address that a paired Engine would dial if it were promoted. Until `dockerd`
+/// restarts, that is the address that it joined through; afterwards it dials any known manager.
+pub fn join_addr(engine: &Node) -> Option<&str> {
+    get(engine, JOIN_ADDR)
+}
+
+/// Sets or removes the [`join_addr`] of a paired Engine.
+pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
+    let others =
+        entries(engine).filter(|entry| entry.key.starts_with(PREFIX) && entry.key != JOIN_ADDR);
+    let record: Vec<_> = others
+        .cloned()
+        .chain(addr.map(|addr| entry(JOIN_ADDR, addr)))
+        .collect();
+    set(engine.spec.get_or_insert_default(), record);
 }
 
 /// Removes the pair record from one node.
@@ -93,5 +111,12 @@ fn set(spec: &mut NodeSpec, record: impl IntoIterator<Item = IndexEntry>) {
     }
     for entry in record {
         spec.annotations.get_or_insert_default().indices.push(entry);
+    }
+}
+
+fn entry(key: &str, val: &str) -> IndexEntry {
+    IndexEntry {
+        key: key.to_owned(),
+        val: val.to_owned(),
     }
 }

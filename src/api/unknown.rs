@@ -3,73 +3,115 @@
 //! The store keeps such fields until a `swarmd` leader updates the object.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
 /// The most distinct fields that are reported.
 const FIELDS_MAX: usize = 100;
+/// The most objects that are named for each field.
+const OBJECTS_MAX: usize = 20;
+/// The number of the `id` field in every stored object.
+const ID_FIELD: u32 = 1;
 
-/// The unknown fields found so far. Zero and empty values carry no information and are ignored.
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(super::FILE_DESCRIPTOR_SET)
+        .expect("the build script wrote valid descriptors")
+});
+
+/// The unknown fields found so far. Zero and empty values are ignored, because Engines also encode
+/// some fields that are not set.
+#[derive(Default)]
 pub struct UnknownFields {
-    pool: DescriptorPool,
-    /// The first object and the number of occurrences, by message name and field number.
-    found: BTreeMap<(String, u32), (String, u64)>,
+    /// Keyed by message name and field number.
+    fields: BTreeMap<(String, u32), AffectedObjects>,
 }
 
-impl Default for UnknownFields {
-    fn default() -> UnknownFields {
-        UnknownFields {
-            pool: DescriptorPool::decode(super::FILE_DESCRIPTOR_SET)
-                .expect("the build script wrote valid descriptors"),
-            found: BTreeMap::new(),
-        }
-    }
+/// The stored objects that have one unknown field.
+#[derive(Default)]
+struct AffectedObjects {
+    /// The first [`OBJECTS_MAX`] objects, each as "kind ID".
+    names: Vec<String>,
+    is_truncated: bool,
+}
+
+/// The stored object that a message is part of.
+#[derive(Clone, Copy)]
+struct Object<'a> {
+    kind: &'a str,
+    id: &'a [u8],
 }
 
 impl UnknownFields {
     /// Scans an encoded message of `docker.swarmkit.v1`, such as a `Service` or a `Snapshot`, up to
     /// its first malformed field.
-    pub fn scan(&mut self, message: &str, bytes: &[u8]) {
-        if let Some(message) = self
-            .pool
-            .get_message_by_name(&format!("docker.swarmkit.v1.{message}"))
-        {
-            self.walk(&message, bytes, message.name(), &[]);
+    pub fn scan(&mut self, message_name: &str, bytes: &[u8]) {
+        let full_name = format!("docker.swarmkit.v1.{message_name}");
+        if let Some(message) = DESCRIPTORS.get_message_by_name(&full_name) {
+            self.scan_message(&message, bytes, None);
         }
     }
 
-    /// Describes each unknown field.
+    /// Describes each unknown field, such as "field 99 of ContainerSpec in service abc, task def".
     pub fn report(self) -> Vec<String> {
-        let found = self.found.into_iter();
-        found
-            .map(|((message, number), (object, count))| match count - 1 {
-                0 => format!("field {number} of {message} in {object}"),
-                more => format!("field {number} of {message} in {object} and {more} more"),
-            })
-            .collect()
+        let mut report = Vec::new();
+        for ((message, number), objects) in self.fields {
+            let mut text = format!("field {number} of {message}");
+            if !objects.names.is_empty() {
+                text += &format!(" in {}", objects.names.join(", "));
+            }
+            if objects.is_truncated {
+                text += " and others";
+            }
+            report.push(text);
+        }
+        report
     }
 
-    /// Scans a part of the object `id`. No message contains itself, which bounds the recursion.
-    fn walk<'a>(
+    /// Scans a message and its sub-messages. No message contains itself, which bounds the recursion.
+    fn scan_message<'a>(
         &mut self,
-        message: &MessageDescriptor,
+        message: &'a MessageDescriptor,
         mut bytes: &'a [u8],
-        kind: &str,
-        mut id: &'a [u8],
+        mut object: Option<Object<'a>>,
     ) {
-        let is_object = message.get_field_by_name("meta").is_some();
-        let kind = if is_object { message.name() } else { kind };
         while let Some((number, value)) = next_field(&mut bytes) {
             match message.get_field(number).map(|field| field.kind()) {
-                Some(Kind::Message(inner)) => self.walk(&inner, value, kind, id),
-                Some(_) if is_object && number == 1 => id = value,
-                None if value.iter().any(|byte| *byte != 0) && self.found.len() < FIELDS_MAX => {
-                    let object = format!("{} {}", kind.to_lowercase(), String::from_utf8_lossy(id));
-                    let key = (message.name().to_owned(), number);
-                    self.found.entry(key).or_insert((object, 0)).1 += 1;
+                Some(Kind::Message(inner)) => self.scan_message(&inner, value, object),
+                // Only stored objects have `meta`. Tasks embed networks, so the outermost counts.
+                Some(_)
+                    if number == ID_FIELD
+                        && object.is_none()
+                        && message.get_field_by_name("meta").is_some() =>
+                {
+                    object = Some(Object {
+                        kind: message.name(),
+                        id: value,
+                    });
                 }
+                None if value.iter().any(|byte| *byte != 0) => self.record(message, number, object),
                 _ => {}
+            }
+        }
+    }
+
+    fn record(&mut self, message: &MessageDescriptor, number: u32, object: Option<Object<'_>>) {
+        if self.fields.len() == FIELDS_MAX {
+            return;
+        }
+        let objects = self
+            .fields
+            .entry((message.name().to_owned(), number))
+            .or_default();
+        let Some(Object { kind, id }) = object else {
+            return;
+        };
+        let name = format!("{} {}", kind.to_lowercase(), String::from_utf8_lossy(id));
+        if objects.names.last() != Some(&name) {
+            objects.is_truncated = objects.names.len() == OBJECTS_MAX;
+            if !objects.is_truncated {
+                objects.names.push(name);
             }
         }
     }
@@ -110,7 +152,7 @@ mod tests {
         }
         assert_eq!(
             unknown.report(),
-            ["field 99 of ServiceSpec in service b and 1 more"]
+            ["field 99 of ServiceSpec in service b, service c"]
         );
     }
 

@@ -80,19 +80,19 @@ fn take_over(role: &str) {
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
     let containers = other.wait_running(1, SOON);
-    let identity = "docker info -f '{{.Swarm.Cluster.ID}}'
+    let print_identity = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
         docker service inspect -f '{{.ID}} {{.Endpoint.Ports}} {{.Endpoint.VirtualIPs}}' web
         docker inspect -f '{{.ID}} {{range .NetworksAttachments}}{{.Addresses}}{{end}}' \
             $(docker service ps -q -f desired-state=running web)";
-    let before = sh(identity);
+    let before = sh(print_identity);
     // A loaded machine must not make the new leader reschedule the tasks.
     sh("docker swarm update --dispatcher-heartbeat 20s");
 
     let pair = import(&host, manager, "--takeover", &[]);
     if role == "worker" {
-        pair.wait_output(identity, &before);
+        pair.wait_output(print_identity, &before);
     } else {
         other.docker(&["swarm", "leave", "--force"]);
         pair.swarmd.ctl(&["node", "demote", "--wait", "host2"]);

@@ -13,12 +13,16 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use swarm_manager::api::types::RaftMember;
-use swarm_manager::identity::{Dek, Kek, KeyFile};
+use swarm_manager::api::roles::Role;
+use swarm_manager::api::types::store_action::Target;
+use swarm_manager::api::types::{RaftMember, StoreActionKind, Volume};
+use swarm_manager::identity::pki::issue::{NodeNames, signing_request};
+use swarm_manager::identity::{Dek, Kek, KeyFile, RootCa};
 use swarm_manager::storage::store::proposal;
 use swarm_manager::storage::{Action, Table};
-use testutil::{Cipher, Writer, config, unpack};
+use testutil::{Cipher, Writer, config, request, unpack};
 
+/// Imports of the source directory `swarm` into the state directory `new`.
 const TAKEOVER: &str = "import-docker swarm new --takeover";
 const IN_PLACE: &str = "import-docker swarm new --in-place";
 
@@ -46,13 +50,15 @@ fn run(dir: &TempDir, args: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Ignores the exit status, which for `inspect` depends on the expiry of recorded certificates.
+/// Returns a command's JSON output. Ignores the exit status, which for `inspect` depends on the
+/// expiry of the recorded certificates.
 fn json(dir: &TempDir, args: &str) -> Value {
     let output = output(dir, &format!("{args} --format=json"));
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args}: {output:?}"))
 }
 
-fn configs(dir: &TempDir, name: &str) -> String {
+/// Returns the concatenated IDs of the configs in a subdirectory of `dir`.
+fn config_ids(dir: &TempDir, name: &str) -> String {
     let list = json(dir, &format!("ls {name} config"));
     list.as_array()
         .unwrap()
@@ -89,7 +95,7 @@ fn sample(cipher: Cipher) -> Writer {
     let mut writer = Writer::new(cipher);
     writer.snapshot(5, 2, &["a"]);
     for (index, id) in [(6, "b"), (7, "c")] {
-        writer.create(index, 2, id);
+        writer.create_config(index, 2, id);
         writer.commit(index, 2);
     }
     writer.flush();
@@ -157,17 +163,63 @@ fn every_cipher_and_a_pending_key_yield_the_same_objects() {
         .update_deks(|deks| Ok(deks.pending.replace(rotating.key.clone())))
         .unwrap();
     for mut writer in [rotating, sample(Cipher::Fernet), sample(Cipher::Plain)] {
-        writer.create(8, 2, "d");
+        writer.create_config(8, 2, "d");
         writer.flush();
         run(&writer.dir, TAKEOVER);
-        assert_eq!(configs(&writer.dir, "new"), "abcd");
+        assert_eq!(config_ids(&writer.dir, "new"), "abcd");
     }
+}
+
+#[test]
+fn fips_cluster_is_read_but_not_imported() {
+    let writer = sample(Cipher::Fernet);
+    let certificates = writer.source().join("certificates");
+    let key = KeyFile::new(&certificates, Kek::default())
+        .read()
+        .unwrap()
+        .key;
+    let names = NodeNames {
+        node_id: &writer.members[0].node_id,
+        role: Role::Manager,
+        organization: "FIPS.cluster",
+    };
+    let now = std::time::SystemTime::now();
+    let certificate =
+        RootCa::generate(now)
+            .unwrap()
+            .issue(&signing_request(&key).unwrap(), names, now);
+    fs::write(certificates.join("swarm-node.crt"), certificate.unwrap()).unwrap();
+    assert_eq!(config_ids(&writer.dir, "swarm"), "abc");
+    assert_rejected(&writer.dir, TAKEOVER, 1, &["requires FIPS mode"]);
+}
+
+#[test]
+fn csi_volumes_are_imported_with_a_warning() {
+    let mut writer = sample(Cipher::Secretbox);
+    let mut volume = Volume {
+        id: "v".into(),
+        ..Default::default()
+    };
+    volume
+        .spec
+        .get_or_insert_default()
+        .annotations
+        .get_or_insert_default()
+        .name = "data".into();
+    writer.entry(
+        8,
+        2,
+        &request(StoreActionKind::StoreActionCreate, [Target::Volume(volume)]),
+    );
+    writer.flush();
+    assert!(run(&writer.dir, TAKEOVER).contains("keeps CSI volumes"));
+    assert_eq!(json(&writer.dir, "ls new volume")[0]["id"], "v");
 }
 
 #[test]
 fn in_place_import_keeps_the_vote_and_does_not_apply_the_tail() {
     let mut writer = sample(Cipher::Secretbox);
-    writer.create(8, 2, "d");
+    writer.create_config(8, 2, "d");
     writer.commit(7, 4);
     writer.flush();
     run(&writer.dir, IN_PLACE);
@@ -177,14 +229,14 @@ fn in_place_import_keeps_the_vote_and_does_not_apply_the_tail() {
         [4, 1, 7, 8]
     );
     assert_eq!(log["member"]["raft_id"], 1);
-    assert_eq!(configs(&writer.dir, "new"), "abc");
+    assert_eq!(config_ids(&writer.dir, "new"), "abc");
 }
 
 #[test]
 fn snapshot_supersedes_an_older_hard_state_and_tail() {
     let mut writer = sample(Cipher::Secretbox);
-    writer.create(8, 2, "d");
-    writer.create(9, 2, "e");
+    writer.create_config(8, 2, "d");
+    writer.create_config(9, 2, "e");
     writer.snapshot(8, 3, &["z"]);
     writer.flush();
     run(&writer.dir, IN_PLACE);
@@ -193,7 +245,7 @@ fn snapshot_supersedes_an_older_hard_state_and_tail() {
         ["term", "vote", "commit", "last"].map(|key| log[key].clone()),
         [3, 0, 8, 8]
     );
-    assert_eq!(configs(&writer.dir, "new"), "z");
+    assert_eq!(config_ids(&writer.dir, "new"), "z");
 }
 
 #[test]
@@ -212,9 +264,9 @@ fn torn_write_corrupt_snapshot_and_unknown_field_are_reported() {
         ),
     );
     // Every manager discards this duplicate.
-    writer.create(9, 2, "d");
+    writer.create_config(9, 2, "d");
     let torn = (writer.segment.len() + 1).next_multiple_of(512);
-    writer.create(10, 2, "e");
+    writer.create_config(10, 2, "e");
     writer.segment.truncate(torn);
     writer.flush();
     let report = run(&writer.dir, TAKEOVER);
@@ -225,7 +277,7 @@ fn torn_write_corrupt_snapshot_and_unknown_field_are_reported() {
     ] {
         assert!(report.contains(text), "{report}");
     }
-    assert_eq!(configs(&writer.dir, "new"), "abcd");
+    assert_eq!(config_ids(&writer.dir, "new"), "abcd");
 }
 
 #[test]
@@ -245,15 +297,16 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     assert_eq!(json(&writer.dir, "verify swarm")["clean"], false);
     let report = run(&writer.dir, &format!("{TAKEOVER} --accept-log-loss"));
     assert!(report.contains("after index 6 are lost"), "{report}");
-    assert_eq!(configs(&writer.dir, "new"), "ab");
+    assert_eq!(config_ids(&writer.dir, "new"), "ab");
 
     let mut writer = sample(Cipher::Secretbox);
-    let middle = [writer.cut(8), writer.cut(8)];
+    writer.cut(8);
+    let middle_segment = writer.cut(8);
     writer.key = Dek::generate().unwrap();
-    writer.create(8, 2, "d");
+    writer.create_config(8, 2, "d");
     writer.flush();
     assert_rejected(&writer.dir, TAKEOVER, 2, &["8.wal", "cannot decrypt"]);
-    fs::remove_file(&middle[1]).unwrap();
+    fs::remove_file(middle_segment).unwrap();
     assert_rejected(&writer.dir, TAKEOVER, 2, &["8.wal", "segment is missing"]);
     fs::write(writer.snapshot(5, 2, &[]), "").unwrap();
     assert_rejected(&writer.dir, TAKEOVER, 2, &["5.snap"]);
@@ -322,5 +375,5 @@ fn only_an_interrupted_import_is_overwritten() {
     fs::create_dir_all(dir.path().join("new/.importing/certificates")).unwrap();
     run(dir, TAKEOVER);
     assert_rejected(dir, TAKEOVER, 1, &["new is not empty"]);
-    assert_eq!(configs(dir, "new"), "abc");
+    assert_eq!(config_ids(dir, "new"), "abc");
 }

@@ -16,6 +16,8 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -135,9 +137,14 @@ impl Pairing {
             "its state is {}",
             membership.local_node_state
         );
+        let join_addr = self.join_addr().await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot read the join address of the Docker Engine");
+            None
+        });
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: membership.node_id.clone(),
             activate: Settings::load(&self.state_dir)?.engine_joining,
+            join_addr: join_addr.unwrap_or_default(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
@@ -323,6 +330,26 @@ impl Pairing {
         (settings.engine_id, settings.engine_joining) = (Some(engine_id.clone()), false);
         settings.save(&self.state_dir)?;
         Ok(engine_id)
+    }
+
+    /// Returns the address that the Engine joined through, unless `dockerd` has restarted since.
+    /// The Docker API reports neither fact, so this reads the Engine's swarm directory.
+    async fn join_addr(&self) -> anyhow::Result<Option<String>> {
+        let info = self.engine.get("/info").await?;
+        let swarm_dir = PathBuf::from(text(&info["DockerRootDir"])).join("swarm");
+        // The only file in `worker` is created by the join, and the default bridge by every start.
+        let joined_at = tokio::fs::metadata(swarm_dir.join("worker"))
+            .await?
+            .modified()?;
+        if let Ok(bridge) = self.engine.get("/networks/bridge").await
+            && let Ok(started_at) = OffsetDateTime::parse(text(&bridge["Created"]), &Rfc3339)
+            && started_at > joined_at
+        {
+            return Ok(None);
+        }
+        let state = tokio::fs::read(swarm_dir.join("docker-state.json")).await?;
+        let state: Value = serde_json::from_slice(&state)?;
+        Ok(state["RemoteAddr"].as_str().map(str::to_owned))
     }
 
     async fn membership(&self) -> anyhow::Result<Membership> {

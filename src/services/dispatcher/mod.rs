@@ -115,6 +115,27 @@ impl Dispatcher {
         }
     }
 
+    /// Ends a node's session if it passes through one of `managers`, so that the agent chooses a
+    /// manager again. Returns true once the node is connected through none of them.
+    pub(crate) fn move_session_off(&self, node_id: &str, managers: &[String]) -> bool {
+        let Ok(active) = self.active() else {
+            return false;
+        };
+        let mut registry = active.registry.lock();
+        let Some(session) = registry.connected_session(node_id) else {
+            return false;
+        };
+        let must_move = session
+            .forwarded_by
+            .lock()
+            .as_ref()
+            .is_some_and(|id| managers.contains(id));
+        if must_move {
+            registry.disconnect(node_id);
+        }
+        !must_move
+    }
+
     fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {
         let active = self
             .shared

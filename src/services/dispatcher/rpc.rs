@@ -141,6 +141,7 @@ impl DispatcherApi for Dispatcher {
             Registration::new(&caller, request.session_id, request.description, &managers)?
         };
         let session = active.open_session(registration).await?;
+        session.forwarded_by.lock().clone_from(&caller.forwarded_by);
         let stream = session.open_stream(active.settings.session_streams_max)?;
         Ok(Response::new(session::start(&active, stream).await?))
     }

@@ -87,20 +87,20 @@ impl EngineState {
     }
 
     /// Returns the contents of `node.json`. A new address replaces all of the Engine's.
-    fn node_settings(&self, advertise: &str, new: Option<SocketAddr>) -> serde_json::Value {
-        let Some(addr) = new else {
+    fn node_settings(&self, advertise: &str, new_addr: Option<SocketAddr>) -> serde_json::Value {
+        let Some(addr) = new_addr else {
             return serde_json::json!({
                 "listen_addr": self.listen_addr.parse::<SocketAddr>().ok(),
                 "advertise_addr": advertise,
                 "data_path_addr": Some(&self.data_path_addr).filter(|addr| !addr.is_empty()),
             });
         };
-        let any = if addr.is_ipv4() {
+        let wildcard = if addr.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        let listen = SocketAddr::new(any, addr.port());
+        let listen = SocketAddr::new(wildcard, addr.port());
         serde_json::json!({"listen_addr": listen, "advertise_addr": addr})
     }
 }
@@ -202,11 +202,11 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
         "{} is not the swarm directory of a Docker Engine, such as /var/lib/docker/swarm",
         source.display()
     );
-    let existing = std::path::absolute(target)?
+    let existing_ancestor = std::path::absolute(target)?
         .ancestors()
         .find_map(|dir| dir.canonicalize().ok());
     ensure!(
-        !existing
+        !existing_ancestor
             .unwrap_or_default()
             .starts_with(source.canonicalize()?),
         "{} is inside the source; choose another directory",
@@ -224,18 +224,18 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
 /// Rejects an import that would duplicate a running member or split a working cluster. The source
 /// may be a copy, so its file locks prove neither.
 fn check_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
-    let own = summary.managers.get(&summary.node_id).with_context(|| {
+    let own_addr = summary.managers.get(&summary.node_id).with_context(|| {
         format!(
             "node {} is not a raft member; use the directory of another manager",
             summary.node_id
         )
     })?;
     ensure!(
-        !is_listening(own),
-        "this manager still runs at {own}; stop it, then import its current directory"
+        !is_listening(own_addr),
+        "this manager still runs at {own_addr}; stop it, then import its current directory"
     );
     if let Mode::Takeover(_) = mode {
-        let others = summary.managers.values().filter(|addr| *addr != own);
+        let others = summary.managers.values().filter(|addr| *addr != own_addr);
         let running: Vec<&str> = others
             .map(String::as_str)
             .filter(|addr| is_listening(addr))

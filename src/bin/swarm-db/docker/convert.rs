@@ -85,7 +85,7 @@ impl Scratch {
 }
 
 /// Durably writes the raft data of `source` to the state directory `target`, and verifies it. Call
-/// it once per source, whose snapshot it releases.
+/// it only once per source, because it frees the source's snapshot to save memory.
 pub fn convert(
     source: &mut Source,
     target: &Path,
@@ -123,7 +123,7 @@ pub fn convert(
     )?;
     let status = inspection.report().startup;
     ensure!(status.usable, Corruption::new(&source.path, status.text));
-    let (mut found, mut unknown) = (Digests::default(), UnknownFields::default());
+    let (mut actual, mut unknown) = (Digests::default(), UnknownFields::default());
     let total_bytes = converter.expected.bytes();
     let (mut object_bytes, mut result) = (0, Ok(()));
     inspection.snapshot()?.write(|chunk| {
@@ -132,12 +132,12 @@ pub fn convert(
             .progress
             .show("verifying", object_bytes.min(total_bytes), total_bytes);
         unknown.scan("Snapshot", &chunk);
-        result = found.add_snapshot(chunk.into());
+        result = actual.add_snapshot(chunk.into());
         result.is_ok()
     })?;
     converter.progress.finish();
     result
-        .and_then(|()| converter.expected.check_equal(&found))
+        .and_then(|()| converter.expected.check_equal(&actual))
         .map_err(|error| Corruption::new(&source.path, error))?;
 
     let summary = Summary {
@@ -153,7 +153,7 @@ pub fn convert(
         last_index: source.scan.last().index,
         log_files: source.wal.segment_count(),
         log_bytes: converter.log_bytes,
-        objects: found.counts(),
+        objects: actual.counts(),
         object_bytes,
         unknown_fields: unknown.report(),
         warnings: source.warnings.clone(),
@@ -161,7 +161,9 @@ pub fn convert(
     Ok((inspection, summary))
 }
 
+/// The state of a conversion in progress.
 struct Converter {
+    /// The size of the source's entries, of which `copied_bytes` have been written.
     log_bytes: u64,
     copied_bytes: u64,
     /// The objects that the target must hold.
@@ -189,7 +191,7 @@ impl Converter {
         )?;
         log.claim(source.identity.clone(), &HardState::default(), &[])?;
         if let Some(snapshot) = source.snapshot.take() {
-            self.install(snapshot, &Incoming::new(dir.clone(), store.clone()))?;
+            self.install_snapshot(snapshot, &Incoming::new(dir.clone(), store.clone()))?;
             log.reset(source.scan.start)?;
             store.finish_install()?;
         }
@@ -206,16 +208,17 @@ impl Converter {
         let plan = ForcePlan::new(&log, &store.membership(), store.applied(), false)?;
         // The log's header has the address at which the member first joined.
         let identity = &mut source.identity;
-        if let Some(own) = plan
+        if let Some(member) = plan
             .members
             .iter()
             .find(|member| member.raft_id == identity.raft_id)
         {
-            identity.address.clone_from(&own.addr);
+            identity.address.clone_from(&member.addr);
             log.set_identity(identity.clone())?;
         }
         if let Mode::Takeover(addr) = mode {
             let addr = addr.map_or(identity.address.clone(), |addr| addr.to_string());
+            // A takeover is an offline `--force-new-cluster`.
             plan.execute(&mut log, &addr, false)?;
             log.set_marker(FORCED_MARKER, None)?;
             replay(&log, &store)?;
@@ -226,7 +229,7 @@ impl Converter {
         Ok(plan)
     }
 
-    fn install(&mut self, snapshot: Snapshot, incoming: &Incoming) -> anyhow::Result<()> {
+    fn install_snapshot(&mut self, snapshot: Snapshot, incoming: &Incoming) -> anyhow::Result<()> {
         let Snapshot {
             path,
             metadata,
@@ -237,7 +240,7 @@ impl Converter {
             spool.push(chunk)?;
         }
         spool.finish()?;
-        let (done, total) = (Cell::new(0), data.len() as u64);
+        let (installed_bytes, total) = (Cell::new(0), data.len() as u64);
         self.expected
             .add_snapshot(data)
             .map_err(|error| Corruption::new(&path, error))?;
@@ -245,7 +248,7 @@ impl Converter {
         let installed = incoming.install(&|| {
             self.progress.show(
                 "snapshot",
-                done.replace(done.get() + BATCH_BYTES as u64),
+                installed_bytes.replace(installed_bytes.get() + BATCH_BYTES as u64),
                 total,
             );
             true

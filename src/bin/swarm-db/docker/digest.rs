@@ -49,13 +49,23 @@ struct ObjectId {
     id: String,
 }
 
-fn digest(object: &[u8]) -> (usize, u64) {
-    (object.len(), XxHash3_64::oneshot(object))
+/// The size and hash of an object's encoding.
+#[derive(PartialEq)]
+struct Digest {
+    bytes: u64,
+    hash: u64,
 }
 
-/// The size and hash of each object's encoding, by table and ID.
+fn digest(object: &[u8]) -> Digest {
+    Digest {
+        bytes: object.len() as u64,
+        hash: XxHash3_64::oneshot(object),
+    }
+}
+
+/// The digest of each object, by table and ID.
 #[derive(Default)]
-pub(super) struct Digests(BTreeMap<(Table, String), (usize, u64)>);
+pub(super) struct Digests(BTreeMap<(Table, String), Digest>);
 
 impl Digests {
     /// Adds the objects of an encoded snapshot.
@@ -99,9 +109,9 @@ impl Digests {
             }
             changes.insert(key, (action != Action::Remove).then(|| digest(&object)));
         }
-        for (key, hash) in changes {
-            match hash {
-                Some(hash) => self.0.insert(key, hash),
+        for (key, digest) in changes {
+            match digest {
+                Some(digest) => self.0.insert(key, digest),
                 None => self.0.remove(&key),
             };
         }
@@ -119,7 +129,7 @@ impl Digests {
 
     /// Returns the total size of the objects.
     pub fn bytes(&self) -> u64 {
-        self.0.values().map(|(bytes, _)| *bytes as u64).sum()
+        self.0.values().map(|digest| digest.bytes).sum()
     }
 
     /// Returns the number of objects in each table that has any.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::identity::DekHeaders;
 use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
-/// Suffixes of the `wal` and `snap` directories, newest layout first. Only that one is encrypted.
+/// Suffixes of the `wal` and `snap` directories, newest first. Only the newest is encrypted.
 const LAYOUTS: [&str; 3] = ["-v3-encrypted", "-v3", ""];
 /// The limit of a protobuf message, and so of a snapshot.
 const FILE_BYTES_MAX: u64 = 2 << 30;
@@ -55,7 +55,8 @@ pub fn is_swarm_directory(dir: &Path) -> bool {
 /// A directory of log segments or snapshots.
 pub(super) struct RaftFiles {
     pub dir: PathBuf,
-    /// The two hexadecimal numbers in each file's name, and its path, in ascending order.
+    /// The sequence number (of a segment) or term (of a snapshot), raft index and path of each
+    /// file, in ascending order.
     pub files: Vec<(u64, u64, PathBuf)>,
     /// The data keys, or `None` in an unencrypted layout.
     keys: Option<Vec<Dek>>,
@@ -94,6 +95,7 @@ impl RaftFiles {
     }
 }
 
+/// Splits a name of the form `HEX-HEX.extension` into its numbers.
 fn parse_name(path: PathBuf, extension: &str) -> Option<(u64, u64, PathBuf)> {
     let stem = path
         .file_name()?
@@ -121,7 +123,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Rejects an index or term that no cluster can reach, so that adding to it cannot overflow.
-pub(super) fn check_counter(value: u64) -> anyhow::Result<u64> {
+pub(super) fn check_index_or_term(value: u64) -> anyhow::Result<u64> {
     ensure!(value < 1 << 62, "index or term {value} is out of range");
     Ok(value)
 }

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::files::{self, Corruption, RaftFiles, check_counter};
+use super::files::{self, Corruption, RaftFiles, check_index_or_term};
 use swarm_manager::api::{raftpb, snappb};
 
 /// A decrypted snapshot. One authentication tag covers all of it, so it cannot be streamed.
@@ -49,9 +49,9 @@ fn decode(content: Vec<u8>) -> anyhow::Result<(raftpb::SnapshotMetadata, Vec<u8>
     );
     let snapshot = raftpb::Snapshot::decode(Bytes::from(file.data.unwrap_or_default()))?;
     let metadata = snapshot.metadata.unwrap_or_default();
-    check_counter(metadata.term())?;
+    check_index_or_term(metadata.term())?;
     ensure!(
-        check_counter(metadata.index())? > 0,
+        check_index_or_term(metadata.index())? > 0,
         "the snapshot is empty"
     );
     Ok((metadata, snapshot.data.unwrap_or_default()))

@@ -25,7 +25,9 @@ pub enum OnCorruption {
 /// The swarm directory of a stopped Engine manager.
 pub struct Source {
     pub identity: Identity,
+    /// The node's certificate and private key.
     pub pair: NodePair,
+    /// The unlock key, if the swarm is locked.
     pub kek: Kek,
     pub(super) path: PathBuf,
     pub(super) snapshot: Option<Snapshot>,
@@ -82,7 +84,7 @@ impl Source {
         let skipped = skipped.iter().map(|Corruption { file, reason, .. }| {
             format!("skipped the corrupt snapshot {}: {reason}", file.display())
         });
-        let mut warnings: Vec<String> = skipped.chain(scan.note.take()).collect();
+        let mut warnings: Vec<String> = skipped.chain(scan.warning.take()).collect();
         if let Some(corruption) = scan.corruption.take() {
             ensure!(
                 on_corruption == OnCorruption::Truncate && scan.owner.is_some(),

@@ -16,6 +16,7 @@ use swarm_manager::api::raftpb;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
 
+/// A corruption of a file at a random offset.
 #[derive(Debug, Clone)]
 enum Mutation {
     Flip(Index, u8),
@@ -107,7 +108,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
         let result = read();
         fs::write(&files[file], intact)?;
         match result {
-            Ok(found) => prop_assert_eq!(&found, &expected),
+            Ok(actual) => prop_assert_eq!(&actual, &expected),
             Err(error) => prop_assert!(error.is::<Corruption>(), "{:#}", error),
         }
     });
@@ -127,15 +128,15 @@ fn torn_write_keeps_all_earlier_entries() {
         fs::read(path).unwrap(),
         entries(&open(&writer).unwrap()).unwrap(),
     );
-    proptest!(cases(1), |(lost in vec(0..intact.len() / 512, 1..6))| {
+    proptest!(cases(1), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
         let mut torn = intact.clone();
-        for sector in lost {
+        for sector in lost_sectors {
             torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
         }
         fs::write(path, torn)?;
         let source = open(&writer).unwrap();
-        let found = entries(&source).unwrap();
-        prop_assert!(found.len() >= 3 && expected.starts_with(&found));
+        let actual = entries(&source).unwrap();
+        prop_assert!(actual.len() >= 3 && expected.starts_with(&actual));
         prop_assert!(source.scan.hard_state().term >= source.scan.last().term);
     });
 }
@@ -143,6 +144,7 @@ fn torn_write_keeps_all_earlier_entries() {
 proptest! {
     #![proptest_config(cases(10))]
 
+    /// Each write replaces some entries with two of a new term, and may start a new segment.
     #[test]
     fn overwritten_entries_are_dropped(writes in vec((0..4usize, any::<bool>()), 0..20)) {
         let mut writer = Writer::new(Cipher::Plain);
@@ -159,8 +161,8 @@ proptest! {
             }
         }
         writer.flush();
-        let found = entries(&open(&writer).unwrap()).unwrap();
-        prop_assert_eq!(found.iter().map(|entry| entry.term).collect::<Vec<_>>(), terms);
+        let actual = entries(&open(&writer).unwrap()).unwrap();
+        prop_assert_eq!(actual.iter().map(|entry| entry.term).collect::<Vec<_>>(), terms);
     }
 
     #[test]
@@ -178,10 +180,10 @@ proptest! {
         let store = Some(StoreSnapshot { configs: vec![config("a")], ..Default::default() });
         let snapshot = Snapshot { store, ..Default::default() }.encode_to_vec();
         writer.raw_snapshot(5, 2, mutate(in_snapshot, snapshot));
-        writer.entry(6, 2, &mutate(in_request, create("b", 0)));
+        writer.entry(6, 2, &mutate(in_request, create_config_request("b", 0)));
         writer.commit(6, 2);
         if let Some((kind, fields)) = record {
-            // Fields 1 to 3 of entries and markers are numbers too.
+            // A hard state is three numbers, so it also decodes as most other record types.
             let [term, vote, commit] = [0, 1, 2].map(|field| Some(fields[field]));
             writer.record(kind, &raftpb::HardState { term, vote, commit });
         }
@@ -194,7 +196,7 @@ proptest! {
     }
 }
 
-fn create(id: &str, byte: u8) -> Vec<u8> {
+fn create_config_request(id: &str, byte: u8) -> Vec<u8> {
     let mut config = config(id);
     config.spec.get_or_insert_default().data = vec![byte];
     request(StoreActionKind::StoreActionCreate, [Target::Config(config)])
@@ -202,7 +204,12 @@ fn create(id: &str, byte: u8) -> Vec<u8> {
 
 #[test]
 fn verification_finds_missing_extra_and_changed_objects() {
-    let [empty, one, two] = [Vec::new(), create("a", 1), create("a", 2)].map(|request| {
+    let [empty, one, two] = [
+        Vec::new(),
+        create_config_request("a", 1),
+        create_config_request("a", 2),
+    ]
+    .map(|request| {
         let mut digests = Digests::default();
         digests.apply(request.into()).unwrap();
         digests

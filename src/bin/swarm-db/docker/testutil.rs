@@ -22,6 +22,13 @@ use swarm_manager::identity::keys::dek;
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{Dek, Kek, KeyFile};
 
+/// Record types of etcd's write-ahead log.
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
+const CRC: i64 = 4;
+const SNAPSHOT_MARKER: i64 = 5;
+
 /// Unpacks a recording. `tests/data/docker-swarm/record` describes its contents.
 pub fn unpack(name: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
@@ -34,6 +41,7 @@ pub fn unpack(name: &str) -> TempDir {
     dir
 }
 
+/// Returns a config that is larger than a disk sector.
 pub fn config(id: &str) -> Config {
     let annotations = Some(Annotations {
         name: id.into(),
@@ -51,6 +59,7 @@ pub fn config(id: &str) -> Config {
     }
 }
 
+/// Encodes a transaction that applies one kind of action to all `targets`.
 pub fn request(kind: StoreActionKind, targets: impl IntoIterator<Item = Target>) -> Vec<u8> {
     let action = |target| StoreAction {
         action: kind.into(),
@@ -66,6 +75,7 @@ pub fn request(kind: StoreActionKind, targets: impl IntoIterator<Item = Target>)
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Cipher {
     Secretbox,
+    /// The cipher of FIPS mode.
     Fernet,
     /// The layout from before encryption at rest.
     Plain,
@@ -111,10 +121,12 @@ impl Writer {
         writer
     }
 
+    /// Returns the path of the swarm directory.
     pub fn source(&self) -> PathBuf {
         self.dir.path().join("swarm")
     }
 
+    /// Appends a framed and checksummed record to the last segment.
     pub fn record(&mut self, kind: i64, message: &impl Message) {
         let data = message.encode_to_vec();
         self.crc = crc32c::crc32c_append(self.crc, &data);
@@ -133,10 +145,11 @@ impl Writer {
             .extend([&word[..], &record, &[0; 8][..padding]].concat());
     }
 
+    /// Encrypts and appends a normal entry.
     pub fn entry(&mut self, index: u64, term: u64, data: &[u8]) {
         let data = Some(self.encrypt(data));
         self.record(
-            2,
+            ENTRY,
             &raftpb::Entry {
                 index: Some(index),
                 term: Some(term),
@@ -147,7 +160,7 @@ impl Writer {
     }
 
     /// Appends an entry that creates the config `id`.
-    pub fn create(&mut self, index: u64, term: u64, id: &str) {
+    pub fn create_config(&mut self, index: u64, term: u64, id: &str) {
         self.entry(
             index,
             term,
@@ -161,7 +174,7 @@ impl Writer {
     /// Appends a hard state with a vote for the owner.
     pub fn commit(&mut self, index: u64, term: u64) {
         self.record(
-            3,
+            HARD_STATE,
             &raftpb::HardState {
                 term: Some(term),
                 vote: Some(1),
@@ -208,7 +221,7 @@ impl Writer {
         let path = self.file("snap", term, index);
         let (index, term) = (Some(index), Some(term));
         self.record(
-            5,
+            SNAPSHOT_MARKER,
             &walpb::Snapshot {
                 index,
                 term,
@@ -251,11 +264,12 @@ impl Writer {
 
     fn begin_segment(&mut self, index: u64) {
         self.segment_path = self.file("wal", self.sequence, index);
-        self.record(4, &());
-        self.record(1, &self.members[0].clone());
+        self.record(CRC, &());
+        self.record(METADATA, &self.members[0].clone());
     }
 
-    fn file(&self, kind: &str, first: u64, second: u64) -> PathBuf {
+    /// Returns the path of a `wal` or `snap` file, and creates its directory.
+    fn file(&self, kind: &str, sequence_or_term: u64, index: u64) -> PathBuf {
         let layout = if self.cipher == Cipher::Plain {
             "v3"
         } else {
@@ -263,7 +277,7 @@ impl Writer {
         };
         let dir = self.source().join(format!("raft/{kind}-{layout}"));
         fs::create_dir_all(&dir).unwrap();
-        dir.join(format!("{first:016x}-{second:016x}.{kind}"))
+        dir.join(format!("{sequence_or_term:016x}-{index:016x}.{kind}"))
     }
 
     fn encrypt(&self, plain: &[u8]) -> Vec<u8> {

@@ -16,7 +16,7 @@ use raft::eraftpb::{Entry, HardState};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 
-use super::files::{Corruption, RaftFiles, check_counter, checked_size};
+use super::files::{Corruption, RaftFiles, check_index_or_term, checked_size};
 use swarm_manager::api::types::RaftMember;
 use swarm_manager::api::{raftpb, walpb};
 use swarm_manager::raft::convert::entry_from_wire;
@@ -59,7 +59,7 @@ pub(super) struct Location {
 /// The intact contents of the log after a snapshot.
 #[derive(Default)]
 pub(super) struct Scan {
-    /// The snapshot's position.
+    /// The snapshot's position, or zero without a snapshot.
     pub start: LogPosition,
     /// The member that wrote the log.
     pub owner: Option<RaftMember>,
@@ -67,8 +67,10 @@ pub(super) struct Scan {
     /// The fault at which the scan ended.
     pub corruption: Option<Corruption>,
     /// An anomaly at the end of the log that a crash explains.
-    pub note: Option<String>,
+    pub warning: Option<String>,
+    /// The last hard state record.
     state: raftpb::HardState,
+    /// The checksum of all records so far.
     crc: Option<u32>,
 }
 
@@ -150,12 +152,12 @@ impl Wal {
             while let Some((record, end)) = record_at(&content, offset)
                 && scan.advance_crc(&record)
             {
-                scan.add(&record, number, offset..end)
+                scan.add_record(&record, number, offset..end)
                     .map_err(|error| Corruption::at(&segment.path, offset, error))?;
                 offset = end;
             }
             let is_last = number + 1 == self.segments.len();
-            scan.note = segment
+            scan.warning = segment
                 .check_end(&content, offset, is_last)
                 .map_err(|error| Corruption::at(&segment.path, offset, error))?;
         }
@@ -185,7 +187,7 @@ impl Segment {
         Ok(content)
     }
 
-    /// Checks that the valid records may end at `offset`. Returns a note if that implies a crash.
+    /// Checks that the valid records may end at `offset`. Returns a warning if that implies a crash.
     ///
     /// etcd takes a short file or a zeroed sector for a torn write, and silently drops the rest of
     /// the log. An incomplete copy looks the same, so the rules here are stricter.
@@ -234,6 +236,7 @@ impl Segment {
 }
 
 impl Scan {
+    /// Returns the position of the last entry, or else of the snapshot.
     pub fn last(&self) -> LogPosition {
         LogPosition {
             index: self.start.index + self.entries.len() as u64,
@@ -244,7 +247,8 @@ impl Scan {
         }
     }
 
-    /// Returns the hard state, adjusted to the snapshot and entries, which are written before it.
+    /// Returns the hard state. etcd writes it after the snapshot and entries, so after a crash it
+    /// can lag behind them and is advanced to match.
     pub fn hard_state(&self) -> HardState {
         let (state, last) = (&self.state, self.last());
         HardState {
@@ -267,7 +271,7 @@ impl Scan {
         record.crc == Some(crc)
     }
 
-    fn add(
+    fn add_record(
         &mut self,
         record: &walpb::Record,
         segment: usize,
@@ -281,11 +285,11 @@ impl Scan {
             }
             ENTRY => {
                 let entry = raftpb::Entry::decode(record.data())?;
-                let (index, term) = (entry.index(), check_counter(entry.term())?);
+                let (index, term) = (entry.index(), check_index_or_term(entry.term())?);
                 let last = self.last().index;
                 ensure!(index <= last + 1, "entry {index} follows entry {last}");
-                let kept = index.saturating_sub(self.start.index + 1);
-                self.entries.truncate(usize::try_from(kept)?);
+                let preceding_entries = index.saturating_sub(self.start.index + 1);
+                self.entries.truncate(usize::try_from(preceding_entries)?);
                 if index > self.start.index {
                     self.entries.push(Location {
                         segment,
@@ -297,7 +301,7 @@ impl Scan {
             HARD_STATE => {
                 let state = raftpb::HardState::decode(record.data())?;
                 ensure!(
-                    check_counter(state.term())? >= self.state.term(),
+                    check_index_or_term(state.term())? >= self.state.term(),
                     "the term decreases"
                 );
                 self.state = state;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
 use swarm_manager::api::naming::{is_host_image, node_name};
@@ -21,12 +22,15 @@ const NAMES_MAX: usize = 50;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
+    /// Information only.
     Note,
     /// Blocks the migration unless it is forced.
     Risk,
+    /// Always blocks the migration.
     Blocker,
 }
 
+/// A problem, and the names of the objects that have it.
 #[derive(Serialize)]
 pub struct Finding {
     pub severity: Severity,
@@ -62,7 +66,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    fn services(&self, matches: impl Fn(&Service) -> bool) -> Vec<String> {
+    fn service_names(&self, matches: impl Fn(&Service) -> bool) -> Vec<String> {
         let services = self.services.iter().filter(|service| matches(service));
         services
             .map(|service| service.spec().annotations().name.clone())
@@ -100,13 +104,13 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
     findings.add(
         Severity::Blocker,
         "unreachable managers reduce the quorum margin",
-        nodes(state, is_unreachable),
+        node_names(state, is_unreachable),
         "Start or demote them.",
     );
     findings.add(
         Severity::Risk,
         "nodes that are down cannot learn the new manager addresses",
-        nodes(state, |node| {
+        node_names(state, |node| {
             node.status().state() == node_status::State::Down
         }),
         "Start or remove them, or they will have to leave and join again.",
@@ -130,7 +134,7 @@ pub fn check(direction: Direction, state: &State, inventory: &Inventory) -> Vec<
     findings.add(
         Severity::Note,
         "services mount the Docker socket",
-        inventory.services(|service| {
+        inventory.service_names(|service| {
             container(service).is_some_and(|spec| {
                 spec.mounts
                     .iter()
@@ -172,14 +176,18 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
     findings.add(
         Severity::Blocker,
         "services publish the port of a swarmd",
-        inventory.services(|service| addrs.iter().any(|addr| publishes(service, addr.port()))),
+        inventory.service_names(|service| {
+            addrs
+                .iter()
+                .any(|addr| publishes_port(service, addr.port()))
+        }),
         "Move swarmd or the services to another port.",
     );
     findings.add(
         Severity::Note,
         "every node must be able to reach",
         addrs.iter().map(ToString::to_string),
-        "Open these TCP ports in your firewalls first.",
+        "Open these TCP ports. No Engine is demoted until every worker has connected to one.",
     );
 }
 
@@ -199,26 +207,26 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         (engines < swarmds).then(|| format!("{engines} instead of {swarmds}")),
         "Pair each swarmd manager with an Engine, or promote other Engines.",
     );
-    let is_promoted = |id: &str| state.paired_workers().any(|engine| engine.id == id);
+    let will_be_promoted = |id: &str| state.paired_workers().any(|engine| engine.id == id);
     findings.add(
         Severity::Risk,
         "swarmd occupies port 2377, which its Engine will need",
-        nodes(state, |node| {
-            pair::engine_id(node).is_some_and(is_promoted)
+        node_names(state, |node| {
+            pair::engine_id(node).is_some_and(will_be_promoted)
                 && raft_addr(node).is_some_and(|addr| addr.port() == ENGINE_PORT)
         }),
         "On one manager at a time, move swarmd to another port and then restart dockerd.",
     );
     findings.add(
-        Severity::Note,
-        "Engines will dial the address that they joined through",
-        state.paired_workers().map(node_name),
-        "If that manager has moved or left since dockerd started, restart dockerd first.",
+        Severity::Risk,
+        "Engines would be cut off, because no manager has the address that they joined through",
+        stranded_engines(state),
+        "Restart dockerd on these hosts, or redirect the address (see docs/migration.md).",
     );
     findings.add(
         Severity::Blocker,
         "services publish port 2377",
-        inventory.services(|service| publishes(service, ENGINE_PORT)),
+        inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
     );
     let root_key = state
@@ -236,14 +244,15 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     findings.add(
         Severity::Blocker,
         "Engines cannot schedule process tasks",
-        inventory
-            .services(|service| container(service).is_some_and(|spec| is_host_image(&spec.image))),
+        inventory.service_names(|service| {
+            container(service).is_some_and(|spec| is_host_image(&spec.image))
+        }),
         "Remove these services.",
     );
     findings.add(
         Severity::Blocker,
         "Engines would schedule containers on swarmd workers",
-        nodes(state, |node| {
+        node_names(state, |node| {
             is_swarmd(node)
                 && !is_manager(node)
                 && node.spec().availability() == Availability::Active
@@ -252,7 +261,38 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     );
 }
 
-fn nodes(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
+/// Returns the Engines whose [`pair::join_addr`] would not respond after their promotion, each as
+/// "name (address)". An Engine retries, so another Engine that can join first will do.
+fn stranded_engines(state: &State) -> Vec<String> {
+    let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
+    let mut engines: Vec<_> = state.paired_workers().collect();
+    while let Some(position) = engines
+        .iter()
+        .position(|engine| can_join(engine, &manager_addrs))
+    {
+        let host = state
+            .paired_swarmd(engines.remove(position))
+            .and_then(raft_addr);
+        manager_addrs.extend(host.map(|host| SocketAddr::new(host.ip(), ENGINE_PORT)));
+    }
+    let describe = |engine| {
+        Some(format!(
+            "{} ({})",
+            node_name(engine),
+            pair::join_addr(engine)?
+        ))
+    };
+    engines.into_iter().filter_map(describe).collect()
+}
+
+fn can_join(engine: &Node, manager_addrs: &[SocketAddr]) -> bool {
+    pair::join_addr(engine).is_none_or(|join_addr| {
+        let mut resolved = join_addr.to_socket_addrs().into_iter().flatten();
+        resolved.any(|addr| manager_addrs.contains(&addr))
+    })
+}
+
+fn node_names(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {
     state
         .nodes
         .iter()
@@ -268,7 +308,7 @@ fn container(service: &Service) -> Option<&ContainerSpec> {
     }
 }
 
-fn publishes(service: &Service, port: u16) -> bool {
+fn publishes_port(service: &Service, port: u16) -> bool {
     let mut ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports.any(|config| {
         config.protocol() == Protocol::Tcp && config.published_port == u32::from(port)

@@ -38,17 +38,19 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn connect(swarmd: &Path, engine: &Path) -> anyhow::Result<Client> {
-        let (channel, is_swarmd) = match control_socket(swarmd).await {
-            Ok(channel) => (channel, true),
-            Err(_) => {
-                let channel = engine_control_socket(engine).await.with_context(|| {
-                    format!("cannot reach swarmd at {} or a Docker Engine manager; run this as root on a manager", swarmd.display())
-                });
-                (channel?, false)
-            }
-        };
-        Ok(Client { channel, is_swarmd })
+    pub async fn connect(swarmd_socket: &Path, engine_socket: &Path) -> anyhow::Result<Client> {
+        if let Ok(channel) = control_socket(swarmd_socket).await {
+            return Ok(Client {
+                channel,
+                is_swarmd: true,
+            });
+        }
+        let channel = engine_control_socket(engine_socket).await.with_context(|| format!(
+                "cannot reach swarmd at {} or a Docker Engine manager; run this as root on a manager", swarmd_socket.display()))?;
+        Ok(Client {
+            channel,
+            is_swarmd: false,
+        })
     }
 
     pub fn admin(&self) -> AdminClient<Channel> {
@@ -112,6 +114,8 @@ impl Client {
         })
     }
 
+    /// Lists the fields of a newer Engine. A `swarmd` scans its own store; the objects of an Engine
+    /// are fetched without decoding, which would drop those fields.
     async fn unknown_fields(&self) -> anyhow::Result<Vec<String>> {
         if self.is_swarmd {
             let response = self
@@ -140,7 +144,7 @@ impl Client {
     /// Requests the change that `step` needs, if any. Repeating it is harmless.
     pub async fn perform(&self, step: &Step, state: &State) -> anyhow::Result<()> {
         match step {
-            Step::Lead => {
+            Step::TakeLeadership => {
                 self.migration()?
                     .request_leadership(RequestLeadershipRequest {})
                     .await?;
@@ -164,7 +168,10 @@ impl Client {
                     self.demote(node.clone()).await?;
                 }
             }
-            Step::Start(_) | Step::AwaitPairs | Step::AwaitWorkers | Step::AwaitManagers => {}
+            Step::StartSwarmd(_)
+            | Step::AwaitPairs
+            | Step::AwaitDemotions
+            | Step::AwaitPromotions => {}
         }
         Ok(())
     }

@@ -20,9 +20,9 @@ use swarm_manager::cli::passphrase::PassphraseArgs;
 use crate::cluster::backup;
 use checks::{Finding, Severity};
 use client::Client;
-use steps::{Direction, State, Step};
+use steps::{Direction, Risks, State, Step};
 
-/// Also the delay before each step, in which agents receive the current list of managers.
+/// The delay before each attempt at a step. It also lets agents receive the new list of managers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a step reports what it is waiting for.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -76,6 +76,16 @@ struct RunArgs {
     timeout: humantime::Duration,
 }
 
+impl RunArgs {
+    fn risks(&self) -> Risks {
+        if self.force {
+            Risks::Accept
+        } else {
+            Risks::Reject
+        }
+    }
+}
+
 pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<()> {
     let direction = match args.command {
         Command::Plan { revert: false } | Command::Run(_) => Direction::ToSwarmd,
@@ -86,7 +96,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         engine_socket: &args.engine_control_socket,
         direction,
     };
-    let (client, state) = migration.observe().await?;
+    let (client, state) = migration.read_state().await?;
     let steps = state.steps(direction);
     let findings = if steps.is_empty() {
         Vec::new()
@@ -95,13 +105,13 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     };
     let (Command::Run(args) | Command::Revert(args)) = &args.command else {
         print_plan(format, direction, &steps, &findings)?;
-        return ensure_unblocked(&findings, false);
+        return ensure_unblocked(&findings, Risks::Reject);
     };
     for finding in &findings {
         eprintln!("{finding}");
     }
-    ensure_unblocked(&findings, args.force)?;
-    if let Some(step @ Step::Start(_)) = steps.first()
+    ensure_unblocked(&findings, args.risks())?;
+    if let Some(step @ Step::StartSwarmd(_)) = steps.first()
         && !args.force
     {
         bail!("cannot migrate yet: {step} (see docs/migration.md)");
@@ -127,7 +137,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         )
         .await?;
     }
-    migration.drive(args).await
+    migration.run_steps(args).await
 }
 
 fn print_plan(
@@ -152,10 +162,10 @@ fn print_plan(
         .try_for_each(|finding| print_text(&format!("{finding}\n")))
 }
 
-fn ensure_unblocked(findings: &[Finding], force: bool) -> anyhow::Result<()> {
+fn ensure_unblocked(findings: &[Finding], risks: Risks) -> anyhow::Result<()> {
     match findings.iter().map(|finding| finding.severity).max() {
         Some(Severity::Blocker) => bail!("cannot migrate: resolve the blockers first"),
-        Some(Severity::Risk) if !force => {
+        Some(Severity::Risk) if risks == Risks::Reject => {
             bail!("cannot migrate: resolve the risks, or accept them with --force")
         }
         _ => Ok(()),
@@ -169,16 +179,18 @@ struct Migration<'a> {
 }
 
 impl Migration<'_> {
-    /// Connects again, because either manager on this host may have started or stopped.
-    async fn observe(&self) -> anyhow::Result<(Client, State)> {
+    /// Reads the cluster over a new connection, because `swarmd` or the Engine on this host may
+    /// have become or ceased to be a manager.
+    async fn read_state(&self) -> anyhow::Result<(Client, State)> {
         let client = Client::connect(self.socket, self.engine_socket).await?;
         let state = client.state().await?;
         Ok((client, state))
     }
 
-    async fn drive(&self, args: &RunArgs) -> anyhow::Result<()> {
+    /// Performs the remaining steps, or only the first with `--step`.
+    async fn run_steps(&self, args: &RunArgs) -> anyhow::Result<()> {
         let mut current = None;
-        while let Some(next) = self.complete(current.as_ref(), args).await? {
+        while let Some(next) = self.complete_step(current.as_ref(), args).await? {
             if args.step && current.is_some() {
                 return Ok(print_text(&format!("Next step: {next}.\n"))?);
             }
@@ -188,13 +200,17 @@ impl Migration<'_> {
         Ok(print_text(&format!("Done: {}.\n", self.direction.goal()))?)
     }
 
-    /// Works on `step` until it is no longer the first, and returns the one that is.
-    async fn complete(&self, step: Option<&Step>, args: &RunArgs) -> anyhow::Result<Option<Step>> {
+    /// Repeats `step` until it is done, and returns the next step. Given `None`, returns the first.
+    async fn complete_step(
+        &self,
+        step: Option<&Step>,
+        args: &RunArgs,
+    ) -> anyhow::Result<Option<Step>> {
         let (started, timeout) = (Instant::now(), *args.timeout);
-        let mut reported = String::new();
+        let mut last_reason = String::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let attempt = tokio::time::timeout(timeout, self.attempt(step, args.force)).await;
+            let attempt = tokio::time::timeout(timeout, self.attempt(step, args.risks())).await;
             let reason = match attempt.context("the manager does not respond") {
                 Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
                 Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
@@ -204,23 +220,28 @@ impl Migration<'_> {
                 started.elapsed() < timeout,
                 "timed out: {reason}; repeat the command to continue"
             );
-            if started.elapsed() > QUIET_PERIOD && reason != reported {
+            if started.elapsed() > QUIET_PERIOD && reason != last_reason {
                 eprintln!("waiting: {reason}");
-                reported = reason;
+                last_reason = reason;
             }
         }
     }
 
     /// Returns the first remaining step, after performing it if it is `expected`.
-    async fn attempt(&self, expected: Option<&Step>, force: bool) -> anyhow::Result<Option<Step>> {
-        let (client, state) = self.observe().await?;
+    async fn attempt(&self, expected: Option<&Step>, risks: Risks) -> anyhow::Result<Option<Step>> {
+        let (client, state) = self.read_state().await?;
         let mut steps = state.steps(self.direction).into_iter();
-        let next = steps.find(|step| !(force && matches!(step, Step::Start(_))));
+        let next =
+            steps.find(|step| !(risks == Risks::Accept && matches!(step, Step::StartSwarmd(_))));
         if let Some(step) = expected
             && next.as_ref() == expected
         {
-            state.ensure_settled(force)?;
+            state.ensure_managers_healthy()?;
+            state.ensure_connected(risks)?;
             client.perform(step, &state).await?;
+        } else if expected.is_some() && next.is_none() {
+            // The last step must not have cut off a node either.
+            state.ensure_connected(risks)?;
         }
         Ok(next)
     }

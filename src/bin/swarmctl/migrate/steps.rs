@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use swarm_manager::api::admin::StatusResponse;
 use swarm_manager::api::naming::{is_docker_engine, node_name};
 use swarm_manager::api::pair;
@@ -13,6 +13,14 @@ use swarm_manager::api::types::{Node, NodeRole, node_status};
 /// The number of entries by which a member may trail the commit index and count as caught up.
 const LAG_MAX: u64 = 100;
 
+/// The handling of conditions that `--force` overrides.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Risks {
+    Reject,
+    Accept,
+}
+
+/// The kind of manager that a migration ends with.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Direction {
     ToSwarmd,
@@ -20,6 +28,7 @@ pub enum Direction {
 }
 
 impl Direction {
+    /// Describes the state after the last step.
     pub fn goal(self) -> &'static str {
         match self {
             Direction::ToSwarmd => "all managers run swarmd",
@@ -32,13 +41,13 @@ impl Direction {
 #[derive(Debug, PartialEq)]
 pub enum Step {
     /// The only step that is left to the operator.
-    Start(String),
-    Lead,
+    StartSwarmd(String),
+    TakeLeadership,
     AwaitPairs,
     DemoteEngines(Vec<String>),
-    AwaitWorkers,
+    AwaitDemotions,
     PromoteEngines(Vec<String>),
-    AwaitManagers,
+    AwaitPromotions,
     DemoteSwarmd {
         id: String,
         name: String,
@@ -49,10 +58,10 @@ impl Step {
     /// Returns the likely reason why the step has not taken effect yet.
     pub fn delay_reason(&self) -> &'static str {
         match self {
-            Step::Start(_) | Step::AwaitPairs => {
+            Step::StartSwarmd(_) | Step::AwaitPairs => {
                 "not all Engines are paired; each swarmd needs --pair-engine"
             }
-            Step::AwaitWorkers | Step::AwaitManagers => {
+            Step::AwaitDemotions | Step::AwaitPromotions => {
                 "an Engine has not changed its role; see the log of dockerd"
             }
             _ => "the change has not taken effect yet",
@@ -63,18 +72,19 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Step::Start(name) => write!(f, "start a swarmd manager on {name}"),
-            Step::Lead => write!(f, "move leadership to the swarmd on this host"),
+            Step::StartSwarmd(name) => write!(f, "start a swarmd manager on {name}"),
+            Step::TakeLeadership => write!(f, "move leadership to the swarmd on this host"),
             Step::AwaitPairs => write!(f, "pair each Engine manager with its swarmd"),
             Step::DemoteEngines(names) => write!(f, "demote the Engine on {}", names.join(", ")),
-            Step::AwaitWorkers => write!(f, "wait for the Engines to renew their certificates"),
+            Step::AwaitDemotions => write!(f, "wait for the Engines to renew their certificates"),
             Step::PromoteEngines(names) => write!(f, "promote the Engine on {}", names.join(", ")),
-            Step::AwaitManagers => write!(f, "wait for the Engines to join the raft group"),
+            Step::AwaitPromotions => write!(f, "wait for the Engines to join the raft group"),
             Step::DemoteSwarmd { name, .. } => write!(f, "demote {name}"),
         }
     }
 }
 
+/// The cluster as seen from this host.
 pub struct State {
     pub nodes: Vec<Node>,
     /// The status of this host's `swarmd`, if it is a running manager.
@@ -82,6 +92,7 @@ pub struct State {
 }
 
 impl State {
+    /// Returns the remaining steps in order.
     pub fn steps(&self, direction: Direction) -> Vec<Step> {
         match direction {
             Direction::ToSwarmd => self.steps_to_swarmd(),
@@ -93,22 +104,27 @@ impl State {
         let mut steps = Vec::new();
         let engines: Vec<_> = self.engine_managers().map(node_name).collect();
         if !engines.is_empty() {
-            let (pending, alone): (Vec<_>, Vec<_>) = self
+            let (with_swarmd, without_swarmd): (Vec<_>, Vec<_>) = self
                 .engine_managers()
                 .filter(|engine| !self.is_paired(engine))
                 .partition(|engine| self.has_swarmd_on_host(engine));
-            steps.extend(alone.into_iter().map(node_name).map(Step::Start));
-            steps.extend(self.lead());
-            steps.extend((!pending.is_empty()).then_some(Step::AwaitPairs));
+            steps.extend(
+                without_swarmd
+                    .into_iter()
+                    .map(node_name)
+                    .map(Step::StartSwarmd),
+            );
+            steps.extend(self.leadership_step());
+            steps.extend((!with_swarmd.is_empty()).then_some(Step::AwaitPairs));
             steps.push(Step::DemoteEngines(engines));
         }
-        let has_old_certificate = |node: &Node| {
+        let has_manager_certificate = |node: &Node| {
             is_docker_engine(node)
                 && node.status().state() != node_status::State::Down
                 && node.certificate().role() == NodeRole::Manager
         };
-        if !steps.is_empty() || self.nodes.iter().any(has_old_certificate) {
-            steps.push(Step::AwaitWorkers);
+        if !steps.is_empty() || self.nodes.iter().any(has_manager_certificate) {
+            steps.push(Step::AwaitDemotions);
         }
         steps
     }
@@ -121,7 +137,7 @@ impl State {
         }
         let workers: Vec<_> = self.paired_workers().map(node_name).collect();
         if !workers.is_empty() {
-            steps.extend(self.lead());
+            steps.extend(self.leadership_step());
             steps.push(Step::PromoteEngines(workers));
         }
         if !steps.is_empty()
@@ -129,7 +145,7 @@ impl State {
                 .engine_managers()
                 .any(|node| node.manager_status.is_none())
         {
-            steps.push(Step::AwaitManagers);
+            steps.push(Step::AwaitPromotions);
         }
         // A demotion in progress comes first, and the manager that serves this command last.
         swarmds.sort_by_key(|node| (is_desired_manager(node), self.is_local(node)));
@@ -140,27 +156,31 @@ impl State {
         steps
     }
 
-    fn lead(&self) -> Option<Step> {
+    fn leadership_step(&self) -> Option<Step> {
         self.local
             .as_ref()
             .is_none_or(|local| !local.is_leader)
-            .then_some(Step::Lead)
+            .then_some(Step::TakeLeadership)
     }
 
-    /// Fails while a change could cost the quorum, or leave a node without a known manager. `force`
-    /// skips the workers.
-    pub fn ensure_settled(&self, force: bool) -> anyhow::Result<()> {
-        for node in self.nodes.iter().filter(|node| !force || is_manager(node)) {
-            let name = node_name(node);
-            ensure!(!is_unreachable(node), "manager {name} is unreachable");
-            ensure!(
-                node.description.is_none()
-                    || matches!(
-                        node.status().state(),
-                        node_status::State::Ready | node_status::State::Down
-                    ),
-                "node {name} has not reconnected"
-            );
+    /// Fails if a node is disconnected. Accepting risks skips workers and nodes that are down.
+    pub fn ensure_connected(&self, risks: Risks) -> anyhow::Result<()> {
+        // A node without a description has never connected.
+        for node in self.nodes.iter().filter(|node| node.description.is_some()) {
+            match (node.status().state(), risks) {
+                (node_status::State::Ready, _) | (node_status::State::Down, Risks::Accept) => {}
+                (_, Risks::Accept) if !is_manager(node) => {}
+                (node_status::State::Down, _) => bail!("node {} is down", node_name(node)),
+                _ => bail!("node {} has not reconnected", node_name(node)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails while a membership change could cost the quorum.
+    pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
+        if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
+            bail!("manager {} is unreachable", node_name(node));
         }
         if let Some(leader) = self.local.as_ref().filter(|local| local.is_leader) {
             for member in &leader.members {
@@ -207,16 +227,21 @@ impl State {
     }
 
     fn is_paired(&self, engine: &Node) -> bool {
-        pair::swarmd_id(engine).is_some_and(|id| {
-            self.swarmd_managers().any(|swarmd| {
-                swarmd.id == id
-                    && is_desired_manager(swarmd)
-                    && pair::engine_id(swarmd) == Some(&engine.id)
-            })
+        self.paired_swarmd(engine).is_some()
+    }
+
+    /// Returns the `swarmd` manager that an Engine is paired with, unless it is being demoted.
+    pub fn paired_swarmd(&self, engine: &Node) -> Option<&Node> {
+        let id = pair::swarmd_id(engine)?;
+        self.swarmd_managers().find(|swarmd| {
+            swarmd.id == id
+                && is_desired_manager(swarmd)
+                && pair::engine_id(swarmd) == Some(&engine.id)
         })
     }
 
-    /// Predicts a pair, which is recorded only once a `swarmd` leads.
+    /// Returns whether a `swarmd` manager has the Engine's IP address. This predicts a pair, which
+    /// is recorded only once a `swarmd` leads.
     fn has_swarmd_on_host(&self, engine: &Node) -> bool {
         raft_addr(engine).is_some_and(|engine| {
             self.swarmd_managers()
@@ -230,6 +255,7 @@ pub fn is_swarmd(node: &Node) -> bool {
     node.description.is_some() && !is_docker_engine(node)
 }
 
+/// Returns whether a node is a manager, is being promoted or is still being demoted.
 pub fn is_manager(node: &Node) -> bool {
     node.role() == NodeRole::Manager || is_desired_manager(node) || node.manager_status.is_some()
 }

@@ -8,7 +8,7 @@ use swarm_manager::api::types::*;
 use super::checks::{Inventory, check};
 use super::ensure_unblocked;
 use super::steps::Direction::{self, ToEngines, ToSwarmd};
-use super::steps::{State, Step};
+use super::steps::{Risks, State, Step};
 
 fn manager(name: &str, version: &str, addr: &str) -> Node {
     let mut node = Node {
@@ -29,8 +29,9 @@ fn manager(name: &str, version: &str, addr: &str) -> Node {
     node
 }
 
-/// Returns two pairs whose four nodes are all managers, as seen by the leader `s1`.
-fn mixed() -> State {
+/// Returns four managers as seen by the leader `s1`: the Engines `e1` and `e2`, paired with the
+/// `swarmd` nodes `s1` and `s2`.
+fn mixed_group() -> State {
     let nodes = (1..=2).flat_map(|host| {
         let mut engine = manager(&format!("e{host}"), "26.1", &format!("10.0.0.{host}:2377"));
         let mut swarmd = manager(
@@ -61,7 +62,7 @@ fn demote(node: &mut Node) {
     node.manager_status = None;
 }
 
-fn next(state: &State, direction: Direction) -> String {
+fn next_step(state: &State, direction: Direction) -> String {
     state.steps(direction)[0].to_string()
 }
 
@@ -74,54 +75,68 @@ fn findings(direction: Direction, state: &State, inventory: &Inventory) -> Vec<S
 
 #[test]
 fn engines_are_demoted_only_when_all_are_paired() {
-    let mut state = mixed();
+    let mut state = mixed_group();
     node(&mut state, "e1").manager_status = None;
-    assert_eq!(next(&state, ToSwarmd), "demote the Engine on e1, e2");
+    assert_eq!(next_step(&state, ToSwarmd), "demote the Engine on e1, e2");
     pair::unlink(node(&mut state, "e2"));
     assert_eq!(state.steps(ToSwarmd)[0], Step::AwaitPairs);
     state.local = None;
-    assert_eq!(state.steps(ToSwarmd)[0], Step::Lead);
+    assert_eq!(state.steps(ToSwarmd)[0], Step::TakeLeadership);
     demote(node(&mut state, "s2"));
-    assert_eq!(next(&state, ToSwarmd), "start a swarmd manager on e2");
+    assert_eq!(next_step(&state, ToSwarmd), "start a swarmd manager on e2");
 }
 
 #[test]
 fn swarmd_is_demoted_only_when_all_engines_have_joined() {
-    let mut state = mixed();
-    assert_eq!(next(&state, ToEngines), "demote s2");
+    let mut state = mixed_group();
+    assert_eq!(next_step(&state, ToEngines), "demote s2");
     node(&mut state, "e1").manager_status = None;
-    assert_eq!(state.steps(ToEngines)[0], Step::AwaitManagers);
+    assert_eq!(state.steps(ToEngines)[0], Step::AwaitPromotions);
     demote(node(&mut state, "e2"));
-    assert_eq!(next(&state, ToEngines), "promote the Engine on e2");
+    assert_eq!(next_step(&state, ToEngines), "promote the Engine on e2");
 }
 
 #[test]
-fn steps_wait_for_lagging_members_and_disconnected_nodes() {
-    let mut state = mixed();
-    state.ensure_settled(false).unwrap();
+fn steps_wait_for_lagging_members() {
+    let mut state = mixed_group();
+    state.ensure_managers_healthy().unwrap();
     state
         .local
         .as_mut()
         .unwrap()
         .members
         .push(MemberStatus::default());
-    assert!(state.ensure_settled(false).is_err());
+    assert!(state.ensure_managers_healthy().is_err());
+}
 
-    let mut state = mixed();
+#[test]
+fn steps_wait_for_disconnected_nodes() {
+    let mut state = mixed_group();
+    state.ensure_connected(Risks::Reject).unwrap();
     node(&mut state, "e2").status = None;
-    assert!(state.ensure_settled(false).is_err());
+    assert!(state.ensure_connected(Risks::Accept).is_err());
+
+    demote(node(&mut state, "e2"));
+    for status in [node_status::State::Unknown, node_status::State::Down] {
+        node(&mut state, "e2")
+            .status
+            .get_or_insert_default()
+            .set_state(status);
+        assert!(state.ensure_connected(Risks::Reject).is_err());
+        state.ensure_connected(Risks::Accept).unwrap();
+    }
 }
 
 #[test]
 fn force_accepts_risks_but_not_blockers() {
-    let mut state = mixed();
+    let mut state = mixed_group();
     let mut inventory = Inventory {
         unknown_fields: vec!["field 99".into()],
         ..Default::default()
     };
     let risky = check(ToSwarmd, &state, &inventory);
-    assert!(ensure_unblocked(&risky, false).is_err());
-    assert!(ensure_unblocked(&risky, true).is_ok());
+    assert!(ensure_unblocked(&risky, Risks::Reject).is_err());
+    assert!(ensure_unblocked(&risky, Risks::Accept).is_ok());
 
     let mut service = Service::default();
     service
@@ -142,7 +157,7 @@ fn force_accepts_risks_but_not_blockers() {
     inventory.volumes.push("data".into());
     (inventory.cluster.id, inventory.cluster.fips) = ("c".into(), true);
     node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
-    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), true).is_err());
+    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), Risks::Accept).is_err());
     assert_eq!(
         findings(ToSwarmd, &state, &inventory),
         [
@@ -158,19 +173,39 @@ fn force_accepts_risks_but_not_blockers() {
 
 #[test]
 fn revert_needs_engines_with_a_free_port() {
-    let (mut state, inventory) = (mixed(), Inventory::default());
+    let (mut state, inventory) = (mixed_group(), Inventory::default());
     node(&mut state, "s1").manager_status = node(&mut state, "e1").manager_status.clone();
     demote(node(&mut state, "e1"));
     assert_eq!(
         findings(ToEngines, &state, &inventory),
-        [
-            "Risk: swarmd occupies port 2377, which its Engine will need: s1",
-            "Note: Engines will dial the address that they joined through: e1"
-        ]
+        ["Risk: swarmd occupies port 2377, which its Engine will need: s1",]
     );
     state.nodes.retain(|node| node.id.starts_with('s'));
     assert_eq!(
         findings(ToEngines, &state, &inventory),
         ["Blocker: fewer managers would remain: 0 instead of 2"]
     );
+}
+
+#[test]
+fn revert_finds_engines_whose_join_address_would_not_respond() {
+    let (e1, e2, s2) = ("10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.2:2378");
+    let former_manager = "10.0.0.9:2377";
+    // The join addresses of e1 and e2, and the Engines that would be cut off.
+    for (join_addrs, expected) in [
+        ([None, Some(e1)], vec![]),
+        ([Some(e2), Some(s2)], vec![]),
+        ([Some(e1), None], vec!["e1"]),
+        ([Some(e2), Some(e1)], vec!["e1", "e2"]),
+        ([Some(former_manager), Some(e1)], vec!["e1", "e2"]),
+    ] {
+        let (mut state, mut engines) = (mixed_group(), vec!["e1", "e2"]);
+        for (id, addr) in engines.iter().zip(join_addrs) {
+            demote(node(&mut state, id));
+            pair::set_join_addr(node(&mut state, id), addr);
+        }
+        let report = findings(ToEngines, &state, &Inventory::default()).concat();
+        engines.retain(|id| report.contains(id));
+        assert_eq!(engines, expected, "{join_addrs:?}");
+    }
 }

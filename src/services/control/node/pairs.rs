@@ -20,9 +20,14 @@ pub(super) fn create(
 ) -> ControlResult<()> {
     let mut swarmd = fetch_mut::<Node>(tx, "node", manager_id)?;
     let mut engine = fetch_mut::<Node>(tx, "node", &request.engine_id)?;
+    let join_addr = Some(request.join_addr.as_str()).filter(|addr| !addr.is_empty());
     // A node update by an Engine leader erases one side of the record.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
+        if pair::join_addr(&engine) != join_addr {
+            pair::set_join_addr(&mut engine, join_addr);
+            tx.update(engine)?;
+        }
         return Ok(());
     }
     if swarmd.role() != NodeRole::Manager {
@@ -62,6 +67,7 @@ pub(super) fn create(
         dissolve(tx, &mut engine)?;
     }
     pair::link(&mut swarmd, &mut engine);
+    pair::set_join_addr(&mut engine, join_addr);
     tx.update(swarmd)?;
     tx.update(engine)?;
     Ok(())

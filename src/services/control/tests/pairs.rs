@@ -24,7 +24,7 @@ async fn cluster() -> Fixture {
 async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
     let mut request = Request::new(PairEngineRequest {
         engine_id: engine.into(),
-        activate: false,
+        ..Default::default()
     });
     request.extensions_mut().insert(Caller {
         node_id: caller.into(),

@@ -33,7 +33,7 @@ enum Presence {
     /// A registration is in progress, and there is no session yet.
     #[default]
     Registering,
-    /// Loaded from the store and not registered in this term.
+    /// Expected to register: loaded from the store, or disconnected by this leader.
     Unknown,
     Registered(Arc<LiveSession>),
     /// The heartbeat expired in this or an earlier term.
@@ -345,6 +345,23 @@ impl Registry {
             let key = self.entry_key(node_id);
             self.set_presence(&key, Presence::Orphaned);
             self.set_deadline(&key, None);
+        }
+    }
+
+    /// Returns the node's session, if the node has a stream open on it.
+    pub fn connected_session(&self, node_id: &str) -> Option<&LiveSession> {
+        match &self.entries.get(node_id)?.presence {
+            Presence::Registered(session) if session.has_streams() => Some(session),
+            _ => None,
+        }
+    }
+
+    /// Ends a node's session. The node keeps its deadline and may register again at once.
+    pub fn disconnect(&mut self, node_id: &str) {
+        self.end_session(node_id, EndReason::Replaced);
+        self.set_presence(node_id, Presence::Unknown);
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.accepted_at = None;
         }
     }
 

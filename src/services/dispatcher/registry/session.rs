@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::ids;
@@ -12,7 +13,7 @@ use crate::services::dispatcher::error::DispatcherError;
 /// The reason a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndReason {
-    /// The node registered again.
+    /// The node registered again, or must do so.
     Replaced,
     /// The heartbeat timed out.
     Expired,
@@ -38,6 +39,8 @@ pub struct LiveSession {
     pub node_id: Arc<str>,
     /// 25 random characters, never stored.
     pub id: String,
+    /// The node ID of the manager that forwarded the latest `Session` call, if one did.
+    pub forwarded_by: Mutex<Option<String>>,
     ended: CancellationToken,
     reason: OnceLock<EndReason>,
     streams: AtomicUsize,
@@ -48,6 +51,7 @@ impl LiveSession {
         LiveSession {
             node_id,
             id: ids::new_id(),
+            forwarded_by: Mutex::default(),
             ended: CancellationToken::new(),
             reason: OnceLock::new(),
             streams: AtomicUsize::new(0),

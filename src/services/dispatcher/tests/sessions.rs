@@ -54,6 +54,33 @@ async fn each_registration_gets_new_session() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn session_is_ended_until_it_avoids_the_given_managers() {
+    let world = World::leading(Settings::default(), READY).await;
+    let has_moved = || world.dispatcher.move_session_off("n1", &["engine".into()]);
+    assert!(!has_moved());
+    // More registrations than the rate limit allows.
+    for _ in 0..5 {
+        let mut request = from("n1", SessionRequest::default());
+        request
+            .extensions_mut()
+            .get_mut::<Caller>()
+            .unwrap()
+            .forwarded_by = Some("engine".into());
+        let mut feed = world
+            .dispatcher
+            .session(request)
+            .await
+            .unwrap()
+            .into_inner();
+        assert!(!has_moved());
+        read_to_end(&mut feed).await;
+    }
+    let (session_id, _feed) = world.register("n1").await;
+    assert!(has_moved());
+    world.heartbeat("n1", &session_id).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn registrations_are_rate_limited() {
     let world = World::leading(Settings::default(), READY).await;
     for _ in 0..3 {

@@ -1,9 +1,11 @@
 //! The manager's side of a migration from and to Docker Engine managers.
 //!
-//! An Engine leader does not know about pairs, so it would evict the `node.role == manager` tasks
+//! An Engine leader does not know about [`pair`]s, and would evict the `node.role == manager` tasks
 //! of a paired Engine that is a worker. Engines therefore change their roles in one transaction:
 //! after the last has left the raft group, and before the first joins it. If a demotion is
 //! interrupted, the Engines that were removed are still managers and rejoin by themselves.
+
+mod requests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +20,17 @@ use super::members::engine_manager;
 use super::server::store_status;
 use crate::api::admin::migration_server::{Migration, MigrationServer};
 use crate::api::admin::*;
-use crate::api::naming::is_docker_engine;
+use crate::api::naming::{is_docker_engine, node_name};
 use crate::api::pair;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{Node, NodeRole};
+use crate::api::types::{Node, NodeRole, node_status};
 use crate::api::unknown::UnknownFields;
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::Handle;
 use crate::runtime::blocking;
 use crate::storage::{By, Store, StoreError, Tx};
+pub(crate) use requests::reject_unknown_fields;
 
 /// The wait for a removed Engine to stop its manager. After 16 s as a manager outside the group,
 /// an Engine starts to renew its certificate, and after 32 s it rejoins.
@@ -36,6 +39,8 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
 /// up to 8 s for each address that it tries, which can exceed the heartbeat timeout.
 const RECONNECT_GRACE: Duration = Duration::from_secs(90);
+/// The most nodes that an error names.
+const NAMES_MAX: usize = 10;
 
 /// The `Migration` gRPC service. As a leader service, it reports unknown fields before any other
 /// service can rewrite them.
@@ -66,21 +71,54 @@ impl MigrationService {
         .await
     }
 
+    /// Moves the workers' sessions off the Engine managers, and fails until all have moved. A worker
+    /// that cannot reach any `swarmd` returns to an Engine, and would be cut off by the demotion.
+    fn move_workers(&self, engine_ids: &[String]) -> Result<(), Status> {
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
+        let workers = self
+            .store
+            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Worker)));
+        let mut remaining = workers.map_err(store_status)?;
+        remaining.retain(|node| {
+            node.description.is_some()
+                && node.status().state() != node_status::State::Down
+                && !self.dispatcher.move_session_off(&node.id, engine_ids)
+        });
+        if remaining.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<_> = remaining
+            .iter()
+            .take(NAMES_MAX)
+            .map(|node| node_name(node))
+            .collect();
+        Err(Status::unavailable(format!(
+            "workers have not connected to a swarmd ({}); check that they can reach its port",
+            names.join(", ")
+        )))
+    }
+
+    /// Removes the Engine managers from the raft group one at a time, then makes them all workers.
     async fn demote(self) -> Result<(), Status> {
         let managers = self
             .store
-            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)));
-        let mut engines = managers.map_err(store_status)?;
-        engines.retain(|node| is_docker_engine(node));
-        let next_member = || {
+            .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)))
+            .map_err(store_status)?;
+        let engines = managers.iter().filter(|node| is_docker_engine(node));
+        let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
+        self.move_workers(&engine_ids)?;
+
+        let next_engine_member = || {
             let members = self.member.configuration();
             let mut members = members.members();
             members
-                .find(|member| engines.iter().any(|node| node.id == member.node_id))
+                .find(|member| engine_ids.contains(&member.node_id))
                 .cloned()
         };
-        for _ in &engines {
-            let Some(member) = next_member() else { break };
+        for _ in &engine_ids {
+            let Some(member) = next_engine_member() else {
+                break;
+            };
             self.dispatcher.expect_reconnects(RECONNECT_GRACE);
             self.member
                 .remove_member(member.raft_id)
@@ -99,22 +137,26 @@ impl MigrationService {
             };
             let _ = tokio::time::timeout(STOP_TIMEOUT, stopped).await;
         }
-        if let Some(member) = next_member() {
+        if let Some(member) = next_engine_member() {
             return Err(Status::aborted(format!(
                 "manager {} has rejoined",
                 member.node_id
             )));
         }
         let demote = |tx: &mut Tx| {
-            engines
+            engine_ids
                 .iter()
-                .try_for_each(|node| set_role(tx, &node.id, NodeRole::Worker))
+                .try_for_each(|id| set_role(tx, id, NodeRole::Worker))
         };
         self.store.update(demote).await.map_err(store_status)?;
-        tracing::info!(count = engines.len(), "demoted the Docker Engine managers");
+        tracing::info!(
+            count = engine_ids.len(),
+            "demoted the Docker Engine managers"
+        );
         Ok(())
     }
 
+    /// Makes the paired Engine of each `swarmd` manager a manager, and drains the `swarmd` nodes.
     fn promote(&self, tx: &mut Tx) -> ControlResult<()> {
         for node in tx.find::<Node>(By::Role(NodeRole::Manager))? {
             if is_docker_engine(&node) {
