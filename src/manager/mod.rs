@@ -35,7 +35,7 @@ use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService, Liveness};
 use crate::services::server::proxy::{LeaderLookup, Proxy};
-use crate::services::server::{self, Listener, ServeError};
+use crate::services::server::{self, Listener};
 use crate::storage::backup::checkpoints::Checkpoints;
 use crate::storage::inspect::state_hash::{StateHasher, StateHashes};
 use crate::storage::safety::OneShotFlag;
@@ -76,7 +76,7 @@ pub struct Manager {
     terms: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     monitoring: JoinHandle<()>,
-    serving: Vec<JoinHandle<Result<(), ServeError>>>,
+    serving: Vec<JoinHandle<()>>,
     /// Set when a component fails.
     failed: watch::Receiver<Option<Failure>>,
 }
@@ -190,34 +190,24 @@ impl Manager {
         );
         let reader = DirectReader::new(parts.control(), lookup.clone());
         let proxy = Proxy::new(lookup, config.security.clone());
-        let serve = |listener, routes, name: &'static str| {
-            let serving = server::serve(
+        let serve = |listener, routes| {
+            tokio::spawn(server::serve(
                 listener,
                 config.security.clone(),
                 authorizer.clone(),
                 Some(proxy.clone()),
                 routes,
                 stop_serving.clone(),
-            );
-            let failure = failure.clone();
-            tokio::spawn(async move {
-                let result = serving.await;
-                if let Err(error) = &result {
-                    failure.send_replace(Some(Failure::Other(format!("{name}: {error}"))));
-                }
-                result
-            })
+            ))
         };
         let serving = vec![
             serve(
                 Listener::Control(control),
                 parts.control_routes(&control_health, &stop_serving),
-                "the control socket",
             ),
             serve(
                 config.remote,
                 parts.remote_routes(&remote_health, &stop_serving),
-                "the remote port",
             ),
         ];
         let terms = tokio::spawn(terms::run(
@@ -371,10 +361,8 @@ impl Manager {
             tracing::error!(%error, "term loop panicked");
         }
         for serving in self.serving {
-            match serving.await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "listener failed"),
-                Err(error) => tracing::error!(%error, "listener panicked"),
+            if let Err(error) = serving.await {
+                tracing::error!(%error, "listener panicked");
             }
         }
         // The path is still ours: another process replaces only a socket that does not respond.

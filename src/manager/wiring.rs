@@ -5,15 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::config::ManagerConfig;
 use super::recovery::monitor::has_leader;
-use crate::api::types::dispatcher_server::DispatcherServer;
-use crate::api::types::log_broker_server::LogBrokerServer;
-use crate::api::types::logs_server::LogsServer;
 use crate::api::types::resource_allocator_server::ResourceAllocatorServer;
 use crate::api::types::{Node, Peer, WeightedPeer};
 use crate::identity::SecurityConfig;
@@ -56,7 +54,7 @@ use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::services::watch::WatchService;
 use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
-use crate::storage::{ProposeError, Store};
+use crate::storage::{Interest, ProposeError, Store, Table};
 
 /// The services of one manager.
 pub struct Parts {
@@ -250,7 +248,7 @@ impl Parts {
     }
 
     fn shared_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
-        Routes::new(self.control.clone().into_server())
+        let routes = Routes::new(self.control.clone().into_server())
             .add_service(self.control.join_tokens_server())
             .add_service(self.control.nodes_server())
             .add_service(health.server())
@@ -261,21 +259,10 @@ impl Parts {
             .add_service(self.collector.server())
             .add_service(WatchService::new(self.store.clone(), stop.clone()).server())
             .add_service(
-                DispatcherServer::new(self.dispatcher.clone())
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                    .max_encoding_message_size(usize::MAX),
-            )
-            .add_service(
-                LogBrokerServer::new(self.logs.clone())
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX),
-            )
-            .add_service(
-                LogsServer::new(self.logs.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            )
-            .add_service(
                 ResourceAllocatorServer::new(self.control.clone())
                     .max_decoding_message_size(MESSAGE_BYTES_MAX),
-            )
+            );
+        self.dispatcher.add_routes(self.logs.add_routes(routes))
     }
 }
 
@@ -372,12 +359,18 @@ const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while the list is empty, which blocks the first session.
 const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns a predicate for nodes on the deny list.
+/// Returns a predicate for nodes on the deny list. It runs for every request, so it keeps the
+/// cluster object, which a long list makes too large for the store's cache.
 pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
+    let load = move || store.view_and_watch(&[Interest::Table(Table::Cluster)], default_cluster);
+    let loaded = Mutex::new(load());
     move |node_id| {
-        let cluster = store.view(default_cluster).ok().flatten();
-        cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id))
+        let (cluster, changes) = &mut *loaded.lock();
+        if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
+            (*cluster, *changes) = load();
+        }
+        matches!(cluster, Ok(Some(cluster)) if cluster.blacklisted_certificates.contains_key(node_id))
     }
 }
 

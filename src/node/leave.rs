@@ -29,7 +29,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::Authorizer;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
-use crate::services::server::{self, Listener, ServeError};
+use crate::services::server::{self, Listener};
 use crate::storage::quarantine;
 use crate::storage::state_dir::StateDir;
 
@@ -49,7 +49,7 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
 /// The server for leave requests.
 pub struct NodeSocket {
     stop: CancellationToken,
-    serving: JoinHandle<Result<(), ServeError>>,
+    serving: JoinHandle<()>,
 }
 
 impl NodeSocket {

@@ -38,7 +38,7 @@ use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
-use crate::services::server::{self, Listener, ServeError};
+use crate::services::server::{self, Listener};
 use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
@@ -131,7 +131,7 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
 pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
     stop: CancellationToken,
-    control: JoinHandle<Result<(), ServeError>>,
+    control: JoinHandle<()>,
     monitoring: JoinHandle<()>,
 }
 

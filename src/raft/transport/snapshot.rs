@@ -431,7 +431,7 @@ mod tests {
             .unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
         stop.cancel();
-        serving.await.unwrap().unwrap();
+        serving.await.unwrap();
     }
 
     fn chunk(kind: MessageType, index: u64, data: &[u8]) -> Option<Message> {

@@ -19,7 +19,7 @@ use crate::api::types::{
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::Authorizer;
 use crate::services::server::health::{HealthService, RAFT};
-use crate::services::server::{self, ServeError, bind_remote};
+use crate::services::server::{self, bind_remote};
 
 pub struct FakePeer {
     pub messages: mpsc::UnboundedSender<raftpb::Message>,
@@ -33,7 +33,7 @@ impl FakePeer {
         self,
         security: Arc<SecurityConfig>,
         stop: &CancellationToken,
-    ) -> (String, JoinHandle<Result<(), ServeError>>) {
+    ) -> (String, JoinHandle<()>) {
         let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let raft = RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX);

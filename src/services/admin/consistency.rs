@@ -571,6 +571,6 @@ mod tests {
         let denied = request_hash(worker, addr, index).await;
         assert!(matches!(denied, MemberState::Unknown(_)), "{denied:?}");
         stop.cancel();
-        serving.await.unwrap().unwrap();
+        serving.await.unwrap();
     }
 }

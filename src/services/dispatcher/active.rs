@@ -21,7 +21,10 @@ use tracing::{info, warn};
 use super::batching::Pacer;
 use super::counters::{Counters, add};
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
-use super::settings::{PeriodInUse, Settings, choose_period, extra_grace, heartbeat_period};
+use super::settings::{
+    AGENT_TIMEOUT, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, Settings, choose_period,
+    extra_grace, heartbeat_period,
+};
 use super::writer::Writer;
 use super::writes::NodeUpdate;
 use crate::api::time;
@@ -64,7 +67,7 @@ pub struct ActiveTerm {
     pub settings: Settings,
     pub registry: Arc<Mutex<Registry>>,
     pub writer: Writer,
-    pub cluster_info: watch::Sender<ClusterInfo>,
+    pub cluster_info: watch::Sender<Arc<ClusterInfo>>,
     pub managers: watch::Receiver<Vec<WeightedPeer>>,
     pub counters: Arc<Counters>,
     /// Rate limiter shared by all assignment streams.
@@ -109,7 +112,7 @@ impl ActiveTerm {
             settings,
             registry,
             writer,
-            cluster_info: watch::Sender::new(ClusterInfo::of(&cluster)),
+            cluster_info: watch::Sender::new(Arc::new(ClusterInfo::of(&cluster))),
             managers,
             counters,
             cancel: term.cancel.child_token(),
@@ -154,7 +157,7 @@ impl ActiveTerm {
             () = self.write_unknown(&nodes) => {}
         }
         drop(nodes);
-        let grace = self.choose_period() * self.settings.grace_periods_unknown;
+        let grace = self.reconnect_grace();
         self.registry
             .lock()
             .extend_deadlines(Instant::now() + grace);
@@ -193,6 +196,14 @@ impl ActiveTerm {
         Instant::now() + period * self.settings.grace_periods
     }
 
+    /// Returns the time that nodes have to register after they all lost their sessions.
+    fn reconnect_grace(&self) -> Duration {
+        let period = self.choose_period();
+        let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
+        let one_node = (period * self.settings.grace_periods_unknown).max(period + RECONNECT_TIME);
+        one_node + RECONNECT_TIME_PER_NODE * nodes
+    }
+
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
     /// earlier.
     pub fn with_registry<R>(&self, work: impl FnOnce(&mut Registry) -> R) -> R {
@@ -205,7 +216,7 @@ impl ActiveTerm {
     }
 
     fn register_all(&self, nodes: &[Arc<Node>]) {
-        let grace = self.choose_period() * self.settings.grace_periods_unknown;
+        let grace = self.reconnect_grace();
         let now = Instant::now();
         self.with_registry(|registry| {
             for node in nodes {
@@ -277,7 +288,7 @@ impl ActiveTerm {
     }
 
     fn set_cluster_info(&self, cluster: &Cluster) {
-        let cluster_info = ClusterInfo::of(cluster);
+        let cluster_info = Arc::new(ClusterInfo::of(cluster));
         self.cluster_info.send_if_modified(|known| {
             let differs = *known != cluster_info;
             *known = cluster_info;
@@ -318,7 +329,11 @@ impl ActiveTerm {
             let late = wake.elapsed();
             if late > period {
                 warn!(?late, "manager was stalled; extending heartbeat deadlines");
-                let expiry = self.expiry(period);
+                let expiry = if late < AGENT_TIMEOUT {
+                    self.expiry(period)
+                } else {
+                    Instant::now() + self.reconnect_grace()
+                };
                 self.registry.lock().extend_deadlines(expiry);
             }
             self.handle_deadlines();
@@ -355,12 +370,16 @@ impl ActiveTerm {
     }
 
     /// Returns the node's extra grace period, capped at the orphaning delay.
-    fn extra_grace(&self, node_id: &str) -> Duration {
+    fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let node = self.store.view(|tx| tx.get::<Node>(node_id));
-        let extra_grace = node
+        let mut extra_grace = node
             .ok()
             .flatten()
             .map_or(Duration::ZERO, |node| extra_grace(&node));
+        let silent_for = self.choose_period() * self.settings.grace_periods;
+        if registry.lost_forwarder(node_id, Instant::now(), silent_for) {
+            extra_grace = extra_grace.max(RECONNECT_TIME);
+        }
         let for_all = self
             .grace_until
             .lock()
@@ -371,7 +390,8 @@ impl ActiveTerm {
     fn handle_deadlines(&self) {
         let fired = self.with_registry(|registry| {
             let now = Instant::now();
-            for node_id in registry.grant_extra_grace(now, |node_id| self.extra_grace(node_id)) {
+            let grace = |registry: &Registry, node_id: &str| self.extra_grace(registry, node_id);
+            for node_id in registry.grant_extra_grace(now, grace) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
             let fired = registry.expire(now, self.settings.node_down_period);

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use futures::Stream;
+use futures::{FutureExt as _, Stream};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -19,13 +19,14 @@ const QUEUED_MAX: usize = 2;
 
 /// The sending half. Dropping it ends the stream with [`DispatcherError::Stopped`].
 pub struct Outbox<T> {
-    queue: mpsc::Sender<T>,
+    /// Boxed, because the channel allocates 32 slots at a time.
+    queue: mpsc::Sender<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
 }
 
 /// The receiving half, polled by the transport.
 pub struct Feed<T> {
-    queue: mpsc::Receiver<T>,
+    queue: mpsc::Receiver<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
     ended: bool,
 }
@@ -48,8 +49,8 @@ pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
 
 impl<T> Outbox<T> {
     /// Sends a message, waiting for capacity. Returns false if the receiver was dropped.
-    pub async fn send(&self, message: T) -> bool {
-        self.queue.send(message).await.is_ok()
+    pub fn send(&self, message: T) -> impl Future<Output = bool> {
+        self.queue.send(Box::new(message)).map(|sent| sent.is_ok())
     }
 
     /// Waits until the receiver is dropped.
@@ -66,7 +67,7 @@ impl<T> Outbox<T> {
     /// Ends the stream with a final message and an error.
     pub fn end_with(self, last: T, reason: DispatcherError) {
         // A reader with a full queue is too far behind to need the message.
-        let _ = self.queue.try_send(last);
+        let _ = self.queue.try_send(Box::new(last));
         self.end(reason);
     }
 }
@@ -79,7 +80,7 @@ impl<T> Stream for Feed<T> {
             return Poll::Ready(None);
         }
         if let Some(message) = ready!(self.queue.poll_recv(cx)) {
-            return Poll::Ready(Some(Ok(message)));
+            return Poll::Ready(Some(Ok(*message)));
         }
         self.ended = true;
         let reason = self

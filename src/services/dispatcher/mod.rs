@@ -44,9 +44,12 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tonic::service::Routes;
 
 use super::leader::{LeaderService, Ready, Term};
+use super::server::{MESSAGE_BYTES_MAX, streaming};
 use crate::api::types::WeightedPeer;
+use crate::api::types::dispatcher_server::{Dispatcher as _, DispatcherServer};
 use active::ActiveTerm;
 use counters::Counters;
 use error::DispatcherError;
@@ -88,6 +91,24 @@ impl Dispatcher {
                 running: tokio::sync::Mutex::new(()),
             }),
         }
+    }
+
+    /// Adds the gRPC service to `routes`.
+    pub(crate) fn add_routes(&self, routes: Routes) -> Routes {
+        let server = DispatcherServer::new(self.clone());
+        let routes = routes.add_service(server.max_decoding_message_size(MESSAGE_BYTES_MAX));
+        let routes = streaming::route(
+            routes,
+            "/docker.swarmkit.v1.Dispatcher/Session",
+            self.clone(),
+            |dispatcher, request| async move { dispatcher.session(request).await },
+        );
+        streaming::route(
+            routes,
+            "/docker.swarmkit.v1.Dispatcher/Assignments",
+            self.clone(),
+            |dispatcher, request| async move { dispatcher.assignments(request).await },
+        )
     }
 
     /// Returns the counters since the process started.

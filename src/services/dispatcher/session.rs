@@ -43,18 +43,18 @@ pub async fn start(
         () = tokio::time::sleep(active.settings.write_wait_max) => return Err(DispatcherError::NoManagers),
     }
     let (node, events) = node_and_watch(&active.store, &session.node_id)?;
+    let mut cluster_changes = active.cluster_info.subscribe();
+    let cluster = cluster_changes.borrow_and_update().clone();
     let mut stream = SessionStream {
         store: active.store.clone(),
-        cluster_info: active.cluster_info.subscribe(),
-        managers,
-        events,
-        message: SessionMessage {
-            session_id: session.id.clone(),
-            node: Some(Node::clone(&node)),
-            ..Default::default()
-        },
+        session_id: session.id.clone(),
+        cluster,
+        cluster_changes,
+        managers: Vec::new(),
+        manager_changes: managers,
+        node,
+        node_changes: events,
     };
-    stream.update_cluster();
     stream.update_managers();
     let (outbox, feed) = feed();
     active.tracker.spawn(run(session, stream, outbox));
@@ -74,27 +74,39 @@ async fn run(session: OpenStream, mut stream: SessionStream, outbox: Outbox<Sess
     if matches!(error, DispatcherError::MustDisconnect) {
         stream.update_cluster();
         stream.update_managers();
-        outbox.end_with(stream.message, error);
+        outbox.end_with(stream.message(), error);
     } else {
         outbox.end(error);
     }
 }
 
-/// The current session message and its sources.
+/// The parts of the current session message, and their sources.
 struct SessionStream {
     store: Store,
-    cluster_info: watch::Receiver<ClusterInfo>,
-    managers: watch::Receiver<Vec<WeightedPeer>>,
-    /// Changes to the node.
-    events: Subscription,
-    message: SessionMessage,
+    session_id: String,
+    cluster: Arc<ClusterInfo>,
+    cluster_changes: watch::Receiver<Arc<ClusterInfo>>,
+    managers: Vec<WeightedPeer>,
+    manager_changes: watch::Receiver<Vec<WeightedPeer>>,
+    node: Arc<Node>,
+    node_changes: Subscription,
 }
 
 impl SessionStream {
+    fn message(&self) -> SessionMessage {
+        SessionMessage {
+            session_id: self.session_id.clone(),
+            node: Some(Node::clone(&self.node)),
+            managers: self.managers.clone(),
+            network_bootstrap_keys: self.cluster.network_keys.clone(),
+            root_ca: self.cluster.root_ca.clone(),
+        }
+    }
+
     /// Sends the message initially and after each change, until an error occurs.
     async fn send_updates(&mut self, outbox: &Outbox<SessionMessage>) -> DispatcherError {
         loop {
-            if !outbox.send(self.message.clone()).await {
+            if !outbox.send(self.message()).await {
                 return DispatcherError::Stopped;
             }
             let mut changed = false;
@@ -111,34 +123,25 @@ impl SessionStream {
     async fn next_change(&mut self) -> Result<bool, DispatcherError> {
         tokio::select! {
             // A dropped sender only disables its branch.
-            Ok(()) = self.cluster_info.changed() => Ok(self.update_cluster()),
-            Ok(()) = self.managers.changed() => Ok(self.update_managers()),
-            batch = self.events.recv() => self.update_node(batch),
+            Ok(()) = self.cluster_changes.changed() => Ok(self.update_cluster()),
+            Ok(()) = self.manager_changes.changed() => Ok(self.update_managers()),
+            batch = self.node_changes.recv() => self.update_node(batch),
         }
     }
 
     fn update_cluster(&mut self) -> bool {
-        let cluster_info = self.cluster_info.borrow_and_update();
-        let message = &mut self.message;
-        if message.network_bootstrap_keys == cluster_info.network_keys
-            && message.root_ca == cluster_info.root_ca
-        {
-            return false;
-        }
-        message
-            .network_bootstrap_keys
-            .clone_from(&cluster_info.network_keys);
-        message.root_ca.clone_from(&cluster_info.root_ca);
-        true
+        let latest = self.cluster_changes.borrow_and_update().clone();
+        let sent = std::mem::replace(&mut self.cluster, latest);
+        sent.network_keys != self.cluster.network_keys || sent.root_ca != self.cluster.root_ca
     }
 
     /// Updates the manager list unless it would be empty. Returns whether it changed.
     fn update_managers(&mut self) -> bool {
-        let managers = reachable(&self.managers.borrow_and_update());
-        if managers.is_empty() || managers == self.message.managers {
+        let managers = reachable(&self.manager_changes.borrow_and_update());
+        if managers.is_empty() || managers == self.managers {
             return false;
         }
-        self.message.managers = managers;
+        self.managers = managers;
         true
     }
 
@@ -153,13 +156,8 @@ impl SessionStream {
                 latest.and_then(|change| change.get::<Node>().cloned())
             }
             Err(RecvError::Lagged(_)) => {
-                let node_id = self
-                    .message
-                    .node
-                    .as_ref()
-                    .map_or("", |node| node.id.as_str());
-                let (node, events) = node_and_watch(&self.store, node_id)?;
-                self.events = events;
+                let (node, events) = node_and_watch(&self.store, &self.node.id)?;
+                self.node_changes = events;
                 Some(node)
             }
             Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
@@ -168,8 +166,8 @@ impl SessionStream {
         let Some(node) = node else {
             return Ok(false);
         };
-        let changed = self.message.node.as_ref() != Some(&*node);
-        self.message.node = Some(Node::clone(&node));
+        let changed = self.node != node;
+        self.node = node;
         Ok(changed)
     }
 }
@@ -204,6 +202,8 @@ pub struct Registration {
     host: Option<String>,
     /// The caller's full address, for the session history.
     peer: Option<String>,
+    /// The follower that forwarded the request.
+    forwarder: Option<String>,
 }
 
 impl Registration {
@@ -239,6 +239,7 @@ impl Registration {
                 .map(SocketAddr::to_string)
                 .or(host.clone()),
             host,
+            forwarder: caller.forwarded_by.clone(),
         })
     }
 }
@@ -369,6 +370,7 @@ impl ActiveTerm {
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
+            registry.set_forwarder(node_id, registration.forwarder.clone());
             if resumes {
                 match registry.session(node_id, &registration.session_id) {
                     Ok(session) => return Ok((session, false)),

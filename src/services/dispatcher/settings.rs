@@ -20,6 +20,16 @@ const HEARTBEAT_EPSILON: Duration = Duration::from_millis(500);
 const HEARTBEAT_PERIOD_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(86_400));
 
+/// Time after which an agent abandons a heartbeat, a dial or a registration.
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time that an agent may need to replace a hung manager, whatever the heartbeat period: a
+/// heartbeat and a dial that time out, up to 8 s of backoff, and the registration.
+pub const RECONNECT_TIME: Duration = Duration::from_secs(20);
+
+/// Additional time per node when all nodes reconnect together, for handshakes and registrations.
+pub const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
+
 /// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
 pub const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 

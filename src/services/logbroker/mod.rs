@@ -22,18 +22,20 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::broker::{Broker, not_running};
 pub use self::reader::LogReader;
-use crate::api::types::log_broker_server::LogBroker;
-use crate::api::types::logs_server::Logs;
+use crate::api::types::log_broker_server::{LogBroker, LogBrokerServer};
+use crate::api::types::logs_server::{Logs, LogsServer};
 use crate::api::types::{
     ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscribeLogsMessage,
     SubscribeLogsRequest, SubscriptionMessage,
 };
 use crate::identity::Caller;
 use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::server::{MESSAGE_BYTES_MAX, streaming};
 
 /// The `LogBroker` gRPC service for nodes and the `Logs` service for clients. Cheap to clone.
 #[derive(Clone, Default)]
@@ -42,6 +44,22 @@ pub struct LogServices {
 }
 
 impl LogServices {
+    /// Adds both gRPC services to `routes`.
+    pub(crate) fn add_routes(&self, routes: Routes) -> Routes {
+        let broker = LogBrokerServer::new(self.clone());
+        let routes = routes
+            .add_service(broker.max_decoding_message_size(MESSAGE_BYTES_MAX))
+            .add_service(
+                LogsServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            );
+        streaming::route(
+            routes,
+            "/docker.swarmkit.v1.LogBroker/ListenSubscriptions",
+            self.clone(),
+            |logs, request| async move { logs.listen_subscriptions(request).await },
+        )
+    }
+
     fn broker(&self) -> Result<Arc<Broker>, Status> {
         self.broker.load_full().ok_or_else(not_running)
     }

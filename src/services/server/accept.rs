@@ -11,11 +11,9 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::quota::{Holder, Permit, Quota};
-use super::stream::ServedStream;
 use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::Io;
@@ -31,13 +29,21 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
 const AUTHENTICATED_MAX: usize = 65_536;
 /// Maximum open connections without a certificate. A joining node needs one briefly.
 const ANONYMOUS_MAX: usize = 4096;
-/// Capacity of the queue of established connections for tonic.
+/// Capacity of the queue of established connections.
 const ESTABLISHED_MAX: usize = 64;
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The first byte of a TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// A connection that has completed its handshake.
+pub struct Accepted {
+    pub transport: Box<dyn Io>,
+    pub connection: Connection,
+    /// The connection's share of the connection quota.
+    pub permit: Permit,
+}
 
 /// The state shared by the handshakes of one listener.
 struct Acceptor {
@@ -48,7 +54,7 @@ struct Acceptor {
     per_address: Mutex<HashMap<IpAddr, usize>>,
     authenticated: Arc<Quota>,
     anonymous: Arc<Quota>,
-    established: mpsc::Sender<io::Result<ServedStream>>,
+    established: mpsc::Sender<Accepted>,
 }
 
 /// Yields established connections until `stop` is cancelled. Cancelling `close_all` closes them.
@@ -57,7 +63,7 @@ pub fn incoming(
     security: Arc<SecurityConfig>,
     close_all: CancellationToken,
     stop: CancellationToken,
-) -> ReceiverStream<io::Result<ServedStream>> {
+) -> mpsc::Receiver<Accepted> {
     let (established, receiver) = mpsc::channel(ESTABLISHED_MAX);
     let acceptor = Arc::new(Acceptor {
         security,
@@ -75,7 +81,7 @@ pub fn incoming(
             () = acceptor.established.closed() => {}
         }
     });
-    ReceiverStream::new(receiver)
+    receiver
 }
 
 async fn accept_all(listener: &Listener, acceptor: &Arc<Acceptor>) {
@@ -168,8 +174,8 @@ impl Acceptor {
 
     async fn with_timeout(
         &self,
-        handshake: impl Future<Output = io::Result<ServedStream>>,
-    ) -> io::Result<ServedStream> {
+        handshake: impl Future<Output = io::Result<Accepted>>,
+    ) -> io::Result<Accepted> {
         tokio::select! {
             done = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => {
                 done.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
@@ -180,12 +186,12 @@ impl Acceptor {
 
     async fn enqueue(
         &self,
-        established: io::Result<ServedStream>,
+        established: io::Result<Accepted>,
         from: &(dyn std::fmt::Display + Sync),
     ) {
         match established {
-            // If tonic has stopped, dropping the stream closes it.
-            Ok(stream) => drop(self.established.send(Ok(stream)).await),
+            // If the server has stopped, dropping the stream closes it.
+            Ok(stream) => drop(self.established.send(stream).await),
             Err(error) if handshake_error::record(&error, from) => {}
             Err(error) => tracing::debug!(%from, %error, "handshake failed"),
         }
@@ -195,7 +201,7 @@ impl Acceptor {
         &self,
         stream: TcpStream,
         address: SocketAddr,
-    ) -> io::Result<ServedStream> {
+    ) -> io::Result<Accepted> {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
@@ -210,10 +216,14 @@ impl Acceptor {
         };
         let permit = acquire(quota, Holder::of(&connection))?;
         let transport = Box::new(stream);
-        Ok(ServedStream::new(transport, connection, permit))
+        Ok(Accepted {
+            transport,
+            connection,
+            permit,
+        })
     }
 
-    async fn handshake_control(&self, stream: UnixStream) -> io::Result<ServedStream> {
+    async fn handshake_control(&self, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.authenticated, None)?;
         // Reads bypass the one-byte buffer after the first byte.
         let mut stream = BufReader::with_capacity(1, stream);
@@ -224,7 +234,11 @@ impl Acceptor {
             Box::new(stream)
         };
         let connection = Connection::local(self.close_all.child_token());
-        Ok(ServedStream::new(transport, connection, permit))
+        Ok(Accepted {
+            transport,
+            connection,
+            permit,
+        })
     }
 }
 

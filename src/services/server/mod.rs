@@ -7,7 +7,8 @@
 //! Handshakes, connections, streams and shutdown time are all bounded. Authenticated and anonymous
 //! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
 //!
-//! - [`accept`], [`stream`]: the accept loop and established connections.
+//! - [`accept`]: the accept loop and handshakes.
+//! - [`streaming`]: the long-lived streams of agents.
 //! - [`control_socket`]: the socket file and its permissions.
 //! - [`health`], [`metrics`]: health checks and RPC metrics.
 
@@ -19,23 +20,29 @@ mod metrics;
 mod oversized;
 pub mod proxy;
 pub(crate) mod quota;
-pub(crate) mod stream;
+pub(crate) mod streaming;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::Status;
+use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tower::util::MapResponseLayer;
+use tower::{ServiceBuilder, ServiceExt as _};
 
 use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::{AuthorizeLayer, Authorizer};
@@ -47,23 +54,26 @@ use proxy::{Proxy, ProxyLayer};
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Time that shutdown waits for in-flight calls before closing connections.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time allowed for forcibly closed connections to end.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size of the prefix of a gRPC message: a compression flag and the length.
+const PREFIX_BYTES: usize = 5;
 
-/// Maximum number of connections waiting to be accepted.
-const BACKLOG: u32 = 1024;
+/// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
+const BACKLOG: u32 = 4096;
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum streams per connection. A follower forwards thousands of agents over one.
 const STREAMS_MAX: u32 = 65_536;
+/// Maximum requests that were cancelled before being accepted, above which the connection is closed.
+/// Many agents behind one follower may time out together.
+const PENDING_RESETS_MAX: usize = 1024;
 /// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// Maximum metadata size of a request, far above what forwarding adds.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
-/// An error binding or serving a listener.
+/// An error binding a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("missing or invalid listen address {address}: {source}")]
@@ -73,32 +83,28 @@ pub enum ServeError {
     },
     #[error("only the remote listener can be duplicated")]
     NotRemote,
-    #[error("serving {name} failed: {source}")]
-    Serve {
-        name: String,
-        source: tonic::transport::Error,
-    },
 }
 
 /// Binds the remote port. Port 0 chooses a free one, see [`Listener::local_addr`].
 pub async fn bind_remote(address: SocketAddr) -> Result<Listener, ServeError> {
-    let listener = if address.ip() == Ipv6Addr::UNSPECIFIED {
-        bind_dual_stack(address).await
-    } else {
-        TcpListener::bind(address).await
-    };
-    listener
+    listen(address)
         .map(Listener::Remote)
         .map_err(|source| ServeError::Bind { address, source })
 }
 
-/// Listens on IPv4 and IPv6 regardless of `net.ipv6.bindv6only`, or on IPv4 alone if the kernel
-/// has no IPv6.
-async fn bind_dual_stack(address: SocketAddr) -> io::Result<TcpListener> {
-    let Ok(socket) = TcpSocket::new_v6() else {
-        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await;
+/// Listens on `address`. `[::]` means IPv4 and IPv6 regardless of `net.ipv6.bindv6only`, or IPv4
+/// alone if the kernel has no IPv6.
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else if address.ip() != Ipv6Addr::UNSPECIFIED {
+        TcpSocket::new_v6()?
+    } else if let Ok(socket) = TcpSocket::new_v6() {
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+        socket
+    } else {
+        return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
     };
-    rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -150,11 +156,7 @@ impl Listener {
 }
 
 /// Stops a server, aborting it after `timeout`.
-pub async fn shutdown(
-    serving: JoinHandle<Result<(), ServeError>>,
-    stop: &CancellationToken,
-    timeout: Duration,
-) {
+pub async fn shutdown(serving: JoinHandle<()>, stop: &CancellationToken, timeout: Duration) {
     stop.cancel();
     let abort = serving.abort_handle();
     if tokio::time::timeout(timeout, serving).await.is_err() {
@@ -170,36 +172,73 @@ pub async fn serve(
     proxy: Option<Arc<Proxy>>,
     routes: Routes,
     stop: CancellationToken,
-) -> Result<(), ServeError> {
+) {
     let name = listener.name();
     let close_all = CancellationToken::new();
-    let incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
-    let serving = Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .max_concurrent_streams(Some(STREAMS_MAX))
-        .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
-        .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))
-        .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
-        .layer(tower::layer::layer_fn(metrics::Measured))
-        .layer(MapResponseLayer::new(oversized::map_status))
+    let service = ServiceBuilder::new()
+        .layer_fn(metrics::Measured)
+        .map_response(oversized::map_status)
         .layer(ProxyLayer::new(proxy))
         .layer(AuthorizeLayer::new(authorizer))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-    let deadline = async {
-        stop.cancelled().await;
-        tokio::time::sleep(DRAIN_TIMEOUT).await;
+        .service(routes.prepare());
+    let connections = TaskTracker::new();
+    let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
+    while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {
+        let accept::Accepted {
+            transport,
+            connection,
+            permit,
+        } = accepted;
+        let (stop, close) = (stop.clone(), connection.close.clone());
+        let service = service
+            .clone()
+            .map_request(move |mut request: http::Request<Incoming>| {
+                request.extensions_mut().insert(connection.clone());
+                request.map(Body::new)
+            });
+        connections.spawn(async move {
+            let service = TowerToHyperService::new(service);
+            let mut serving =
+                pin!(http2_server().serve_connection(TokioIo::new(transport), service));
+            let drained = async {
+                if let Some(result) = stop.run_until_cancelled(&mut serving).await {
+                    return result;
+                }
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            };
+            if let Some(Err(error)) = close.run_until_cancelled(drained).await {
+                tracing::debug!(%error, "connection failed");
+            }
+            drop(permit);
+        });
+    }
+    drop(incoming);
+    connections.close();
+    if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait())
+        .await
+        .is_err()
+    {
         tracing::warn!(name, "drain timed out; closing connections");
-        close_all.cancel();
-        tokio::time::sleep(CLOSE_TIMEOUT).await;
-    };
-    let result = tokio::select! {
-        result = serving => result,
-        () = deadline => Ok(()),
-    };
+    }
     close_all.cancel();
-    result.map_err(|source| ServeError::Serve { name, source })
+    connections.wait().await;
+}
+
+fn http2_server() -> http2::Builder<TokioExecutor> {
+    let mut server = http2::Builder::new(TokioExecutor::new());
+    server
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        // gRPC has no use for dates, and each new one takes a slot in the connection's HPACK table.
+        .auto_date_header(false);
+    server
 }
 
 /// Maps a store error to a gRPC status.

@@ -82,7 +82,7 @@ struct TestServer {
     address: String,
     seen: mpsc::UnboundedReceiver<(Caller, Connection)>,
     stop: CancellationToken,
-    serving: JoinHandle<Result<(), ServeError>>,
+    serving: JoinHandle<()>,
 }
 
 async fn server() -> TestServer {
@@ -425,7 +425,7 @@ async fn shutdown_closes_idle_connections() {
     let channel = server.dial_as("peer", Role::Manager).await;
     check(channel.clone()).await.unwrap();
     server.stop.cancel();
-    server.serving.await.unwrap().unwrap();
+    server.serving.await.unwrap();
     assert_eq!(check(channel).await.unwrap_err().code(), Code::Unavailable);
 }
 
@@ -442,10 +442,10 @@ async fn shutdown_aborts_hanging_calls() {
     server.seen.recv().await.unwrap();
     server.stop.cancel();
     let started = Instant::now();
-    server.serving.await.unwrap().unwrap();
+    server.serving.await.unwrap();
     let elapsed = started.elapsed();
     assert!(elapsed >= DRAIN_TIMEOUT, "{elapsed:?}");
-    assert!(elapsed < DRAIN_TIMEOUT + CLOSE_TIMEOUT, "{elapsed:?}");
+    assert!(elapsed < 2 * DRAIN_TIMEOUT, "{elapsed:?}");
     assert!(hanging.await.unwrap().is_err());
 }
 
@@ -496,7 +496,7 @@ async fn control_socket_accepts_plaintext_and_tls() {
         assert_eq!(caller.remote_addr, None);
     }
     server.stop.cancel();
-    server.serving.await.unwrap().unwrap();
+    server.serving.await.unwrap();
     assert!(!path.exists(), "the socket file is removed");
 }
 

@@ -52,6 +52,8 @@ struct Entry {
     grace_granted: bool,
     /// Sequence number of the latest request that received a session.
     latest_request: u64,
+    /// The follower through which the node last registered.
+    forwarder: Option<String>,
     attempts: u32,
     accepted_at: Option<Instant>,
     history: VecDeque<SessionRecord>,
@@ -263,18 +265,38 @@ impl Registry {
         (session, was_absent)
     }
 
+    /// Records the follower through which a node is connected.
+    pub fn set_forwarder(&mut self, node_id: &str, forwarder: Option<String>) {
+        if let Some(entry) = self.entries.get_mut(node_id) {
+            entry.forwarder = forwarder;
+        }
+    }
+
+    /// Returns whether a node is connected through a follower that is silent itself, or that
+    /// registered again within the last `window`.
+    pub fn lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
+        let entry = self.entries.get(node_id);
+        let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
+        forwarder.is_some_and(|forwarder| {
+            forwarder.late
+                || !matches!(&forwarder.presence, Presence::Registered(session) if session.has_streams())
+                || forwarder.accepted_at.is_some_and(|at| now < at + window)
+        })
+    }
+
     /// Grants expiring nodes their extra grace period, once per outage. Returns those that have
     /// one; they are now late.
     pub fn grant_extra_grace(
         &mut self,
         now: Instant,
-        extra_grace: impl Fn(&str) -> Duration,
+        extra_grace: impl Fn(&Registry, &str) -> Duration,
     ) -> Vec<Arc<str>> {
         let due = self.deadlines.iter();
         let due = due.take_while(|(deadline, _)| *deadline <= now);
         let due: Vec<Arc<str>> = due.map(|(_, node_id)| Arc::clone(node_id)).collect();
         let mut grace_granted = Vec::new();
         for node_id in due {
+            let more = extra_grace(self, &node_id);
             let Some(entry) = self.entries.get_mut(&node_id) else {
                 continue;
             };
@@ -282,7 +304,6 @@ impl Registry {
             if !is_silent || entry.grace_granted {
                 continue;
             }
-            let more = extra_grace(&node_id);
             if !more.is_zero() {
                 (entry.grace_granted, entry.late) = (true, true);
                 self.set_deadline(&node_id, Some(now + more));

@@ -175,6 +175,44 @@ async fn new_leader_marks_nodes_unknown_unless_down() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_leader_outwaits_agent_backoff_with_a_short_period() {
+    let mut world = World::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
+    world
+        .change::<Cluster>(CLUSTER, |cluster| {
+            cluster.spec.get_or_insert_default().dispatcher = short_period();
+        })
+        .await;
+    world.lead().await;
+    tokio::time::sleep(seconds(18)).await;
+    assert_eq!(world.node_status("n1").0, NodeState::Unknown);
+    tokio::time::sleep(seconds(3)).await;
+    assert_eq!(world.node_status("n1").0, NodeState::Down);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_behind_a_hung_follower_has_time_to_reconnect() {
+    let nodes = ["hung", "alive", "n1", "n2"].map(|id| (id, NodeState::Unknown));
+    let world = World::leading(Settings::default(), &nodes).await;
+    let _hung = world.register("hung").await;
+    let (session_id, _feed) = world.register("alive").await;
+    tokio::time::sleep(seconds(5)).await;
+    for (node_id, forwarder) in [("n1", "hung"), ("n2", "alive")] {
+        let mut request = from(node_id, SessionRequest::default());
+        let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
+        caller.forwarded_by = Some(forwarder.to_owned());
+        world.dispatcher.session(request).await.unwrap();
+    }
+    for _ in 0..6 {
+        world.heartbeat("alive", &session_id).await.unwrap();
+        tokio::time::sleep(seconds(5)).await;
+    }
+    assert_eq!(world.node_status("n1").0, NodeState::Disconnected);
+    assert_eq!(world.node_status("n2").0, NodeState::Down);
+    tokio::time::sleep(seconds(8)).await;
+    assert_eq!(world.node_status("n1").0, NodeState::Down);
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_fail_until_nodes_are_marked_unknown() {
     let mut world = World::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
     world.store.hold();

@@ -1,12 +1,12 @@
 //! Tests over a real HTTP/2 connection: status codes, stream errors and large messages.
 
 use hyper_util::rt::TokioIo;
+use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::{Channel, Endpoint, Server};
 
 use super::*;
 use crate::api::types::Annotations;
 use crate::api::types::dispatcher_client::DispatcherClient;
-use crate::api::types::dispatcher_server::DispatcherServer;
 
 /// Connects as node `n1` over an in-memory transport.
 async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
@@ -16,11 +16,11 @@ async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
         *request.extensions_mut() = identified.extensions().clone();
         Ok(request)
     };
-    let service = DispatcherServer::with_interceptor(dispatcher, identify);
     let connections = futures::stream::iter([Ok::<_, std::io::Error>(server)]);
     tokio::spawn(
         Server::builder()
-            .add_service(service)
+            .layer(InterceptorLayer::new(identify))
+            .add_routes(dispatcher.add_routes(Routes::default()))
             .serve_with_incoming(connections.chain(futures::stream::pending())),
     );
     let mut client = Some(client);

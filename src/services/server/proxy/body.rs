@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use http::HeaderMap;
 use http::request::Parts;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt as _, Full};
@@ -16,15 +15,13 @@ use tonic::body::Body;
 use super::CallPermits;
 use crate::identity::tls::connect::Connection;
 use crate::raft::transport::server::too_large;
-use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::quota::{Holder, Permit, Quota};
+use crate::services::server::{MESSAGE_BYTES_MAX, PREFIX_BYTES, streaming};
 
 /// Total size of buffered requests from authenticated callers: 64 MiB.
 pub const BUFFERED_KIB_MAX: usize = 64 * 1024;
 /// Total size of buffered requests from anonymous callers, whose legitimate requests are small.
 pub const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
-/// Size of the gRPC frame prefix: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
 
 /// Buffers a single-message request and charges it to `quota`. An oversized message fails with the
 /// status that the service would return.
@@ -104,11 +101,7 @@ impl Relayed {
     /// Ends the response with `status` as trailers.
     fn end(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.inner = None;
-        let mut trailers = HeaderMap::new();
-        let frame = status
-            .add_header(&mut trailers)
-            .map(|()| Frame::trailers(trailers));
-        Poll::Ready(Some(frame))
+        Poll::Ready(Some(streaming::trailers(status)))
     }
 }
 
