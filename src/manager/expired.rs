@@ -20,7 +20,7 @@ use crate::identity::pki::private_key::KeyError;
 use crate::identity::pki::root_ca::RootCaError;
 use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, tls};
 use crate::services::ca::signer::{LoadError, signer_of};
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
+use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
 
@@ -145,11 +145,11 @@ fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, Recertify
     }
 }
 
-fn raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyEngines, ManagerError> {
+fn raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyStores, ManagerError> {
     let ring = key_file.deks().ring();
     let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
     let options = RaftStoreOptions::default();
-    Ok(ReadOnlyEngines::open(dir, &ring, &options)?)
+    Ok(ReadOnlyStores::open(dir, &ring, &options)?)
 }
 
 /// Reads the cluster and node objects.

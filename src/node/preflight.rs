@@ -17,7 +17,7 @@ use crate::manager::ManagerError;
 use crate::storage::RaftStoreOptions;
 use crate::storage::log::{LogError, Overlay, RaftLog};
 use crate::storage::quarantine::{self, Kind};
-use crate::storage::recovery::ReadOnlyEngines;
+use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
@@ -208,7 +208,7 @@ pub(super) fn read_log<T>(
 ) -> Result<T, ManagerError> {
     let ring = security.key_file().deks().ring();
     let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
-    let raft_store = ReadOnlyEngines::open(dir, &ring, &RaftStoreOptions::default())?;
+    let raft_store = ReadOnlyStores::open(dir, &ring, &RaftStoreOptions::default())?;
     let log = raft_store.log?;
     Ok(read(&log)?)
 }

@@ -24,12 +24,12 @@ pub trait Record: Serialize + DeserializeOwned {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error(
-        "the {kind} record has version {found}, this program reads version {known}; use the release that wrote it"
+        "the {kind} record has version {found}, this program reads version {supported}; use the release that wrote it"
     )]
     Version {
         kind: &'static str,
         found: u8,
-        known: u8,
+        supported: u8,
     },
     #[error("{kind} record is too large: {bytes} bytes, limit {max}")]
     TooLarge {
@@ -72,7 +72,7 @@ pub fn decode<R: Record>(bytes: &[u8]) -> Result<R, CodecError> {
         return Err(CodecError::Version {
             kind: R::KIND,
             found: version,
-            known: R::VERSION,
+            supported: R::VERSION,
         });
     }
     let (record, used) = bincode::serde::decode_from_slice(body, configuration())
@@ -140,7 +140,7 @@ mod tests {
             Err(CodecError::Version {
                 kind: "sample",
                 found: 4,
-                known: 3
+                supported: 3
             })
         );
         assert!(decode::<Sample>(&[]).is_err());

@@ -56,9 +56,9 @@ pub trait KeyHolder: Send + Sync {
 /// The raft log's part in a rotation.
 pub trait LogKeys: Send + Sync {
     /// Switches to the ring's current key, reseals all entries and returns their count. Entries up
-    /// to `durable` may be compacted instead. Returns `None` if too many entries are in flight;
-    /// retry later.
-    fn reseal(&self, ring: DekRing, durable: u64) -> Result<Option<u64>, RotationError>;
+    /// to `synced_index` may be compacted instead. Returns `None` if too many entries are in
+    /// flight; retry later.
+    fn reseal(&self, ring: DekRing, synced_index: u64) -> Result<Option<u64>, RotationError>;
 }
 
 /// A rotation error. The pending key is kept, so the rotation can be retried.
@@ -144,11 +144,15 @@ pub fn rotate(
 ) -> Result<RotationProgress, RotationError> {
     let mut progress = RotationProgress::default();
     let ring = keys.begin()?;
-    progress.key = Some(key_of(&ring)?);
+    progress.key = Some(current_key_id(&ring)?);
     enter_phase(&mut progress, Phase::Pending, observe)?;
 
-    store.require_space(0)?;
-    store.set_keys(&ring)?;
+    require_space(store, 0)?;
+    {
+        // The applier lock ensures that no write sealed with the old key lands after the switch.
+        let _applier = store.inner.applier.lock();
+        set_keys(&store.db(), &ring)?;
+    }
     progress.entries = reseal_log(store, log, &ring, observe, &progress)?;
     enter_phase(&mut progress, Phase::Switched, observe)?;
 
@@ -157,9 +161,9 @@ pub fn rotate(
     reseal_rows(store, &ring, &mut progress, observe)?;
 
     enter_phase(&mut progress, Phase::Merging, observe)?;
-    store.refresh_view();
+    refresh_view(store);
     // Compaction keeps the old files until the new ones are complete.
-    store.require_space(store.table_bytes()?)?;
+    require_space(store, sst_bytes(store)?)?;
     store.db().drop_replaced()?;
 
     enter_phase(&mut progress, Phase::Finishing, observe)?;
@@ -188,7 +192,7 @@ fn notify(progress: &RotationProgress, observe: Observer<'_>) -> Result<(), Rota
     }
 }
 
-fn key_of(ring: &DekRing) -> Result<KeyId, RotationError> {
+fn current_key_id(ring: &DekRing) -> Result<KeyId, RotationError> {
     let id = ring.current().id();
     id.map_err(|error| RotationError::KeyFile(error.to_string()))
 }
@@ -220,11 +224,11 @@ fn reseal_rows(
     progress: &mut RotationProgress,
     observe: Observer<'_>,
 ) -> Result<(), RotationError> {
-    let mut pass = Pass::new(ring, key_of(ring)?);
+    let mut scan = RowScan::new(ring, current_key_id(ring)?);
     loop {
         let started = Instant::now();
-        store.require_space(0)?;
-        let more = store.reseal_step(&mut pass, progress)?;
+        require_space(store, 0)?;
+        let more = reseal_step(store, &mut scan, progress)?;
         notify(progress, observe)?;
         if !more {
             return Ok(());
@@ -234,40 +238,42 @@ fn reseal_rows(
 }
 
 /// A resumable scan over all sealed data.
-struct Pass<'a> {
+struct RowScan<'a> {
     ring: &'a DekRing,
     key: KeyId,
-    ranges: Vec<Range>,
+    ranges: Vec<SealedRange>,
     /// The current range, and the last key scanned in it.
     range_index: usize,
-    after: Vec<u8>,
+    last_key: Vec<u8>,
 }
 
 /// A key prefix whose values are sealed with a header of `header_bytes`.
-struct Range {
+struct SealedRange {
     family: ColumnFamily,
     prefix: Vec<u8>,
     header_bytes: usize,
 }
 
-impl<'a> Pass<'a> {
-    fn new(ring: &'a DekRing, key: KeyId) -> Pass<'a> {
-        let rows = Table::ALL.into_iter().map(|table| Range {
+impl<'a> RowScan<'a> {
+    fn new(ring: &'a DekRing, key: KeyId) -> RowScan<'a> {
+        let rows = Table::ALL.into_iter().map(|table| SealedRange {
             family: rows::family_of(table),
             prefix: vec![table as u8],
             header_bytes: rows::HEADER_BYTES,
         });
-        let records = records::sealed_prefixes().into_iter().map(|prefix| Range {
-            family: ColumnFamily::Idx,
-            prefix: prefix.to_vec(),
-            header_bytes: 0,
-        });
-        Pass {
+        let records = records::sealed_prefixes()
+            .into_iter()
+            .map(|prefix| SealedRange {
+                family: ColumnFamily::Idx,
+                prefix: prefix.to_vec(),
+                header_bytes: 0,
+            });
+        RowScan {
             ring,
             key,
             ranges: rows.chain(records).collect(),
             range_index: 0,
-            after: Vec::new(),
+            last_key: Vec::new(),
         }
     }
 }
@@ -288,97 +294,80 @@ impl Step {
     }
 }
 
-impl Store {
-    fn db(&self) -> Arc<Db> {
-        self.inner.state.load().view.db().clone()
-    }
-
-    /// Fails unless the reserve plus `extra` bytes are free. RocksDB cannot continue after the disk
-    /// fills up during a write.
-    fn require_space(&self, extra: u64) -> Result<(), RotationError> {
-        let db = self.db();
-        let free = files::free_bytes(db.path())
-            .map_err(|error| StoreError::Disk(format!("cannot query free space: {error}")))?;
-        let needed = RESERVE_BYTES.saturating_add(extra);
-        if free < needed {
-            Err(RotationError::NoSpace {
-                free_mib: free >> 20,
-                needed_mib: needed.div_ceil(1 << 20),
-            })
-        } else {
-            Ok(())
-        }
-    }
-
-    fn table_bytes(&self) -> Result<u64, StoreError> {
-        let files = self.db().table_files()?;
-        Ok(files.iter().map(|file| file.bytes).sum())
-    }
-
-    /// Returns the database's current key ring.
-    pub(crate) fn data_keys(&self) -> DekRing {
-        self.db().sealer().keys()
-    }
-
-    /// Switches to the ring's current key and reseals the `meta` records.
-    fn set_keys(&self, ring: &DekRing) -> Result<(), StoreError> {
-        // The applier lock ensures that no write sealed with the old key lands after the switch.
-        let _applier = self.inner.applier.lock();
-        set_keys(&self.db(), ring)
-    }
-
-    /// Reseals the next few rows. Returns false when the scan is complete.
-    fn reseal_step(
-        &self,
-        pass: &mut Pass<'_>,
-        progress: &mut RotationProgress,
-    ) -> Result<bool, StoreError> {
-        let _applier = self.inner.applier.lock();
-        let db = self.db();
-        if db.sealer().current_key() != pass.key {
-            // A snapshot install replaced the database, so start over.
-            set_keys(&db, pass.ring)?;
-            *pass = Pass::new(pass.ring, pass.key);
-        }
-        let mut step = Step::default();
-        let mut changes = db.changes();
-        while let Some(range) = pass.ranges.get(pass.range_index) {
-            let done = reseal_range(
-                &db,
-                range,
-                &mut pass.after,
-                &mut step,
-                &mut changes,
-                progress,
-            )?;
-            if done {
-                pass.range_index += 1;
-                pass.after.clear();
-            }
-            if step.is_full() {
-                break;
-            }
-        }
-        changes.commit()?;
-        progress.rows_seen += step.rows as u64;
-        progress.rows_resealed += step.resealed as u64;
-        Ok(pass.range_index < pass.ranges.len())
-    }
-
-    /// Republishes the state on a new RocksDB snapshot, so that compaction can drop old rows.
-    fn refresh_view(&self) {
-        let _applier = self.inner.applier.lock();
-        let state = self.inner.state.load_full();
-        self.inner.state.store(Arc::new(State {
-            view: state.view.db().view(),
-            applied: state.applied,
-            applied_term: state.applied_term,
-            summary: state.summary.clone(),
-            cache: state.cache.clone(),
-        }));
+/// Fails unless the reserve plus `extra` bytes are free. RocksDB cannot continue after the disk
+/// fills up during a write.
+fn require_space(store: &Store, extra: u64) -> Result<(), RotationError> {
+    let db = store.db();
+    let free = files::free_bytes(db.path())
+        .map_err(|error| StoreError::Disk(format!("cannot query free space: {error}")))?;
+    let needed = RESERVE_BYTES.saturating_add(extra);
+    if free < needed {
+        Err(RotationError::NoSpace {
+            free_mib: free >> 20,
+            needed_mib: needed.div_ceil(1 << 20),
+        })
+    } else {
+        Ok(())
     }
 }
 
+fn sst_bytes(store: &Store) -> Result<u64, StoreError> {
+    let files = store.db().table_files()?;
+    Ok(files.iter().map(|file| file.bytes).sum())
+}
+
+/// Reseals the next few rows. Returns false when the scan is complete.
+fn reseal_step(
+    store: &Store,
+    scan: &mut RowScan<'_>,
+    progress: &mut RotationProgress,
+) -> Result<bool, StoreError> {
+    let _applier = store.inner.applier.lock();
+    let db = store.db();
+    if db.sealer().current_key() != scan.key {
+        // A snapshot install replaced the database, so start over.
+        set_keys(&db, scan.ring)?;
+        *scan = RowScan::new(scan.ring, scan.key);
+    }
+    let mut step = Step::default();
+    let mut changes = db.changes();
+    while let Some(range) = scan.ranges.get(scan.range_index) {
+        let done = reseal_range(
+            &db,
+            range,
+            &mut scan.last_key,
+            &mut step,
+            &mut changes,
+            progress,
+        )?;
+        if done {
+            scan.range_index += 1;
+            scan.last_key.clear();
+        }
+        if step.is_full() {
+            break;
+        }
+    }
+    changes.commit()?;
+    progress.rows_seen += step.rows as u64;
+    progress.rows_resealed += step.resealed as u64;
+    Ok(scan.range_index < scan.ranges.len())
+}
+
+/// Republishes the state on a new RocksDB snapshot, so that compaction can drop old rows.
+fn refresh_view(store: &Store) {
+    let _applier = store.inner.applier.lock();
+    let state = store.inner.state.load_full();
+    store.inner.state.store(Arc::new(State {
+        view: state.view.db().view(),
+        applied: state.applied,
+        applied_term: state.applied_term,
+        summary: state.summary.clone(),
+        cache: state.cache.clone(),
+    }));
+}
+
+/// Switches to the ring's current key and reseals the `meta` records.
 fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     db.set_keys(ring.clone())?;
     let membership = db.get(ColumnFamily::Meta, meta::MEMBERSHIP)?;
@@ -391,19 +380,19 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     Ok(changes.commit()?)
 }
 
-/// Continues a range after the key `after`. Returns true when the range is complete.
+/// Continues a range after the key `last_key`. Returns true when the range is complete.
 fn reseal_range(
     db: &Arc<Db>,
-    range: &Range,
-    after: &mut Vec<u8>,
+    range: &SealedRange,
+    last_key: &mut Vec<u8>,
     step: &mut Step,
     changes: &mut Changes<'_>,
     progress: &mut RotationProgress,
 ) -> Result<bool, StoreError> {
     let view = db.view();
     let mut rows = view.rows_with_prefix(range.family, &range.prefix)?;
-    if !after.is_empty() {
-        let next = [after.as_slice(), &[0]].concat();
+    if !last_key.is_empty() {
+        let next = [last_key.as_slice(), &[0]].concat();
         rows.seek(&next);
     }
     while let Some((key, sealed)) = rows.next_row()? {
@@ -418,7 +407,7 @@ fn reseal_range(
             Err(error) => record_corruption(key, &error, progress),
         }
         step.rows += 1;
-        key.clone_into(after);
+        key.clone_into(last_key);
         if step.is_full() {
             return Ok(false);
         }

@@ -12,8 +12,8 @@ pub(crate) const TEMPORARY: &str = ".tmp-";
 /// content. Must not be called concurrently for the same path.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let temp_path = temp_path(path)?;
-    let written = write_new(&temp_path, content, mode).and_then(|()| fs::rename(&temp_path, path));
-    if let Err(error) = written {
+    let result = write_new(&temp_path, content, mode).and_then(|()| fs::rename(&temp_path, path));
+    if let Err(error) = result {
         // Clean up now, since the next attempt may be much later.
         let _ = fs::remove_file(&temp_path);
         return Err(error);

@@ -68,7 +68,7 @@ pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
     let name = format!("{}{}{PARTIAL}", kind.prefix(), time.replace(':', ""));
     let partial = dir.quarantine().join(name);
     create_dir(&partial)?;
-    complete(dir, kind, &partial)
+    finish_move(dir, kind, &partial)
 }
 
 /// Finishes interrupted moves. Must run before the state is opened.
@@ -76,7 +76,7 @@ pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
     for kind in Kind::ALL {
         for path in list(dir, kind)? {
             if path.to_string_lossy().ends_with(PARTIAL) {
-                complete(dir, kind, &path)?;
+                finish_move(dir, kind, &path)?;
             }
         }
     }
@@ -105,7 +105,7 @@ pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
     for path in list(dir, Kind::Superseded)? {
         erase(&path)?;
     }
-    // An erasure that version 0.1 did not finish.
+    // Version 0.1 leaves this directory behind if its erasure is interrupted.
     erase(&dir.path().join("raft.discarded"))?;
     remove_if_empty(&dir.quarantine());
     Ok(())
@@ -139,9 +139,10 @@ pub fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
     entries
 }
 
-fn complete(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, StateDirError> {
+/// Fills the partial copy, gives it its final name and removes the oldest copies.
+fn finish_move(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, StateDirError> {
     let target = partial.with_extension("");
-    fill(dir, kind, partial)
+    move_state(dir, kind, partial)
         .and_then(|()| fs::rename(partial, &target))
         .map_err(|error| StateDirError::io("move state to", partial, error))?;
     sync_dir(&dir.quarantine())?;
@@ -157,7 +158,7 @@ fn complete(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, State
     Ok(target)
 }
 
-fn fill(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
+fn move_state(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
     match kind {
         Kind::Superseded => {}
         Kind::Raft => {
@@ -165,7 +166,7 @@ fn fill(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
                 .iter()
                 .filter(|path| path.is_file())
             {
-                copy_file(file, &target_in(&target.join("certificates"), file)?)?;
+                copy_file(file, &prepare_target(&target.join("certificates"), file)?)?;
             }
         }
         Kind::Removed | Kind::Node => {
@@ -190,8 +191,8 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         return Ok(());
     }
-    let target = target_in(parent, path)?;
-    let renamed = !has_anchor(path)? && fs::rename(path, &target).is_ok();
+    let target = prepare_target(parent, path)?;
+    let renamed = !has_link_or_mount(path)? && fs::rename(path, &target).is_ok();
     if renamed {
         files::sync_directory(parent)?;
     } else if path.is_dir() {
@@ -209,7 +210,7 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
 }
 
 /// Creates the directory `parent` and returns the place of `path` in it.
-fn target_in(parent: &Path, path: &Path) -> io::Result<PathBuf> {
+fn prepare_target(parent: &Path, path: &Path) -> io::Result<PathBuf> {
     create_dir(parent).map_err(io::Error::other)?;
     Ok(parent.join(path.file_name().unwrap_or_default()))
 }
@@ -221,12 +222,12 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns whether `path` is or contains a symbolic link or a mount point.
-fn has_anchor(path: &Path) -> io::Result<bool> {
+fn has_link_or_mount(path: &Path) -> io::Result<bool> {
     if path.is_symlink() || is_mount_point(path)? {
         return Ok(true);
     }
     for child in children(path)? {
-        if has_anchor(&child)? {
+        if has_link_or_mount(&child)? {
             return Ok(true);
         }
     }
@@ -246,16 +247,16 @@ fn is_mount_point(path: &Path) -> io::Result<bool> {
 /// Erases `path`. If it is a link to a directory, that directory is emptied. Links below it are
 /// not followed.
 fn erase(path: &Path) -> Result<(), StateDirError> {
-    let failed = |error| StateDirError::io("remove", path, error);
+    let remove_error = |error| StateDirError::io("remove", path, error);
     if !path.is_dir() {
         return match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(remove_error(error)),
             _ => Ok(()),
         };
     }
-    for child in children(path).map_err(failed)? {
+    for child in children(path).map_err(remove_error)? {
         if child.is_symlink() {
-            fs::remove_file(&child).map_err(failed)?;
+            fs::remove_file(&child).map_err(remove_error)?;
         } else {
             erase(&child)?;
         }

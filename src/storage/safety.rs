@@ -1,6 +1,7 @@
 //! Safety state: the one-shot flags that a manager has used, and the epochs that it has left.
 //!
-//! It is stored in `safety/`, outside `raft/`, so that it survives the loss of the raft data.
+//! It is stored in `safety/`, outside `raft/`, so that it survives the loss of the raft data. An
+//! epoch identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -171,7 +172,7 @@ impl EpochHistory {
 
     /// Makes `epoch` the current one.
     pub(crate) fn enter(&mut self, epoch: u64, join_addr: Option<&str>) {
-        self.epochs.retain(|known| *known != epoch);
+        self.epochs.retain(|id| *id != epoch);
         self.epochs.push(epoch);
         self.epochs
             .drain(..self.epochs.len().saturating_sub(EPOCHS_MAX));

@@ -60,18 +60,18 @@ const KNOWN_NAMES: [&str; 9] = [
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
     #[error(
-        "the state directory {path} is in use by {holder}; stop that process first, or choose another directory"
+        "the state directory {path} is in use by {lock_holder}; stop that process first, or choose another directory"
     )]
-    InUse { path: String, holder: String },
+    InUse { path: String, lock_holder: String },
     #[error("there is no state directory at {path}; check the path")]
     Missing { path: String },
     #[error("{path} {reason}; choose another state directory")]
     Unsuitable { path: String, reason: String },
     #[error("{path} belongs to user {uid}; run the command as that user (sudo -u '#{uid}')")]
     OtherOwner { path: String, uid: u32 },
-    #[error("cannot {attempt} {path}: {error}{advice}")]
+    #[error("cannot {operation} {path}: {error}{advice}")]
     Io {
-        attempt: &'static str,
+        operation: &'static str,
         path: String,
         error: io::Error,
         /// The remedy, prefixed with "; ", or empty.
@@ -88,7 +88,7 @@ impl StateDirError {
         StateDirError::io("copy", path, error)
     }
 
-    pub(super) fn io(attempt: &'static str, path: &Path, error: io::Error) -> StateDirError {
+    pub(super) fn io(operation: &'static str, path: &Path, error: io::Error) -> StateDirError {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "; run as the user who owns the state directory",
             io::ErrorKind::StorageFull => "; free space on this file system",
@@ -96,7 +96,7 @@ impl StateDirError {
             _ => "",
         };
         StateDirError::Io {
-            attempt,
+            operation,
             path: path.display().to_string(),
             error,
             advice,
@@ -137,7 +137,7 @@ impl StateDir {
             .open(&lock_path)
             .map_err(|error| StateDirError::io("open", &lock_path, error))?;
         take_lock(&path, &mut lock, FlockOperation::NonBlockingLockExclusive)?;
-        write_holder(&lock).map_err(|error| StateDirError::io("write", &lock_path, error))?;
+        write_pid(&lock).map_err(|error| StateDirError::io("write", &lock_path, error))?;
         Ok(StateDir {
             path,
             access: Access::Exclusive,
@@ -308,10 +308,10 @@ fn canonical(path: &Path) -> Result<PathBuf, StateDirError> {
     fs::canonicalize(path).map_err(|error| StateDirError::io("resolve", path, error))
 }
 
-fn take_lock(path: &Path, lock: &mut File, how: FlockOperation) -> Result<(), StateDirError> {
+fn take_lock(path: &Path, lock: &mut File, operation: FlockOperation) -> Result<(), StateDirError> {
     let deadline = Instant::now() + LOCK_WAIT;
     loop {
-        match flock(&*lock, how) {
+        match flock(&*lock, operation) {
             Ok(()) => return Ok(()),
             Err(rustix::io::Errno::INTR) => {}
             Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
@@ -320,7 +320,7 @@ fn take_lock(path: &Path, lock: &mut File, how: FlockOperation) -> Result<(), St
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 return Err(StateDirError::InUse {
                     path: path.display().to_string(),
-                    holder: holder(lock),
+                    lock_holder: lock_holder(lock),
                 });
             }
             Err(error) => return Err(StateDirError::io("lock", path, error.into())),
@@ -329,7 +329,7 @@ fn take_lock(path: &Path, lock: &mut File, how: FlockOperation) -> Result<(), St
 }
 
 /// Describes the holder of a contended lock.
-fn holder(lock: &mut File) -> String {
+fn lock_holder(lock: &mut File) -> String {
     // If a shared lock succeeds, the holder is a reader and the process ID in `LOCK` is stale.
     if flock(&*lock, FlockOperation::NonBlockingLockShared).is_ok() {
         return "a program that reads it, such as swarm-db".into();
@@ -342,7 +342,7 @@ fn holder(lock: &mut File) -> String {
     }
 }
 
-fn write_holder(mut lock: &File) -> io::Result<()> {
+fn write_pid(mut lock: &File) -> io::Result<()> {
     lock.set_len(0)?;
     lock.write_all(format!("{}\n", std::process::id()).as_bytes())
 }
@@ -430,9 +430,9 @@ mod tests {
             |path| StateDir::open(path),
             |path| StateDir::open_shared(path),
         ];
-        for attempt in attempts {
+        for operation in attempts {
             let start = Instant::now();
-            let error = attempt(temp.path()).unwrap_err();
+            let error = operation(temp.path()).unwrap_err();
             assert!(start.elapsed() < Duration::from_secs(1));
             let text = error.to_string();
             assert!(matches!(error, StateDirError::InUse { .. }), "{text}");

@@ -19,7 +19,7 @@ use super::store::proposal::{HistoryError, Position, Proposal, Proposer};
 use super::store::{Inner, Store};
 
 /// The index increment per proposal.
-pub const VERSION_STEP: u64 = 3;
+pub const INDEX_STEP: u64 = 3;
 
 /// A temporary store that dereferences to [`Store`].
 pub struct TestStore {
@@ -62,10 +62,10 @@ impl TestStore {
     /// Simulates a restart as leader of the next term. Held proposals are lost. All clones of the
     /// store must have been dropped.
     pub fn reopen(self) -> TestStore {
-        let (version, history, term) = {
+        let (last_index, history, term) = {
             let state = self.proposer.state.lock();
-            let version = state.version - state.waiting.len() as u64 * VERSION_STEP;
-            (version, state.history.clone(), state.term.unwrap_or(0))
+            let last_index = state.last_index - state.waiting.len() as u64 * INDEX_STEP;
+            (last_index, state.history.clone(), state.term.unwrap_or(0))
         };
         let TestStore {
             store, path, _dir, ..
@@ -74,7 +74,7 @@ impl TestStore {
         drop(store);
         let db = Db::open(&path, &ring(), &DbOptions::default()).expect("intact database");
         let state = State {
-            version,
+            last_index,
             history,
             ..State::default()
         };
@@ -82,10 +82,6 @@ impl TestStore {
         reopened.proposer.lead(term + 1);
         reopened.store.set_proposer(reopened.proposer.clone());
         reopened
-    }
-
-    pub fn db(&self) -> Arc<Db> {
-        self.store.inner.state.load().view.db().clone()
     }
 
     pub fn store(&self) -> Store {
@@ -108,7 +104,7 @@ impl TestStore {
 
     /// Holds new proposals until [`TestStore::release`].
     pub fn hold(&self) {
-        self.proposer.state.lock().held = true;
+        self.proposer.state.lock().is_holding = true;
     }
 
     /// Commits the held proposals as one batch and stops holding.
@@ -155,13 +151,13 @@ pub struct TestProposer {
 #[derive(Default)]
 struct State {
     term: Option<u64>,
-    version: u64,
-    held: bool,
+    last_index: u64,
+    is_holding: bool,
     waiting: VecDeque<CommittedEntry>,
     history: Vec<(u64, Vec<u8>)>,
     /// The last compacted index.
     compacted: u64,
-    refuse: Option<ProposeError>,
+    rejection: Option<ProposeError>,
 }
 
 impl TestProposer {
@@ -172,8 +168,8 @@ impl TestProposer {
     }
 
     /// Rejects subsequent proposals with the given error, until called with `None`.
-    pub fn refuse(&self, with: Option<ProposeError>) {
-        self.state.lock().refuse = with;
+    pub fn refuse(&self, error: Option<ProposeError>) {
+        self.state.lock().rejection = error;
     }
 
     /// Returns the number of held proposals.
@@ -200,7 +196,7 @@ impl TestProposer {
     pub fn record(&self, entries: Vec<CommittedEntry>) {
         let mut state = self.state.lock();
         for entry in entries {
-            state.version = state.version.max(entry.index);
+            state.last_index = state.last_index.max(entry.index);
             if let Payload::Request(data) = entry.payload {
                 state.history.push((entry.index, data.to_vec()));
             }
@@ -218,7 +214,7 @@ impl TestProposer {
         let lost = {
             let mut state = self.state.lock();
             state.term = None;
-            state.held = false;
+            state.is_holding = false;
             std::mem::take(&mut state.waiting).into()
         };
         if let Some(store) = self.store() {
@@ -230,7 +226,7 @@ impl TestProposer {
     fn release(&self) {
         let entries: Vec<CommittedEntry> = {
             let mut state = self.state.lock();
-            state.held = false;
+            state.is_holding = false;
             std::mem::take(&mut state.waiting).into()
         };
         self.commit(entries);
@@ -255,19 +251,19 @@ impl Proposer for TestProposer {
     fn propose(&self, proposal: Proposal) -> Result<(), ProposeError> {
         let entry = {
             let mut state = self.state.lock();
-            if let Some(error) = &state.refuse {
+            if let Some(error) = &state.rejection {
                 return Err(error.clone());
             }
             if state.term != Some(proposal.term) {
                 return Err(ProposeError::LostLeadership);
             }
-            state.version += VERSION_STEP;
+            state.last_index += INDEX_STEP;
             let entry = CommittedEntry {
-                index: state.version,
+                index: state.last_index,
                 term: proposal.term,
                 payload: Payload::Request(proposal.data.into()),
             };
-            if state.held {
+            if state.is_holding {
                 state.waiting.push_back(entry);
                 return Ok(());
             }
@@ -279,11 +275,11 @@ impl Proposer for TestProposer {
 
     fn position(&self) -> Option<Position> {
         let state = self.state.lock();
-        let waiting = state.waiting.len() as u64 * VERSION_STEP;
+        let waiting = state.waiting.len() as u64 * INDEX_STEP;
         Some(Position {
             leader_term: state.term,
-            commit: state.version - waiting,
-            last: state.version,
+            commit: state.last_index - waiting,
+            last: state.last_index,
         })
     }
 
@@ -295,7 +291,7 @@ impl Proposer for TestProposer {
         if state.history.is_empty() {
             return Err(HistoryError::Log("no history".into()));
         }
-        if to > state.version {
+        if to > state.last_index {
             return Err(HistoryError::OutOfBounds);
         }
         if from < state.compacted {

@@ -14,7 +14,7 @@ use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::raft::ForcePlan;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::FORCED_MARKER;
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
+use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDir;
 use crate::storage::{Store, Table};
@@ -47,7 +47,7 @@ pub fn preview(
 ) -> Result<Preview, ManagerError> {
     let dir = StateDir::open_shared(dir)?;
     let ring = data_keys(&dir, keys)?;
-    let engines = ReadOnlyEngines::open(&dir, &ring, &RaftStoreOptions::default())?;
+    let engines = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
     let (log, db) = (engines.log?, engines.db?);
     let applied = engines.status?.index;
     let store = Store::open(db)?;

@@ -40,7 +40,7 @@ pub(super) async fn send(
     mut message: raftpb::Message,
 ) -> Result<u64, Status> {
     let internal = |error: StoreError| Status::internal(error.to_string());
-    let snapshot = shared.store.outgoing_snapshot().map_err(internal)?;
+    let snapshot = OutgoingSnapshot::from_store(&shared.store).map_err(internal)?;
     let (metadata, peer) = (snapshot.metadata(), message.to());
     let lists_peer =
         |conf: &raftpb::ConfState| conf.voters.contains(&peer) || conf.learners.contains(&peer);

@@ -24,6 +24,7 @@ use crate::identity::tls::connect::connect_manager;
 use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOTS};
 use crate::runtime::blocking;
 use crate::storage::metrics::observe;
+use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{Store, StoreError};
 
 /// Pieces read ahead of the network.
@@ -78,7 +79,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
 async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<usize, Status> {
     let channel = connect_manager(&shared.security, addr).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-    let outgoing = shared.store.outgoing_snapshot();
+    let outgoing = OutgoingSnapshot::from_store(&shared.store);
     let outgoing = outgoing.map_err(|error| Status::internal(error.to_string()))?;
     let metadata = outgoing.metadata();
     let (pieces, ready) = mpsc::channel::<Vec<u8>>(PIECES_AHEAD);
@@ -144,7 +145,7 @@ async fn deliver_unary(
 /// Reads the snapshot into one message. Blocks.
 fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::Message, Status> {
     let failed = |error: StoreError| Status::internal(error.to_string());
-    let outgoing = store.outgoing_snapshot().map_err(failed)?;
+    let outgoing = OutgoingSnapshot::from_store(store).map_err(failed)?;
     let mut data = Vec::new();
     let taken = outgoing.write(|piece| {
         data.extend_from_slice(&piece);
@@ -343,7 +344,7 @@ mod tests {
 
     fn data_of(store: &TestStore) -> Vec<u8> {
         let mut data = Vec::new();
-        let outgoing = store.store().outgoing_snapshot().unwrap();
+        let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
         let take = |piece: Vec<u8>| {
             data.extend(piece);
             true
@@ -365,7 +366,7 @@ mod tests {
     #[tokio::test]
     async fn chunks_fit_the_message_limit() {
         let store = store_of(28).await;
-        let outgoing = store.store().outgoing_snapshot().unwrap();
+        let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
         let (pieces, ready) = mpsc::channel(1000);
         assert!(
             outgoing

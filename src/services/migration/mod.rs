@@ -29,6 +29,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::Handle;
 use crate::runtime::blocking;
+use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};
 pub(crate) use requests::reject_unknown_fields;
 
@@ -62,7 +63,7 @@ impl MigrationService {
         let store = self.store.clone();
         blocking(move || {
             let mut unknown = UnknownFields::default();
-            store.outgoing_snapshot()?.write(|chunk| {
+            OutgoingSnapshot::from_store(&store)?.write(|chunk| {
                 unknown.scan("Snapshot", &chunk);
                 true
             })?;

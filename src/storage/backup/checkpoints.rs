@@ -51,7 +51,7 @@ pub struct Label {
 pub struct Checkpoints {
     root: PathBuf,
     /// Sorted indexes of the existing checkpoints. Locked while one is created or removed.
-    kept: Mutex<Vec<u64>>,
+    indexes: Mutex<Vec<u64>>,
 }
 
 impl Checkpoints {
@@ -62,30 +62,30 @@ impl Checkpoints {
         files::remove_directory(&partial)
             .map_err(|error| StateDirError::io("remove", &partial, error))?;
         Ok(Checkpoints {
-            kept: Mutex::new(indexes(&root)?),
+            indexes: Mutex::new(list_indexes(&root)?),
             root,
         })
     }
 
     /// Returns the newest checkpoint's index and the number of checkpoints.
     pub fn newest(&self) -> (Option<u64>, usize) {
-        let kept = self.kept.lock();
-        (kept.last().copied(), kept.len())
+        let indexes = self.indexes.lock();
+        (indexes.last().copied(), indexes.len())
     }
 
     /// Checkpoints the current state, unless that index already has one, and returns the index.
     /// Blocks on disk I/O.
     pub fn take(&self, store: &Store) -> Result<u64, BackupError> {
-        let mut kept = self.kept.lock();
+        let mut indexes = self.indexes.lock();
         let partial = self.root.join(PARTIAL);
-        let result = self.fill(&partial, store).and_then(|index| {
-            if !kept.contains(&index) {
+        let result = self.write_partial(&partial, store).and_then(|index| {
+            if !indexes.contains(&index) {
                 let path = self.path(index);
                 fs::rename(&partial, &path)
                     .map_err(|error| StateDirError::io("rename to", &path, error))?;
                 state_dir::sync_dir(&self.root)?;
-                kept.push(index);
-                kept.sort_unstable();
+                indexes.push(index);
+                indexes.sort_unstable();
             }
             Ok(index)
         });
@@ -94,14 +94,14 @@ impl Checkpoints {
         result
     }
 
-    fn fill(&self, partial: &Path, store: &Store) -> Result<u64, BackupError> {
+    fn write_partial(&self, partial: &Path, store: &Store) -> Result<u64, BackupError> {
         files::remove_directory(partial)
             .map_err(|error| StateDirError::io("remove", partial, error))?;
-        let tables = partial.join("raft/db");
-        state_dir::create_dir(&tables)?;
-        let database = tables.join(active::FIRST_NUMBER.to_string());
+        let db_root = partial.join("raft/db");
+        state_dir::create_dir(&db_root)?;
+        let database = db_root.join(active::FIRST_NUMBER.to_string());
         store.checkpoint(&database)?;
-        let found = backup::read_checkpoint_info(&database, &store.data_keys())?;
+        let info = backup::read_checkpoint_info(&database, &store.data_keys())?;
         let write =
             |name: &str, text: &[u8]| state_dir::write_atomic(&partial.join(name), text, FILE_MODE);
         write(
@@ -115,10 +115,10 @@ impl Checkpoints {
             .map_err(|error| StateDirError::io("create", &link, error))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let label = Label {
-            index: found.applied,
-            term: found.applied_term,
+            index: info.applied,
+            term: info.applied_term,
             created_unix_s: now.map_or(0, |now| now.as_secs()),
-            objects: found.objects,
+            objects: info.objects,
         };
         let text = serde_json::to_vec_pretty(&label).unwrap_or_default();
         write(CHECKPOINT_FILE, &text)?;
@@ -127,9 +127,9 @@ impl Checkpoints {
 
     /// Removes all but the newest `count` checkpoints. Blocks on disk I/O.
     pub fn keep_newest(&self, count: usize) -> Result<(), StateDirError> {
-        let mut kept = self.kept.lock();
-        while kept.len() > count {
-            let path = self.path(kept[0]);
+        let mut indexes = self.indexes.lock();
+        while indexes.len() > count {
+            let path = self.path(indexes[0]);
             let partial = self.root.join(PARTIAL);
             // Rename first, so that a crash cannot leave a half-deleted checkpoint.
             let removed = match fs::rename(&path, &partial) {
@@ -138,7 +138,7 @@ impl Checkpoints {
                 renamed => renamed.and_then(|()| files::remove_directory(&partial)),
             };
             removed.map_err(|error| StateDirError::io("remove", &path, error))?;
-            kept.remove(0);
+            indexes.remove(0);
         }
         Ok(())
     }
@@ -151,30 +151,30 @@ impl Checkpoints {
 /// Lists checkpoints, oldest first, skipping those with unreadable metadata.
 pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, Label)>, StateDirError> {
     let root = dir.raft_checkpoints();
-    let found = indexes(&root)?.into_iter().filter_map(|index| {
+    let checkpoints = list_indexes(&root)?.into_iter().filter_map(|index| {
         let path = root.join(index.to_string());
         let file = path.join(CHECKPOINT_FILE);
-        let short = fs::metadata(&file).is_ok_and(|file| file.len() <= LABEL_BYTES_MAX);
-        let text = short.then(|| fs::read(&file).ok()).flatten()?;
+        let within_limit = fs::metadata(&file).is_ok_and(|file| file.len() <= LABEL_BYTES_MAX);
+        let text = within_limit.then(|| fs::read(&file).ok()).flatten()?;
         Some((path, serde_json::from_slice(&text).ok()?))
     });
-    Ok(found.collect())
+    Ok(checkpoints.collect())
 }
 
-fn indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
+fn list_indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
     let entries = match fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other.map_err(|error| StateDirError::read(root, error))?,
     };
-    let mut found = Vec::new();
+    let mut indexes = Vec::new();
     for entry in entries {
         let name = entry
             .map_err(|error| StateDirError::read(root, error))?
             .file_name();
-        found.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
+        indexes.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
     }
-    found.sort_unstable();
-    Ok(found)
+    indexes.sort_unstable();
+    Ok(indexes)
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
     use crate::api::types::Service;
     use crate::storage::Table;
-    use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
+    use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
     use crate::storage::tests::support::{create, service};
     use crate::storage::testutil::{TestStore, ring};
 
@@ -212,7 +212,7 @@ mod tests {
             .collect();
         assert_eq!(summary, [(first, 1), (second, 2), (third, 1)]);
         for (path, label) in &listed {
-            let found = read(path);
+            let found = service_ids(path);
             assert_eq!(found.contains(&"b".to_owned()), label.index == second);
             assert!(found.contains(&"a".to_owned()));
         }
@@ -243,11 +243,11 @@ mod tests {
     }
 
     /// Returns the service IDs in a checkpoint.
-    fn read(path: &Path) -> Vec<String> {
+    fn service_ids(path: &Path) -> Vec<String> {
         let dir = StateDir::open_shared(path).unwrap();
-        let engines = ReadOnlyEngines::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert!(engines.status.is_ok());
-        let store = Store::open(engines.db.unwrap()).unwrap();
+        let stores = ReadOnlyStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+        assert!(stores.status.is_ok());
+        let store = Store::open(stores.db.unwrap()).unwrap();
         crate::storage::tests::support::ids::<Service>(&store, crate::storage::By::All)
     }
 }

@@ -76,7 +76,7 @@ impl std::fmt::Debug for Passphrase {
 
 /// The encryption parameters, stored in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealing {
+pub struct CipherParams {
     pub algorithm: String,
     pub rounds: u32,
     /// Hexadecimal.
@@ -100,13 +100,13 @@ pub struct Cipher(LessSafeKey);
 
 impl Cipher {
     /// Creates a cipher with a fresh salt.
-    pub fn create(passphrase: &Passphrase) -> Result<(Cipher, Sealing), BackupError> {
+    pub fn create(passphrase: &Passphrase) -> Result<(Cipher, CipherParams), BackupError> {
         let mut salt = [0; SALT_BYTES];
         SystemRandom::new()
             .fill(&mut salt)
             .map_err(|_| BackupError::Crypto("generate a salt"))?;
         let (cipher, check) = derive(passphrase, &salt, ROUNDS)?;
-        let sealing = Sealing {
+        let sealing = CipherParams {
             algorithm: ALGORITHM.to_owned(),
             rounds: ROUNDS,
             salt: HEXLOWER.encode(&salt),
@@ -118,7 +118,7 @@ impl Cipher {
     /// Derives the cipher of an existing backup and checks the passphrase.
     pub fn open(
         backup: &Path,
-        sealing: &Sealing,
+        sealing: &CipherParams,
         passphrase: &Passphrase,
     ) -> Result<Cipher, BackupError> {
         let corrupt = |reason| BackupError::corrupt(backup, super::BACKUP_FILE, reason);
@@ -258,7 +258,7 @@ mod tests {
             Err(BackupError::WrongPassphrase { .. })
         ));
         for rounds in [1, ROUNDS - 1, u32::MAX] {
-            let other = Sealing {
+            let other = CipherParams {
                 rounds,
                 ..sealing.clone()
             };

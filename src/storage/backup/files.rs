@@ -26,12 +26,12 @@ pub enum Content<'a> {
 }
 
 /// A byte counter that reports progress.
-pub struct Meter<'a> {
+pub struct ProgressMeter<'a> {
     pub observe: Observer<'a>,
     pub progress: Progress,
 }
 
-impl Meter<'_> {
+impl ProgressMeter<'_> {
     pub fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
         self.progress.bytes_done += bytes as u64;
         notify(self.observe, self.progress)
@@ -44,7 +44,7 @@ pub struct Writer<'a> {
     pub root: &'a Path,
     pub cipher: Option<&'a Cipher>,
     /// The state directory of the running manager, if any.
-    pub at_work: Option<&'a Path>,
+    pub live_state_dir: Option<&'a Path>,
     pub files: Vec<FileEntry>,
 }
 
@@ -55,7 +55,7 @@ impl Writer<'_> {
         path: &str,
         mode: u32,
         content: Content<'_>,
-        meter: &mut Meter<'_>,
+        meter: &mut ProgressMeter<'_>,
     ) -> Result<(), BackupError> {
         let target = self.root.join(path);
         let linked = match (&content, self.cipher) {
@@ -85,7 +85,7 @@ impl Writer<'_> {
         target: &Path,
         mut source: impl Read,
         is_linked: bool,
-        meter: &mut Meter<'_>,
+        meter: &mut ProgressMeter<'_>,
     ) -> Result<(u64, String), BackupError> {
         let mut file = if is_linked {
             File::open(target).map_err(BackupError::io("read", target))?
@@ -93,7 +93,7 @@ impl Writer<'_> {
             create(target, FILE_MODE)?
         };
         let mut hash = Context::new(&SHA256);
-        let (mut bytes, mut number) = (0, 0);
+        let (mut bytes, mut chunk_index) = (0, 0);
         let mut chunk = read_chunk(&mut source, target)?;
         loop {
             let next = match chunk.len() {
@@ -107,7 +107,7 @@ impl Writer<'_> {
                 let position = ChunkPosition {
                     file: self.files.len() as u32 + 1,
                     name: path,
-                    chunk: number,
+                    chunk: chunk_index,
                     is_last: next.is_empty(),
                 };
                 cipher.seal(position, &mut chunk)?;
@@ -117,7 +117,7 @@ impl Writer<'_> {
                 file.write_all(&chunk)
                     .map_err(BackupError::io("write", target))?;
             }
-            number += 1;
+            chunk_index += 1;
             if next.is_empty() {
                 break;
             }
@@ -130,7 +130,7 @@ impl Writer<'_> {
     /// Protects the manager's free space. The backup may be on the same file system, and it pins
     /// SST files that would otherwise be deleted.
     fn require_space(&self, bytes: u64) -> Result<(), BackupError> {
-        match self.at_work {
+        match self.live_state_dir {
             Some(state_dir) => require_reserve(state_dir, bytes),
             None => Ok(()),
         }
@@ -194,14 +194,14 @@ fn read_up_to(source: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(chunk)
 }
 
-/// Streams a decrypted file to `sink` and verifies it against the manifest. `number` starts at 1.
-/// The data must not be trusted until this returns `Ok`.
+/// Streams a decrypted file to `sink` and verifies it against the manifest. `file_number` starts at
+/// 1. The data must not be trusted until this returns `Ok`.
 pub fn read(
     backup: &Path,
-    number: u32,
+    file_number: u32,
     entry: &FileEntry,
     cipher: Option<&Cipher>,
-    meter: &mut Meter<'_>,
+    meter: &mut ProgressMeter<'_>,
     mut sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
     let corrupt = |reason: String| BackupError::corrupt(backup, &entry.path, reason);
@@ -212,23 +212,25 @@ pub fn read(
         }
         other => other.map_err(BackupError::io("read", &path))?,
     };
-    let step = match cipher {
+    let stored_chunk_bytes = match cipher {
         Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
         None => CHUNK_BYTES,
     };
-    let read = |file: &mut File| read_up_to(file, step).map_err(BackupError::io("read", &path));
+    let read = |file: &mut File| {
+        read_up_to(file, stored_chunk_bytes).map_err(BackupError::io("read", &path))
+    };
     let mut hash = Context::new(&SHA256);
     let (mut bytes, mut chunk_index) = (0, 0);
     let mut chunk = read(&mut file)?;
     loop {
-        let next = if chunk.len() == step {
+        let next = if chunk.len() == stored_chunk_bytes {
             read(&mut file)?
         } else {
             Vec::new()
         };
         if let Some(cipher) = cipher {
             let position = ChunkPosition {
-                file: number,
+                file: file_number,
                 name: &entry.path,
                 chunk: chunk_index,
                 is_last: next.is_empty(),

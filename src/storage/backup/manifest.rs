@@ -13,7 +13,7 @@ use data_encoding::{BASE64, HEXLOWER};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::cipher::{ChunkPosition, Cipher, Passphrase, Sealing};
+use super::cipher::{ChunkPosition, Cipher, CipherParams, Passphrase};
 use super::{BACKUP_FILE, BackupError, BackupName};
 
 /// The backup format version. Increment it for changes that older releases cannot read.
@@ -25,7 +25,7 @@ const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
 const PATH_BYTES_MAX: usize = 255;
 /// The only paths that a restore may write.
-const ROOTS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "state.json"];
+const ALLOWED_PATHS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "state.json"];
 
 /// Backup metadata that is readable without the passphrase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub struct FileEntry {
 struct Document {
     label: Label,
     #[serde(skip_serializing_if = "Option::is_none")]
-    sealing: Option<Sealing>,
+    sealing: Option<CipherParams>,
     #[serde(skip_serializing_if = "Option::is_none")]
     manifest: Option<Manifest>,
     /// The manifest, sealed, in base64.
@@ -108,7 +108,7 @@ struct Document {
 /// A parsed `BACKUP` file whose manifest may still be sealed.
 pub struct ManifestFile {
     pub label: Label,
-    sealing: Option<Sealing>,
+    sealing: Option<CipherParams>,
     manifest: Option<Manifest>,
     sealed: Option<String>,
 }
@@ -117,9 +117,9 @@ pub struct ManifestFile {
 pub fn encode(
     label: &Label,
     manifest: &Manifest,
-    seal: Option<(&Cipher, &Sealing)>,
+    seal: Option<(&Cipher, &CipherParams)>,
 ) -> Result<Vec<u8>, BackupError> {
-    let failed = |_| BackupError::Crypto("encode the manifest");
+    let encode_error = |_| BackupError::Crypto("encode the manifest");
     let document = match seal {
         None => Document {
             label: label.clone(),
@@ -128,8 +128,11 @@ pub fn encode(
             sealed: None,
         },
         Some((cipher, sealing)) => {
-            let mut bytes = serde_json::to_vec(manifest).map_err(failed)?;
-            cipher.seal(position(&associated_data(label, sealing)?), &mut bytes)?;
+            let mut bytes = serde_json::to_vec(manifest).map_err(encode_error)?;
+            cipher.seal(
+                manifest_position(&associated_data(label, sealing)?),
+                &mut bytes,
+            )?;
             Document {
                 label: label.clone(),
                 sealing: Some(sealing.clone()),
@@ -138,21 +141,21 @@ pub fn encode(
             }
         }
     };
-    let mut body = serde_json::to_string_pretty(&document).map_err(failed)?;
+    let mut body = serde_json::to_string_pretty(&document).map_err(encode_error)?;
     body.push('\n');
-    let sum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
-    Ok(format!("{FORMAT_TEXT}{FORMAT_VERSION}\n{DIGEST_TEXT}{sum}\n{body}").into_bytes())
+    let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
+    Ok(format!("{FORMAT_TEXT}{FORMAT_VERSION}\n{DIGEST_TEXT}{checksum}\n{body}").into_bytes())
 }
 
 /// Returns the associated data of the sealed manifest.
-fn associated_data(label: &Label, sealing: &Sealing) -> Result<String, BackupError> {
+fn associated_data(label: &Label, sealing: &CipherParams) -> Result<String, BackupError> {
     serde_json::to_string(&(label, sealing)).map_err(|_| BackupError::Crypto("encode the manifest"))
 }
 
-fn position(clear: &str) -> ChunkPosition<'_> {
+fn manifest_position(aad: &str) -> ChunkPosition<'_> {
     ChunkPosition {
         file: 0,
-        name: clear,
+        name: aad,
         chunk: 0,
         is_last: true,
     }
@@ -189,23 +192,25 @@ impl ManifestFile {
 
     fn parse(backup: &Path, text: &str) -> Result<ManifestFile, BackupError> {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
-        let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-        let format = first.strip_prefix(FORMAT_TEXT).and_then(|n| n.parse().ok());
+        let (format_line, rest) = text.split_once('\n').unwrap_or((text, ""));
+        let format = format_line
+            .strip_prefix(FORMAT_TEXT)
+            .and_then(|n| n.parse().ok());
         match format {
             None => return Err(corrupt("invalid format line")),
             Some(FORMAT_VERSION) => {}
             Some(found) => {
-                return Err(BackupError::OtherFormat {
+                return Err(BackupError::UnsupportedFormat {
                     path: backup.to_owned(),
                     found,
-                    by: writer_of(rest),
-                    known: FORMAT_VERSION,
+                    written_by: describe_release(rest),
+                    supported: FORMAT_VERSION,
                 });
             }
         }
-        let (second, body) = rest.split_once('\n').unwrap_or((rest, ""));
-        let sum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
-        if second.strip_prefix(DIGEST_TEXT) != Some(&sum) {
+        let (checksum_line, body) = rest.split_once('\n').unwrap_or((rest, ""));
+        let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
+        if checksum_line.strip_prefix(DIGEST_TEXT) != Some(&checksum) {
             return Err(corrupt("checksum mismatch"));
         }
         let document: Document =
@@ -242,12 +247,12 @@ impl ManifestFile {
                     path: backup.to_owned(),
                 })?;
                 let cipher = Cipher::open(backup, &sealing, passphrase)?;
-                let clear = associated_data(&self.label, &sealing)?;
+                let aad = associated_data(&self.label, &sealing)?;
                 let mut bytes = BASE64
                     .decode(sealed.as_bytes())
                     .map_err(|_| corrupt("manifest is not valid base64"))?;
                 cipher
-                    .unseal(position(&clear), &mut bytes)
+                    .unseal(manifest_position(&aad), &mut bytes)
                     .ok_or_else(|| corrupt("manifest authentication failed"))?;
                 let manifest =
                     serde_json::from_slice(&bytes).map_err(|error| corrupt(&error.to_string()))?;
@@ -261,7 +266,7 @@ impl ManifestFile {
 }
 
 /// Extracts the release version from a `BACKUP` file of another format, if possible.
-fn writer_of(rest: &str) -> String {
+fn describe_release(rest: &str) -> String {
     let body = rest.split_once('\n').map_or("", |(_, body)| body);
     let version = serde_json::from_str::<serde_json::Value>(body)
         .ok()
@@ -269,26 +274,26 @@ fn writer_of(rest: &str) -> String {
     version.map_or_else(String::new, |version| format!(" (release {version})"))
 }
 
-/// Checks that all paths are unique, normalized and under [`ROOTS`].
+/// Checks that all paths are unique, normalized and under [`ALLOWED_PATHS`].
 fn check_paths(manifest: &Manifest) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for file in &manifest.files {
-        let known = ROOTS.iter().any(|root| {
+        let is_allowed = ALLOWED_PATHS.iter().any(|root| {
             if root.ends_with('/') {
                 file.path.starts_with(root) && file.path.len() > root.len()
             } else {
                 file.path == *root
             }
         });
-        let plain: Vec<&str> = Path::new(&file.path)
+        let components: Vec<&str> = Path::new(&file.path)
             .components()
             .filter_map(|part| match part {
                 Component::Normal(name) => name.to_str(),
                 _ => None,
             })
             .collect();
-        if !known
-            || plain.join("/") != file.path
+        if !is_allowed
+            || components.join("/") != file.path
             || file.path.len() > PATH_BYTES_MAX
             || !seen.insert(&file.path)
         {
@@ -344,8 +349,8 @@ mod tests {
     fn round_trips_and_detects_any_changed_byte() {
         let path = Path::new("b");
         let text = encode(&label(), &manifest("state.json"), None).unwrap();
-        let (found, listed, cipher) = parse(&text).unwrap().open(path, None).unwrap();
-        assert_eq!((found, listed), (label(), manifest("state.json")));
+        let (found, decoded_manifest, cipher) = parse(&text).unwrap().open(path, None).unwrap();
+        assert_eq!((found, decoded_manifest), (label(), manifest("state.json")));
         assert!(cipher.is_none());
         for at in 0..text.len() {
             let mut changed = text.clone();
@@ -376,14 +381,14 @@ mod tests {
                 .unwrap()
                 .contains("state.json")
         );
-        let head = parse(&text).unwrap();
-        assert!(head.is_sealed() && head.plain_manifest().is_none());
+        let manifest_file = parse(&text).unwrap();
+        assert!(manifest_file.is_sealed() && manifest_file.plain_manifest().is_none());
         assert!(matches!(
             parse(&text).unwrap().open(path, None),
             Err(BackupError::NeedsPassphrase { .. })
         ));
-        let (_, listed, _) = head.open(path, Some(&passphrase)).unwrap();
-        assert_eq!(listed, manifest("state.json"));
+        let (_, decoded_manifest, _) = manifest_file.open(path, Some(&passphrase)).unwrap();
+        assert_eq!(decoded_manifest, manifest("state.json"));
         let mut forged = parse(&text).unwrap();
         forged.label.applied += 1;
         assert!(forged.open(path, Some(&passphrase)).is_err());

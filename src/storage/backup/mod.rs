@@ -60,9 +60,9 @@ pub use write::{Plan, SourceInfo, prepare_directory, write};
 /// A backup or restore error.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot {attempt} {path}: {error}", path = path.display())]
+    #[error("cannot {operation} {path}: {error}", path = path.display())]
     Io {
-        attempt: &'static str,
+        operation: &'static str,
         path: PathBuf,
         error: io::Error,
     },
@@ -91,26 +91,26 @@ pub enum BackupError {
         reason: String,
     },
     #[error(
-        "the backup {path} has format {found}{by}, this release reads format {known}; restore it with the \
+        "the backup {path} has format {found}{written_by}, this release reads format {supported}; restore it with the \
          release that wrote it or a newer one",
         path = path.display()
     )]
-    OtherFormat {
+    UnsupportedFormat {
         path: PathBuf,
         found: u32,
         /// " (release 1.2.3)", or empty if unknown.
-        by: String,
-        known: u32,
+        written_by: String,
+        supported: u32,
     },
     #[error(
-        "the backup {path} was written by RocksDB {found}, but this release has {known}; \
+        "the backup {path} was written by RocksDB {found}, but this release has {supported}; \
          restore it with a newer release",
         path = path.display()
     )]
-    OtherEngine {
+    NewerRocksDb {
         path: PathBuf,
         found: String,
-        known: String,
+        supported: String,
     },
     #[error("the backup {path} is sealed; give its passphrase", path = path.display())]
     NeedsPassphrase { path: PathBuf },
@@ -142,10 +142,10 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    fn io(attempt: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
         let path = path.to_owned();
         move |error| BackupError::Io {
-            attempt,
+            operation,
             path,
             error,
         }

@@ -12,7 +12,7 @@ const PREFIX: &str = "backup-";
 /// The name suffix of a backup in progress.
 pub const PARTIAL_SUFFIX: &str = ".partial";
 /// UTC, to the millisecond; names sort by time.
-const STAMP: &[BorrowedFormatItem<'_>] =
+const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]-[subsecond digits:3]");
 /// Longest node ID in a name.
 const NODE_ID_BYTES_MAX: usize = 64;
@@ -51,8 +51,10 @@ impl BackupName {
             Some(rest) => (rest, true),
             None => (rest, false),
         };
-        let (node_id, stamp) = rest.split_once('-')?;
-        let started = PrimitiveDateTime::parse(stamp, STAMP).ok()?.assume_utc();
+        let (node_id, timestamp) = rest.split_once('-')?;
+        let started = PrimitiveDateTime::parse(timestamp, TIME_FORMAT)
+            .ok()?
+            .assume_utc();
         is_node_id(node_id).then(|| BackupName {
             node_id: node_id.to_owned(),
             started_at: started,
@@ -71,9 +73,12 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stamp = self.started_at.format(STAMP).map_err(|_| fmt::Error)?;
+        let timestamp = self
+            .started_at
+            .format(TIME_FORMAT)
+            .map_err(|_| fmt::Error)?;
         let suffix = if self.partial { PARTIAL_SUFFIX } else { "" };
-        write!(f, "{PREFIX}{}-{stamp}{suffix}", self.node_id)
+        write!(f, "{PREFIX}{}-{timestamp}{suffix}", self.node_id)
     }
 }
 

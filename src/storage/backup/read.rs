@@ -6,7 +6,7 @@ use std::{fs, io};
 use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, Passphrase};
-use super::files::{self, Meter};
+use super::files::{self, ProgressMeter};
 use super::manifest::{FileEntry, Label, Manifest, ManifestFile};
 use super::name::BackupName;
 use super::{BackupError, Observer, Progress, Step};
@@ -65,7 +65,7 @@ impl Backup {
 
     /// Checks every file against the manifest.
     pub fn verify(&self, observe: Observer<'_>) -> Result<(), BackupError> {
-        let mut meter = Meter {
+        let mut meter = ProgressMeter {
             observe,
             progress: Progress {
                 step: Step::Verifying,
@@ -83,7 +83,7 @@ impl Backup {
     pub(super) fn read(
         &self,
         number: usize,
-        meter: &mut Meter<'_>,
+        meter: &mut ProgressMeter<'_>,
         sink: impl FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let Some(entry) = self.manifest.files.get(number) else {
@@ -104,7 +104,7 @@ impl Backup {
             ));
         };
         let mut content = Zeroizing::new(Vec::new());
-        let mut meter = Meter {
+        let mut meter = ProgressMeter {
             observe: &mut |_| std::ops::ControlFlow::Continue(()),
             progress: Progress {
                 step: Step::Verifying,
@@ -186,9 +186,9 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
 
 fn read_status(path: &Path) -> BackupStatus {
     match ManifestFile::read(path) {
-        Ok(head) => BackupStatus::Complete {
-            manifest: head.plain_manifest().cloned().map(Box::new),
-            label: Box::new(head.label),
+        Ok(manifest_file) => BackupStatus::Complete {
+            manifest: manifest_file.plain_manifest().cloned().map(Box::new),
+            label: Box::new(manifest_file.label),
         },
         Err(error) => BackupStatus::Unusable(error.to_string()),
     }

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::{Meter, create, free_bytes, no_space, sync};
+use super::files::{ProgressMeter, create, free_bytes, no_space, sync};
 use super::write::linked_rocksdb_version;
 use super::{Backup, BackupError, Observer, Progress, Step};
 use crate::api::admin::Epoch;
@@ -22,10 +22,10 @@ use crate::storage::state_dir::{self, StateDir};
 const STAGING: &str = ".restoring";
 /// Present in the root of an otherwise empty file system.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Space for an empty log and the engines' own files.
+/// Space for an empty log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
-const PARTS: [&str; 3] = ["certificates", "state.json", "raft"];
+const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
 
 /// The result of a restore.
 #[derive(Debug, Clone)]
@@ -43,7 +43,7 @@ pub fn restore(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<Restored, BackupError> {
-    check_engine(backup, ring)?;
+    check_rocksdb_version(backup, ring)?;
     check_target(target)?;
     backup.verify(observe)?;
     let created = !target.exists();
@@ -52,13 +52,13 @@ pub fn restore(
     fs::create_dir(&staging).map_err(BackupError::io("create", &staging))?;
     // Check again, since verification is slow. From here on, the staging directory keeps out other
     // restores and nodes.
-    let built = check_empty(target, &[LOST_AND_FOUND, STAGING])
-        .and_then(|()| build(backup, &staging, ring, observe))
+    let result = check_empty(target, &[LOST_AND_FOUND, STAGING])
+        .and_then(|()| fill_staging(backup, &staging, ring, observe))
         .and_then(|applied| {
             move_into_place(&staging, target)?;
             Ok(applied)
         });
-    if built.is_err() {
+    if result.is_err() {
         // Report the original error. Any leftover is rejected by name later.
         let _ = files::remove_directory(&staging);
         if created {
@@ -67,26 +67,28 @@ pub fn restore(
     }
     Ok(Restored {
         dir: target.to_owned(),
-        applied: built?,
+        applied: result?,
     })
 }
 
 /// Rejects a backup from a newer major version of RocksDB.
-fn check_engine(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
+fn check_rocksdb_version(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
     let found = &backup.label().database_version;
-    let known = linked_rocksdb_version(ring)?;
+    let supported = linked_rocksdb_version(ring)?;
     let major = |version: &str| {
         version
             .split('.')
             .next()
             .and_then(|n| n.parse::<u32>().ok())
     };
-    match (major(found), major(&known)) {
-        (Some(theirs), Some(ours)) if theirs > ours => Err(BackupError::OtherEngine {
-            path: backup.path().to_owned(),
-            found: found.clone(),
-            known,
-        }),
+    match (major(found), major(&supported)) {
+        (Some(backup_major), Some(linked_major)) if backup_major > linked_major => {
+            Err(BackupError::NewerRocksDb {
+                path: backup.path().to_owned(),
+                found: found.clone(),
+                supported,
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -107,21 +109,21 @@ fn check_target(target: &Path) -> Result<(), BackupError> {
 
 /// Checks that a directory contains only the allowed names.
 fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
-    let refused = |reason: String| BackupError::Target {
+    let target_error = |reason: String| BackupError::Target {
         path: target.to_owned(),
         reason,
     };
     let entries = match fs::read_dir(target) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
-            return Err(refused("is not a directory".into()));
+            return Err(target_error("is not a directory".into()));
         }
         other => other.map_err(BackupError::io("list", target))?,
     };
     for entry in entries {
         let name = entry.map_err(BackupError::io("list", target))?.file_name();
         if !allowed.iter().any(|allowed| name == *allowed) {
-            return Err(refused(format!(
+            return Err(target_error(format!(
                 "is not empty: it holds {}",
                 name.display()
             )));
@@ -130,7 +132,7 @@ fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
     Ok(())
 }
 
-fn build(
+fn fill_staging(
     backup: &Backup,
     staging: &Path,
     ring: &DekRing,
@@ -144,7 +146,7 @@ fn build(
     copy(backup, staging, observe)?;
     // This creates `LOCK`, which is removed below.
     let dir = StateDir::open(staging)?;
-    claim(backup, &dir, ring)?;
+    create_log(backup, &dir, ring)?;
     drop(dir);
     let lock = staging.join("LOCK");
     fs::remove_file(&lock).map_err(BackupError::io("remove", &lock))?;
@@ -152,7 +154,7 @@ fn build(
 }
 
 fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
-    let mut meter = Meter {
+    let mut meter = ProgressMeter {
         observe,
         progress: Progress {
             step: Step::Writing,
@@ -175,7 +177,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
 }
 
 /// Creates a log that starts after the applied index and is marked as restored.
-fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
+fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let (label, manifest) = (backup.label(), backup.manifest());
     let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
     let path = active::database_path(dir, active::FIRST_NUMBER);
@@ -224,8 +226,8 @@ fn claim(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupEr
 /// Moves the staged entries into the target, rolling back on error.
 fn move_into_place(staging: &Path, target: &Path) -> Result<(), BackupError> {
     let mut moved = Vec::new();
-    for part in PARTS {
-        let (from, to) = (staging.join(part), target.join(part));
+    for name in TOP_LEVEL_NAMES {
+        let (from, to) = (staging.join(name), target.join(name));
         if !from.exists() {
             continue;
         }

@@ -1,3 +1,5 @@
+//! Tests of backup, restore and retention.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -111,27 +113,27 @@ async fn backup_round_trips() {
     for passphrase in [None, Some(Passphrase::new(b"correct horse").unwrap())] {
         let store = TestStore::new();
         create_nodes(&store, 0, 20).await;
-        let written = back_up(&store, &directory, passphrase.as_ref()).unwrap();
-        let at = store.applied();
+        let completed = back_up(&store, &directory, passphrase.as_ref()).unwrap();
+        let applied_index = store.applied();
         // Later writes are not included.
         create_nodes(&store, 20, 25).await;
-        assert_eq!(written.label.applied, at);
-        assert_eq!(written.manifest.objects["node"], 20);
-        assert_eq!(written.manifest.term, 9);
-        assert!(written.label.database_version.contains('.'));
-        assert_eq!((mode(&directory), mode(&written.path)), (0o700, 0o700));
-        assert_eq!(mode(&written.path.join("raft/db/ACTIVE")), 0o600);
+        assert_eq!(completed.label.applied, applied_index);
+        assert_eq!(completed.manifest.objects["node"], 20);
+        assert_eq!(completed.manifest.term, 9);
+        assert!(completed.label.database_version.contains('.'));
+        assert_eq!((mode(&directory), mode(&completed.path)), (0o700, 0o700));
+        assert_eq!(mode(&completed.path.join("raft/db/ACTIVE")), 0o600);
 
         let listed = list(&directory).unwrap();
         assert_eq!(listed.len(), 1);
         let BackupStatus::Complete { label, manifest } = &listed[0].status else {
             panic!("{listed:?}")
         };
-        assert_eq!(**label, written.label);
+        assert_eq!(**label, completed.label);
         assert_eq!(manifest.is_some(), passphrase.is_none());
 
-        let restored = restore_to(&written.path, passphrase.as_ref(), &target).unwrap();
-        assert_eq!(restored.applied, at);
+        let restored = restore_to(&completed.path, passphrase.as_ref(), &target).unwrap();
+        assert_eq!(restored.applied, applied_index);
         let names: Vec<_> = fs::read_dir(&target)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -139,21 +141,21 @@ async fn backup_round_trips() {
         assert_eq!(names.len(), 3, "{names:?}");
         assert_eq!(mode(&target.join("certificates/swarm-node.crt")), 0o644);
         let dir = StateDir::open(&target).unwrap();
-        let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, at);
-        let hard_state = engines.log.hard_state();
+        let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+        assert_eq!(stores.applied.index, applied_index);
+        let hard_state = stores.log.hard_state();
         assert_eq!((hard_state.term, hard_state.vote), (9, 0));
-        assert_eq!(hard_state.commit, at);
-        assert_eq!(engines.log.truncated().index, at);
-        assert!(engines.log.marker(RESTORED_MARKER).unwrap().is_some());
-        let found = crate::storage::Store::open(engines.db.clone()).unwrap();
-        assert_eq!(found.len(Table::Node), 20);
-        let node = found.view(|tx| tx.get::<Node>("id7")).unwrap();
+        assert_eq!(hard_state.commit, applied_index);
+        assert_eq!(stores.log.truncated().index, applied_index);
+        assert!(stores.log.marker(RESTORED_MARKER).unwrap().is_some());
+        let restored_store = crate::storage::Store::open(stores.db.clone()).unwrap();
+        assert_eq!(restored_store.len(Table::Node), 20);
+        let node = restored_store.view(|tx| tx.get::<Node>("id7")).unwrap();
         assert_eq!(node.unwrap().id, "id7");
-        assert!(found.check().unwrap().is_clean());
-        drop((found, engines, dir));
+        assert!(restored_store.check().unwrap().is_clean());
+        drop((restored_store, stores, dir));
         fs::remove_dir_all(&target).unwrap();
-        fs::remove_dir_all(&written.path).unwrap();
+        fs::remove_dir_all(&completed.path).unwrap();
     }
 }
 
@@ -171,17 +173,17 @@ async fn the_largest_object_is_restored() {
         ..Default::default()
     };
     let max = crate::storage::store::proposal::MAX_REQUEST_BYTES;
-    let refused = store.update::<_, StoreError>(|tx| tx.create(object(max)).map(drop));
-    assert!(refused.await.is_err());
+    let result = store.update::<_, StoreError>(|tx| tx.create(object(max)).map(drop));
+    assert!(result.await.is_err());
     let large = object(max - 200);
     let created = store.update::<_, StoreError>(|tx| tx.create(large)).await;
     let created = created.unwrap();
-    let written = back_up(&store, &temp.path().join("backups"), None).unwrap();
+    let completed = back_up(&store, &temp.path().join("backups"), None).unwrap();
     let target = temp.path().join("state");
-    restore_to(&written.path, None, &target).unwrap();
+    restore_to(&completed.path, None, &target).unwrap();
     let dir = StateDir::open(&target).unwrap();
-    let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let found = crate::storage::Store::open(engines.db.clone()).unwrap();
+    let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+    let found = crate::storage::Store::open(stores.db.clone()).unwrap();
     let found = found.view(|tx| tx.get::<Node>("large")).unwrap();
     assert_eq!(found, Some(created));
 }
@@ -195,18 +197,18 @@ async fn corrupt_or_missing_file_fails_restore_by_name() {
         let store = TestStore::new();
         create_nodes(&store, 0, 5).await;
         let directory = temp.path().join("b");
-        let written = back_up(&store, &directory, passphrase).unwrap();
+        let completed = back_up(&store, &directory, passphrase).unwrap();
         // Key derivation is slow, so test fewer files of the sealed backup.
-        let tried = |entry: &&FileEntry| passphrase.is_none() || entry.path.ends_with(".key");
-        for entry in written.manifest.files.iter().filter(tried) {
-            let path = written.path.join(&entry.path);
+        let is_tested = |entry: &&FileEntry| passphrase.is_none() || entry.path.ends_with(".key");
+        for entry in completed.manifest.files.iter().filter(is_tested) {
+            let path = completed.path.join(&entry.path);
             let original = fs::read(&path).unwrap();
-            let refused = |content: Option<&[u8]>| {
+            let assert_rejected = |content: Option<&[u8]>| {
                 fs::remove_file(&path).unwrap();
                 if let Some(content) = content {
                     fs::write(&path, content).unwrap();
                 }
-                let error = restore_to(&written.path, passphrase, &target).unwrap_err();
+                let error = restore_to(&completed.path, passphrase, &target).unwrap_err();
                 assert!(
                     error.to_string().contains(&entry.path),
                     "{}: {error}",
@@ -218,22 +220,22 @@ async fn corrupt_or_missing_file_fails_restore_by_name() {
             if !original.is_empty() {
                 let mut flipped = original.clone();
                 flipped[original.len() / 2] ^= 4;
-                refused(Some(&flipped));
-                refused(Some(&original[..original.len() - 1]));
+                assert_rejected(Some(&flipped));
+                assert_rejected(Some(&original[..original.len() - 1]));
             }
-            refused(Some(&[&original[..], b"x"].concat()));
-            refused(None);
+            assert_rejected(Some(&[&original[..], b"x"].concat()));
+            assert_rejected(None);
         }
-        let manifest = written.path.join(BACKUP_FILE);
+        let manifest = completed.path.join(BACKUP_FILE);
         let text = fs::read(&manifest).unwrap();
         fs::remove_file(&manifest).unwrap();
-        let error = restore_to(&written.path, passphrase, &target).unwrap_err();
+        let error = restore_to(&completed.path, passphrase, &target).unwrap_err();
         assert!(matches!(error, BackupError::Incomplete { .. }), "{error}");
         fs::write(&manifest, &text[..text.len() / 2]).unwrap();
-        let error = restore_to(&written.path, passphrase, &target).unwrap_err();
+        let error = restore_to(&completed.path, passphrase, &target).unwrap_err();
         assert!(matches!(error, BackupError::Corrupt { .. }), "{error}");
         fs::write(&manifest, &text).unwrap();
-        restore_to(&written.path, passphrase, &target).unwrap();
+        restore_to(&completed.path, passphrase, &target).unwrap();
         fs::remove_dir_all(&target).unwrap();
         fs::remove_dir_all(&directory).unwrap();
     }
@@ -246,22 +248,22 @@ async fn sealed_backup_hides_data_and_rejects_foreign_files() {
     create_nodes(&store, 0, 3).await;
     let right = Passphrase::new(b"correct horse").unwrap();
     let wrong = Passphrase::new(b"battery staple").unwrap();
-    let written = back_up(&store, temp.path(), Some(&right)).unwrap();
-    let key = written.path.join("certificates/swarm-node.key");
+    let completed = back_up(&store, temp.path(), Some(&right)).unwrap();
+    let key = completed.path.join("certificates/swarm-node.key");
     let sealed = fs::read(&key).unwrap();
     assert!(!sealed.windows(6).any(|bytes| bytes == b"secret"));
     assert!(matches!(
-        Backup::open(&written.path, Some(&wrong)),
+        Backup::open(&completed.path, Some(&wrong)),
         Err(BackupError::WrongPassphrase { .. })
     ));
     assert!(matches!(
-        Backup::open(&written.path, None),
+        Backup::open(&completed.path, None),
         Err(BackupError::NeedsPassphrase { .. })
     ));
     // The same file from another backup fails, even with the same passphrase.
     let other = back_up(&store, temp.path(), Some(&right)).unwrap();
     fs::copy(other.path.join("certificates/swarm-node.key"), &key).unwrap();
-    let error = Backup::open(&written.path, Some(&right))
+    let error = Backup::open(&completed.path, Some(&right))
         .unwrap()
         .verify(&mut ignore_progress())
         .unwrap_err();
@@ -278,17 +280,17 @@ async fn restore_requires_empty_directory() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
-    let written = back_up(&store, temp.path(), None).unwrap();
+    let completed = back_up(&store, temp.path(), None).unwrap();
     let target = temp.path().join("state");
     fs::create_dir(&target).unwrap();
     fs::write(target.join("precious"), "data").unwrap();
-    let error = restore_to(&written.path, None, &target)
+    let error = restore_to(&completed.path, None, &target)
         .unwrap_err()
         .to_string();
     assert!(error.contains("precious"), "{error}");
     fs::remove_file(target.join("precious")).unwrap();
     fs::create_dir(target.join(".restoring")).unwrap();
-    let error = restore_to(&written.path, None, &target)
+    let error = restore_to(&completed.path, None, &target)
         .unwrap_err()
         .to_string();
     assert!(error.contains("interrupted"), "{error}");
@@ -297,10 +299,10 @@ async fn restore_requires_empty_directory() {
     assert!(error.contains(".restoring"), "{error}");
     fs::remove_dir(target.join(".restoring")).unwrap();
     fs::create_dir(target.join("lost+found")).unwrap();
-    restore_to(&written.path, None, &target).unwrap();
+    restore_to(&completed.path, None, &target).unwrap();
     // The keys must be those of the backup.
     let other = DekRing::single(crate::storage::crypto::seal::Dek::generate().unwrap());
-    let backup = Backup::open(&written.path, None).unwrap();
+    let backup = Backup::open(&completed.path, None).unwrap();
     let second = temp.path().join("second");
     assert!(restore(&backup, &second, &other, &mut ignore_progress()).is_err());
     assert!(!second.exists());
@@ -312,20 +314,20 @@ async fn concurrent_restore_is_rejected_harmlessly() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 3).await;
-    let written = back_up(&store, &temp.path().join("backups"), None).unwrap();
+    let completed = back_up(&store, &temp.path().join("backups"), None).unwrap();
     let target = temp.path().join("state");
-    let backup = Backup::open(&written.path, None).unwrap();
+    let backup = Backup::open(&completed.path, None).unwrap();
     let mut other = None;
-    let mut meanwhile = |_| {
-        other.get_or_insert_with(|| restore_to(&written.path, None, &target).unwrap());
+    let mut restore_concurrently = |_| {
+        other.get_or_insert_with(|| restore_to(&completed.path, None, &target).unwrap());
         ControlFlow::Continue(())
     };
-    let refused = restore(&backup, &target, &ring(), &mut meanwhile);
-    let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("is not empty"), "{refused}");
+    let result = restore(&backup, &target, &ring(), &mut restore_concurrently);
+    let result = result.unwrap_err().to_string();
+    assert!(result.contains("is not empty"), "{result}");
     let dir = StateDir::open(&target).unwrap();
-    let engines = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, other.unwrap().applied);
+    let stores = RaftStores::open(&dir, &ring(), &RaftStoreOptions::default()).unwrap();
+    assert_eq!(stores.applied.index, other.unwrap().applied);
 }
 
 #[tokio::test]
@@ -361,28 +363,28 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
         assert!(list(temp.path()).unwrap().is_empty());
     }
     // Simulate the remains of a crash.
-    let left = temp.path().join("backup-node1-20200101T000000-000.partial");
+    let leftover = temp.path().join("backup-node1-20200101T000000-000.partial");
     let foreign = temp.path().join("backup-node2-20200101T000000-000.partial");
-    for path in [&left, &foreign] {
+    for path in [&leftover, &foreign] {
         fs::create_dir(path).unwrap();
         fs::write(path.join("file"), "half").unwrap();
     }
-    let error = Backup::open(&left, None).err().unwrap().to_string();
+    let error = Backup::open(&leftover, None).err().unwrap().to_string();
     assert!(error.contains("never finished"), "{error}");
     // Another process is writing this one.
-    let claim = Claim::take(&left).unwrap();
-    assert!(Claim::take(&left).is_err());
+    let claim = Claim::take(&leftover).unwrap();
+    assert!(Claim::take(&leftover).is_err());
     back_up(&store, temp.path(), None).unwrap();
-    assert!(left.exists());
+    assert!(leftover.exists());
     drop(claim);
     back_up(&store, temp.path(), None).unwrap();
-    assert!(!left.exists() && foreign.exists());
+    assert!(!leftover.exists() && foreign.exists());
 }
 
 /// A panic at a failpoint leaves the same files as a crash.
 #[cfg(feature = "failpoints")]
 #[tokio::test]
-async fn killed_between_any_two_steps_there_is_no_backup() {
+async fn crash_at_any_step_leaves_no_complete_backup() {
     let scenario = fail::FailScenario::setup();
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
@@ -415,7 +417,7 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
-    let written: Vec<_> = (0..4)
+    let completed: Vec<_> = (0..4)
         .map(|_| {
             // Names have millisecond resolution.
             std::thread::sleep(std::time::Duration::from_millis(2));
@@ -426,19 +428,19 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     fs::write(&foreign, "mine").unwrap();
     let other = temp.path().join("backup-node2-20200101T000000-000");
     fs::create_dir(&other).unwrap();
-    fs::copy(written[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
+    fs::copy(completed[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
     // A corrupt backup is neither counted nor removed.
-    fs::write(written[1].join(BACKUP_FILE), "nonsense").unwrap();
-    let pruned = prune(temp.path(), NODE, 2, &written[3]).unwrap();
+    fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
+    let pruned = prune(temp.path(), NODE, 2, &completed[3]).unwrap();
     assert_eq!(pruned.removed.len(), 1);
-    let left: Vec<bool> = written.iter().map(|path| path.exists()).collect();
-    assert_eq!(left, [false, true, true, true]);
+    let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();
+    assert_eq!(exists, [false, true, true, true]);
     assert!(foreign.exists() && other.exists());
     assert_eq!(
-        prune(temp.path(), NODE, 2, &written[3]).unwrap(),
+        prune(temp.path(), NODE, 2, &completed[3]).unwrap(),
         Pruned::default()
     );
     // The newest is kept even if a clock change makes it look the oldest.
-    prune(temp.path(), NODE, 0, &written[2]).unwrap();
-    assert!(written[2].exists() && !written[3].exists());
+    prune(temp.path(), NODE, 0, &completed[2]).unwrap();
+    assert!(completed[2].exists() && !completed[3].exists());
 }

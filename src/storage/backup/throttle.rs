@@ -33,14 +33,14 @@ pub fn run<T: Send + 'static>(
 pub struct IoThrottle {
     store: Store,
     applied: u64,
-    since: Instant,
+    resumed_at: Instant,
 }
 
 impl IoThrottle {
     pub fn new(store: Store) -> IoThrottle {
         IoThrottle {
             applied: store.applied(),
-            since: Instant::now(),
+            resumed_at: Instant::now(),
             store,
         }
     }
@@ -48,7 +48,7 @@ impl IoThrottle {
     /// Sleeps if the store was written since the last call. Call it after each unit of work.
     pub fn pause(&mut self) {
         std::thread::sleep(self.next_delay());
-        self.since = Instant::now();
+        self.resumed_at = Instant::now();
     }
 
     fn next_delay(&mut self) -> Duration {
@@ -56,7 +56,7 @@ impl IoThrottle {
         if self.applied == before {
             Duration::ZERO
         } else {
-            (self.since.elapsed() * SLEEP_RATIO).min(SLEEP_MAX)
+            (self.resumed_at.elapsed() * SLEEP_RATIO).min(SLEEP_MAX)
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{fs, io};
 use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
-use super::files::{Content, Meter, Writer, free_bytes, no_space, require_reserve};
+use super::files::{Content, ProgressMeter, Writer, free_bytes, no_space, require_reserve};
 use super::manifest::{self, Label, Manifest, ManifestMember};
 use super::name::BackupName;
 use super::retention::Claim;
@@ -16,7 +16,7 @@ use super::{BACKUP_FILE, Backup, BackupError, Observer, Progress, Step};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
 use crate::storage::state_dir::{self, FILE_MODE};
-use crate::storage::store::{Store, summary};
+use crate::storage::store::summary;
 use crate::storage::tables::object::Table;
 use crate::storage::tables::rows;
 use crate::storage::{AnyObject, StoreError, files};
@@ -74,22 +74,12 @@ pub struct CompletedBackup {
     pub sealed: bool,
 }
 
-impl Store {
-    /// Creates a checkpoint in the new directory `target`. It includes every applied entry.
-    pub fn checkpoint(&self, target: &Path) -> Result<(), BackupError> {
-        let state = self.inner.state.load_full();
-        let db = state.view.db();
-        db.sync_wal()?;
-        Ok(db.checkpoint(target)?)
-    }
-}
-
 /// Reads the certificates, `state.json` and `raft/FORMAT`.
 pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, BackupError> {
-    let mut found = Vec::new();
+    let mut small_files = Vec::new();
     let certificates = state_dir.join("certificates");
-    let listed = fs::read_dir(&certificates).map_err(BackupError::io("list", &certificates))?;
-    for entry in listed {
+    let entries = fs::read_dir(&certificates).map_err(BackupError::io("list", &certificates))?;
+    for entry in entries {
         let entry = entry.map_err(BackupError::io("list", &certificates))?;
         let name = entry.file_name();
         let Some(name) = name
@@ -99,33 +89,33 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
             continue;
         };
         if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-            found.extend(read_small(state_dir, format!("certificates/{name}"))?);
+            small_files.extend(read_small(state_dir, format!("certificates/{name}"))?);
         }
-        if found.len() > SMALL_FILES_MAX {
+        if small_files.len() > SMALL_FILES_MAX {
             return Err(BackupError::Io {
-                attempt: "back up all files of",
+                operation: "back up all files of",
                 path: certificates,
                 error: io::Error::other("too many files"),
             });
         }
     }
     for name in ["state.json", "raft/FORMAT"] {
-        found.extend(read_small(state_dir, name.to_owned())?);
+        small_files.extend(read_small(state_dir, name.to_owned())?);
     }
-    found.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(found)
+    small_files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(small_files)
 }
 
 /// Reads a small file, or returns `None` if it does not exist.
 fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, BackupError> {
-    let full = state_dir.join(&path);
+    let full_path = state_dir.join(&path);
     let read = || -> io::Result<SmallFile> {
-        let metadata = fs::metadata(&full)?;
+        let metadata = fs::metadata(&full_path)?;
         if metadata.len() > SMALL_BYTES_MAX {
             return Err(io::Error::other("file is too large"));
         }
         Ok(SmallFile {
-            bytes: zeroize::Zeroizing::new(fs::read(&full)?),
+            bytes: zeroize::Zeroizing::new(fs::read(&full_path)?),
             mode: metadata.mode() & 0o777,
             path,
         })
@@ -133,7 +123,7 @@ fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, Backu
     match read() {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(BackupError::io("read", &full)(error)),
+        Err(error) => Err(BackupError::io("read", &full_path)(error)),
     }
 }
 
@@ -141,17 +131,26 @@ fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, Backu
 /// or crash leaves at most a partial directory, which the next attempt removes.
 pub fn write(
     plan: &Plan<'_>,
-    facts: &SourceInfo,
-    small: &[SmallFile],
+    source: &SourceInfo,
+    small_files: &[SmallFile],
     database: &Path,
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<CompletedBackup, BackupError> {
-    let name = BackupName::begin(&facts.node_id, OffsetDateTime::now_utc())?;
+    let name = BackupName::begin(&source.node_id, OffsetDateTime::now_utc())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _claim = Claim::take(&partial)?;
-    let written = fill(plan, facts, small, database, ring, &name, &partial, observe);
+    let written = write_contents(
+        plan,
+        source,
+        small_files,
+        database,
+        ring,
+        &name,
+        &partial,
+        observe,
+    );
     let written = written.and_then(|written| {
         fail::fail_point!("backup::before_rename");
         finalize(plan.directory, &partial, &path)?;
@@ -194,35 +193,35 @@ pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
 }
 
 #[expect(clippy::too_many_arguments)]
-fn fill(
+fn write_contents(
     plan: &Plan<'_>,
-    facts: &SourceInfo,
-    small: &[SmallFile],
+    source: &SourceInfo,
+    small_files: &[SmallFile],
     database: &Path,
     ring: &DekRing,
     name: &BackupName,
     partial: &Path,
     observe: Observer<'_>,
 ) -> Result<(Label, Manifest), BackupError> {
-    let found = read_checkpoint_info(database, ring)?;
-    let tables = files_of(database)?;
+    let checkpoint = read_checkpoint_info(database, ring)?;
+    let db_files = files_of(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
-    let numbered = format!("raft/db/{}", active::FIRST_NUMBER);
-    for directory in ["certificates", "raft", "raft/db", &numbered] {
+    let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
+    for directory in ["certificates", "raft", "raft/db", &db_dir] {
         state_dir::create_dir(&partial.join(directory))?;
     }
     let cipher = plan.passphrase.map(Cipher::create).transpose()?;
-    let small_bytes: u64 = small.iter().map(|file| file.bytes.len() as u64).sum();
-    let table_bytes: u64 = tables.iter().map(|(_, bytes)| bytes).sum();
-    let total = small_bytes + table_bytes;
+    let small_bytes: u64 = small_files.iter().map(|file| file.bytes.len() as u64).sum();
+    let db_bytes: u64 = db_files.iter().map(|(_, bytes)| bytes).sum();
+    let total = small_bytes + db_bytes;
     let mut writer = Writer {
         root: partial,
         cipher: cipher.as_ref().map(|(cipher, _)| cipher),
-        at_work: plan.live_state_dir,
+        live_state_dir: plan.live_state_dir,
         files: Vec::new(),
     };
     require_space(plan, partial, database, total)?;
-    let mut meter = Meter {
+    let mut meter = ProgressMeter {
         observe,
         progress: Progress {
             step: Step::Writing,
@@ -230,43 +229,43 @@ fn fill(
             bytes_total: total,
         },
     };
-    for file in small {
+    for file in small_files {
         let content = Content::Bytes(&file.bytes);
         writer.add(&file.path, file.mode, content, &mut meter)?;
     }
-    for (table, _) in &tables {
-        let (path, from) = (format!("{numbered}/{table}"), database.join(table));
+    for (file_name, _) in &db_files {
+        let (path, from) = (format!("{db_dir}/{file_name}"), database.join(file_name));
         writer.add(&path, FILE_MODE, Content::Immutable(&from), &mut meter)?;
         fail::fail_point!("backup::after_file");
     }
     let content = Content::Bytes(active.as_bytes());
     writer.add("raft/db/ACTIVE", FILE_MODE, content, &mut meter)?;
-    let listed = writer.files;
-    for directory in [&numbered, "raft/db", "raft", "certificates"] {
+    let entries = writer.files;
+    for directory in [&db_dir, "raft/db", "raft", "certificates"] {
         state_dir::sync_dir(&partial.join(directory))?;
     }
     let label = Label {
         product_version: env!("CARGO_PKG_VERSION").to_owned(),
-        database_version: engine_version(database, &tables),
-        cluster_id: facts.cluster_id.clone(),
-        node_id: facts.node_id.clone(),
+        database_version: rocksdb_version(database, &db_files),
+        cluster_id: source.cluster_id.clone(),
+        node_id: source.node_id.clone(),
         created_unix_s: name.started_at.unix_timestamp(),
-        applied: found.applied,
-        bytes: listed.iter().map(|file| file.bytes).sum(),
+        applied: checkpoint.applied,
+        bytes: entries.iter().map(|file| file.bytes).sum(),
     };
     let manifest = Manifest {
-        raft_id: facts.raft_id,
-        epoch: facts.epoch,
-        address: facts.address.clone(),
-        applied_term: found.applied_term,
-        term: facts.term.max(found.applied_term),
-        members: found.members,
-        objects: found.objects,
-        locked: facts.locked,
-        unlock_key_fingerprint: facts.unlock_key_fingerprint.clone(),
-        ca_key_encrypted: found.ca_key_encrypted,
-        log_left_out: facts.log_left_out,
-        files: listed,
+        raft_id: source.raft_id,
+        epoch: source.epoch,
+        address: source.address.clone(),
+        applied_term: checkpoint.applied_term,
+        term: source.term.max(checkpoint.applied_term),
+        members: checkpoint.members,
+        objects: checkpoint.objects,
+        locked: source.locked,
+        unlock_key_fingerprint: source.unlock_key_fingerprint.clone(),
+        ca_key_encrypted: checkpoint.ca_key_encrypted,
+        log_left_out: source.log_left_out,
+        files: entries,
     };
     fail::fail_point!("backup::before_manifest");
     let seal = cipher.as_ref().map(|(cipher, sealing)| (cipher, sealing));
@@ -291,11 +290,11 @@ fn require_space(
     database: &Path,
     total: u64,
 ) -> Result<(), BackupError> {
-    let links = plan.passphrase.is_none() && device_of(database)? == device_of(partial)?;
-    let needed = if links { 0 } else { total };
+    let uses_hard_links = plan.passphrase.is_none() && device_of(database)? == device_of(partial)?;
+    let needed = if uses_hard_links { 0 } else { total };
     if let Some(state_dir) = plan.live_state_dir {
-        let shared = device_of(state_dir)? == device_of(partial)?;
-        require_reserve(state_dir, if shared { needed } else { 0 })?;
+        let same_device = device_of(state_dir)? == device_of(partial)?;
+        require_reserve(state_dir, if same_device { needed } else { 0 })?;
     }
     let free = free_bytes(partial)?;
     if free < needed {
@@ -379,7 +378,7 @@ pub(in crate::storage) fn read_checkpoint_info(
 
 /// Lists a database's file names and sizes, sorted by name.
 fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
-    let mut found = Vec::new();
+    let mut listing = Vec::new();
     for entry in fs::read_dir(database).map_err(BackupError::io("list", database))? {
         let entry = entry.map_err(BackupError::io("list", database))?;
         let metadata = entry
@@ -387,11 +386,11 @@ fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
             .map_err(BackupError::io("stat", &entry.path()))?;
         if metadata.is_file() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            found.push((name, metadata.len()));
+            listing.push((name, metadata.len()));
         }
     }
-    found.sort();
-    Ok(found)
+    listing.sort();
+    Ok(listing)
 }
 
 /// Returns the linked RocksDB version, which is exposed only in the files that it writes.
@@ -402,12 +401,12 @@ pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupErr
     ))?;
     let path = temporary.path().join("db");
     drop(Db::create(&path, ring, &DbOptions::default())?);
-    Ok(engine_version(&path, &files_of(&path)?))
+    Ok(rocksdb_version(&path, &files_of(&path)?))
 }
 
 /// Reads the RocksDB version from a database's OPTIONS file.
-fn engine_version(database: &Path, tables: &[(String, u64)]) -> String {
-    let newest = tables
+fn rocksdb_version(database: &Path, db_files: &[(String, u64)]) -> String {
+    let newest = db_files
         .iter()
         .rev()
         .find(|(name, _)| name.starts_with("OPTIONS-"));

@@ -59,9 +59,12 @@ const DERIVED_KEYS_MAX: usize = 1024;
 pub enum SealError {
     /// The record names a data key that this node's key file does not hold.
     #[error(
-        "sealed with data key {key_id}, which the node's key file does not hold (it holds {known})"
+        "sealed with data key {key_id}, which the node's key file does not hold (it holds {available_ids})"
     )]
-    UnknownKey { key_id: KeyId, known: String },
+    UnknownKey {
+        key_id: KeyId,
+        available_ids: String,
+    },
     /// The value was modified or moved from another location.
     #[error("authentication failed: the data was modified or belongs to another record")]
     Authentication,
@@ -236,10 +239,10 @@ impl NoncePool {
     }
 }
 
-fn fill_random(target: &mut [u8], attempt: &'static str) -> Result<(), SealError> {
+fn fill_random(target: &mut [u8], operation: &'static str) -> Result<(), SealError> {
     SystemRandom::new()
         .fill(target)
-        .map_err(|_| SealError::Crypto(attempt))
+        .map_err(|_| SealError::Crypto(operation))
 }
 
 /// A derived key's ID: the data key ID and the generation.
@@ -247,7 +250,7 @@ type DerivedKeyId = ([u8; 4], [u8; 4]);
 
 /// The key that new values are sealed with.
 struct ActiveKey {
-    name: DerivedKeyId,
+    id: DerivedKeyId,
     key: Arc<[LessSafeKey]>,
     /// Values sealed with it so far.
     seals: AtomicU64,
@@ -333,7 +336,7 @@ impl Sealer {
 
     /// Returns the ID of the data key that seals new values.
     pub(crate) fn current_key(&self) -> KeyId {
-        KeyId(self.active.load().name.0)
+        KeyId(self.active.load().id.0)
     }
 
     /// Seals `body`. The same `context` is required to open it. `header` is stored unencrypted but
@@ -359,8 +362,8 @@ impl Sealer {
         let nonce = self.nonces.lock().next()?;
         let mut sealed = Vec::with_capacity(SEAL_OVERHEAD_BYTES + header.len() + stored.len());
         sealed.push(format);
-        sealed.extend_from_slice(&active.name.0);
-        sealed.extend_from_slice(&active.name.1);
+        sealed.extend_from_slice(&active.id.0);
+        sealed.extend_from_slice(&active.id.1);
         sealed.extend_from_slice(header);
         let aad = associated_data(context, &sealed);
         sealed.extend_from_slice(&nonce);
@@ -385,18 +388,18 @@ impl Sealer {
         header_bytes: usize,
         sealed: &'a [u8],
     ) -> Result<Opened<'a>, SealError> {
-        let parts = Parts::split(header_bytes, sealed)?;
-        let aad = associated_data(context, parts.head);
-        let keys = self.candidate_keys(parts.name)?;
+        let parts = SealedParts::split(header_bytes, sealed)?;
+        let aad = associated_data(context, parts.full_header);
+        let keys = self.candidate_keys(parts.id)?;
         for key in keys.iter() {
-            let mut text = parts.text.to_vec();
+            let mut buffer = parts.ciphertext.to_vec();
             let nonce = Nonce::assume_unique_for_key(parts.nonce);
-            if let Ok(body) = key.open_in_place(nonce, Aad::from(&aad), &mut text) {
+            if let Ok(body) = key.open_in_place(nonce, Aad::from(&aad), &mut buffer) {
                 let body_bytes = body.len();
-                text.truncate(body_bytes);
+                buffer.truncate(body_bytes);
                 let body = match parts.format {
-                    FORMAT_LZ4 => decompress(&text)?,
-                    _ => text,
+                    FORMAT_LZ4 => decompress(&buffer)?,
+                    _ => buffer,
                 };
                 return Ok(Opened {
                     header: parts.header,
@@ -409,9 +412,9 @@ impl Sealer {
 
     /// Reads the header of a sealed value without authenticating it.
     pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<Peek<'_>, SealError> {
-        let parts = Parts::split(header_bytes, sealed)?;
+        let parts = SealedParts::split(header_bytes, sealed)?;
         Ok(Peek {
-            key_id: KeyId(parts.name.0),
+            key_id: KeyId(parts.id.0),
             header: parts.header,
         })
     }
@@ -431,25 +434,25 @@ impl Sealer {
     }
 
     /// Returns the candidate keys for a record. There are several only if data key IDs collide.
-    fn candidate_keys(&self, name: DerivedKeyId) -> Result<Arc<[LessSafeKey]>, SealError> {
+    fn candidate_keys(&self, id: DerivedKeyId) -> Result<Arc<[LessSafeKey]>, SealError> {
         let active = self.active.load();
-        if active.name == name {
+        if active.id == id {
             return Ok(active.key.clone());
         }
-        if let Some(keys) = self.derived.read().get(&name) {
+        if let Some(keys) = self.derived.read().get(&id) {
             return Ok(keys.clone());
         }
         let ring = self.ring.load();
         let mut keys = Vec::new();
         for dek in ring.all() {
-            if dek.id()?.0 == name.0 {
-                keys.push(derive_key(dek, &self.salt, &self.label, name.1)?);
+            if dek.id()?.0 == id.0 {
+                keys.push(derive_key(dek, &self.salt, &self.label, id.1)?);
             }
         }
         if keys.is_empty() {
             return Err(SealError::UnknownKey {
-                key_id: KeyId(name.0),
-                known: ring.format_ids(),
+                key_id: KeyId(id.0),
+                available_ids: ring.format_ids(),
             });
         }
         let keys: Arc<[LessSafeKey]> = Arc::from(keys);
@@ -457,7 +460,7 @@ impl Sealer {
         if derived.len() >= DERIVED_KEYS_MAX {
             derived.clear();
         }
-        derived.insert(name, keys.clone());
+        derived.insert(id, keys.clone());
         Ok(keys)
     }
 }
@@ -469,19 +472,19 @@ impl fmt::Debug for Sealer {
 }
 
 /// The parts of a sealed value.
-struct Parts<'a> {
+struct SealedParts<'a> {
     format: u8,
-    name: DerivedKeyId,
+    id: DerivedKeyId,
     /// All bytes before the nonce.
-    head: &'a [u8],
+    full_header: &'a [u8],
     header: &'a [u8],
     nonce: [u8; NONCE_LEN],
     /// Ciphertext and tag.
-    text: &'a [u8],
+    ciphertext: &'a [u8],
 }
 
-impl<'a> Parts<'a> {
-    fn split(header_bytes: usize, sealed: &'a [u8]) -> Result<Parts<'a>, SealError> {
+impl<'a> SealedParts<'a> {
+    fn split(header_bytes: usize, sealed: &'a [u8]) -> Result<SealedParts<'a>, SealError> {
         let min_len = SEAL_OVERHEAD_BYTES.saturating_add(header_bytes);
         if sealed.len() < min_len {
             return Err(SealError::Format(format!(
@@ -495,18 +498,18 @@ impl<'a> Parts<'a> {
                 "unknown format {format}: corrupt or written by a newer release"
             )));
         }
-        let (head, rest) = sealed.split_at(FIXED_HEADER_BYTES + header_bytes);
-        let (nonce, text) = rest.split_at(NONCE_LEN);
-        let mut parts = Parts {
+        let (full_header, rest) = sealed.split_at(FIXED_HEADER_BYTES + header_bytes);
+        let (nonce, ciphertext) = rest.split_at(NONCE_LEN);
+        let mut parts = SealedParts {
             format,
-            name: ([0; 4], [0; 4]),
-            head,
-            header: &head[FIXED_HEADER_BYTES..],
+            id: ([0; 4], [0; 4]),
+            full_header,
+            header: &full_header[FIXED_HEADER_BYTES..],
             nonce: [0; NONCE_LEN],
-            text,
+            ciphertext,
         };
-        parts.name.0.copy_from_slice(&head[1..5]);
-        parts.name.1.copy_from_slice(&head[5..9]);
+        parts.id.0.copy_from_slice(&full_header[1..5]);
+        parts.id.1.copy_from_slice(&full_header[5..9]);
         parts.nonce.copy_from_slice(nonce);
         Ok(parts)
     }
@@ -516,7 +519,7 @@ fn new_generation(dek: &Dek, salt: &[u8], label: &str) -> Result<ActiveKey, Seal
     let mut generation = [0; 4];
     fill_random(&mut generation, "choose a key generation")?;
     Ok(ActiveKey {
-        name: (dek.id()?.0, generation),
+        id: (dek.id()?.0, generation),
         key: Arc::from([derive_key(dek, salt, label, generation)?]),
         seals: AtomicU64::new(0),
     })
@@ -538,14 +541,14 @@ fn derive_key(
 }
 
 /// Concatenates the context parts with length prefixes, which makes the encoding unambiguous.
-fn associated_data(context: &[&[u8]], head: &[u8]) -> Vec<u8> {
+fn associated_data(context: &[&[u8]], full_header: &[u8]) -> Vec<u8> {
     let bytes: usize = context.iter().map(|part| part.len() + 4).sum();
-    let mut aad = Vec::with_capacity(bytes + head.len());
+    let mut aad = Vec::with_capacity(bytes + full_header.len());
     for part in context {
         aad.extend_from_slice(&(part.len() as u32).to_be_bytes());
         aad.extend_from_slice(part);
     }
-    aad.extend_from_slice(head);
+    aad.extend_from_slice(full_header);
     aad
 }
 
@@ -704,7 +707,7 @@ mod tests {
             sealer.open(&[b"k"], 0, &before),
             Err(SealError::UnknownKey {
                 key_id: old.id().unwrap(),
-                known: new.id().unwrap().to_string(),
+                available_ids: new.id().unwrap().to_string(),
             })
         );
     }

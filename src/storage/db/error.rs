@@ -11,9 +11,9 @@ use crate::storage::state_dir::StateDirError;
 /// A database error, with the operation, path and remedy.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
-    #[error("cannot {attempt} the database {path}: {reason}; {advice}")]
+    #[error("cannot {operation} the database {path}: {reason}; {advice}")]
     Engine {
-        attempt: String,
+        operation: String,
         path: String,
         reason: String,
         /// The remedy.
@@ -63,7 +63,7 @@ const ADVICE_IO: &str = "check the disk and the file permissions";
 const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
-pub(super) fn engine_error(attempt: &str, path: &Path, error: rocksdb::Error) -> DbError {
+pub(super) fn engine_error(operation: &str, path: &Path, error: rocksdb::Error) -> DbError {
     let full = error.as_ref().contains("No space left");
     let advice = match error.kind() {
         _ if full => ADVICE_FULL,
@@ -74,7 +74,7 @@ pub(super) fn engine_error(attempt: &str, path: &Path, error: rocksdb::Error) ->
         _ => ADVICE_RETRY,
     };
     DbError::Engine {
-        attempt: attempt.to_owned(),
+        operation: operation.to_owned(),
         path: path.display().to_string(),
         reason: error.into_string(),
         advice,

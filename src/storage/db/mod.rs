@@ -215,12 +215,12 @@ impl Db {
             cleanup: DirCleanup::new(path),
             _lease: lease,
         };
-        let mut first = db.changes();
-        first.put(ColumnFamily::Meta, meta::SALT, &salt);
-        first.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
-        first.put_record(meta::SCHEMA, &db.schema)?;
-        first.put_record(meta::APPLIED, &Applied::default())?;
-        first.commit_synced()?;
+        let mut changes = db.changes();
+        changes.put(ColumnFamily::Meta, meta::SALT, &salt);
+        changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &sealed_key);
+        changes.put_record(meta::SCHEMA, &db.schema)?;
+        changes.put_record(meta::APPLIED, &Applied::default())?;
+        changes.commit_synced()?;
         Ok(db)
     }
 
@@ -336,7 +336,7 @@ impl Db {
     /// the rows.
     pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
         let path = &self.path;
-        let sealed = self.required(meta::INDEX_KEY)?;
+        let sealed = self.required_meta(meta::INDEX_KEY)?;
         let context: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
         let key = self
             .sealer
@@ -389,10 +389,14 @@ impl Db {
 
     /// Returns the last applied entry.
     pub fn applied(&self) -> Result<Applied, DbError> {
-        decode_record(&self.path, meta::APPLIED, &self.required(meta::APPLIED)?)
+        decode_record(
+            &self.path,
+            meta::APPLIED,
+            &self.required_meta(meta::APPLIED)?,
+        )
     }
 
-    fn required(&self, key: &[u8]) -> Result<Vec<u8>, DbError> {
+    fn required_meta(&self, key: &[u8]) -> Result<Vec<u8>, DbError> {
         RawMeta {
             db: &self.db,
             path: &self.path,
@@ -410,7 +414,7 @@ impl Db {
         Changes {
             db: self,
             batch: WriteBatch::default(),
-            missing: None,
+            missing_error: None,
         }
     }
 
@@ -485,32 +489,33 @@ impl Db {
         self.cache.get_usage()
     }
 
-    /// Compacts the database if deleted or replaced rows take a large share of its files, and returns
-    /// whether it did. Reads every row unless the database is small or `cancelled` returns true.
+    /// Compacts the database if deleted or replaced rows take a large share of its files, and
+    /// returns whether it did. Reads every row unless the database is small or `cancelled` returns
+    /// true.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
         let entries = std::fs::read_dir(&self.path)
             .into_iter()
             .flatten()
             .flatten();
-        let data = entries.filter(|entry| {
+        let data_files = entries.filter(|entry| {
             entry
                 .path()
                 .extension()
                 .is_some_and(|ext| ext == "sst" || ext == "log")
         });
-        let stored: u64 = data
+        let file_bytes: u64 = data_files
             .filter_map(|entry| Some(entry.metadata().ok()?.len()))
             .sum();
-        let mut live = 0;
+        let mut live_bytes = 0;
         for family in ColumnFamily::ALL {
             let mut options = rocksdb::ReadOptions::default();
             options.fill_cache(false);
             let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
             iterator.seek_to_first();
             while let Some((key, value)) = iterator.item() {
-                live += (key.len() + value.len()) as u64;
-                if stored < live + live / 2 + GARBAGE_BYTES_MIN || cancelled() {
+                live_bytes += (key.len() + value.len()) as u64;
+                if file_bytes < live_bytes + live_bytes / 2 + GARBAGE_BYTES_MIN || cancelled() {
                     return Ok(false);
                 }
                 iterator.next();
@@ -520,7 +525,7 @@ impl Db {
                 .map_err(|error| engine_error("read from", &self.path, error))?;
         }
         // The compaction writes the live rows before it deletes anything.
-        if files::free_bytes(&self.path).is_ok_and(|free| free < live + GARBAGE_BYTES_MIN) {
+        if files::free_bytes(&self.path).is_ok_and(|free| free < live_bytes + GARBAGE_BYTES_MIN) {
             return Ok(false);
         }
         self.drop_replaced()?;
@@ -560,21 +565,21 @@ pub struct Changes<'a> {
     db: &'a Db,
     batch: WriteBatch,
     /// A missing column family error, deferred until commit.
-    missing: Option<DbError>,
+    missing_error: Option<DbError>,
 }
 
 impl Changes<'_> {
     pub fn put(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.put_cf(family, key, value),
-            Err(error) => self.missing = Some(error),
+            Err(error) => self.missing_error = Some(error),
         }
     }
 
     pub(crate) fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.delete_cf(family, key),
-            Err(error) => self.missing = Some(error),
+            Err(error) => self.missing_error = Some(error),
         }
     }
 
@@ -614,7 +619,7 @@ impl Changes<'_> {
     }
 
     fn write(self, sync: bool) -> Result<(), DbError> {
-        if let Some(error) = self.missing {
+        if let Some(error) = self.missing_error {
             return Err(error);
         }
         fail::fail_point!("db::write", |_| Err(DbError::Files(
@@ -645,7 +650,7 @@ struct RawMeta<'a> {
 
 impl RawMeta<'_> {
     fn bytes(&self, key: &[u8]) -> Result<Vec<u8>, DbError> {
-        let missing = || DbError::Unusable {
+        let missing_error = || DbError::Unusable {
             path: self.path.display().to_string(),
             reason: format!("has no record {}", String::from_utf8_lossy(key)),
             advice: ADVICE_CORRUPT,
@@ -653,11 +658,11 @@ impl RawMeta<'_> {
         let family = self
             .db
             .cf_handle(ColumnFamily::Meta.name())
-            .ok_or_else(missing)?;
+            .ok_or_else(missing_error)?;
         self.db
             .get_cf(family, key)
             .map_err(|error| engine_error("read from", self.path, error))?
-            .ok_or_else(missing)
+            .ok_or_else(missing_error)
     }
 
     fn record<R: Record>(&self, key: &[u8]) -> Result<R, DbError> {

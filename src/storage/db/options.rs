@@ -42,7 +42,7 @@ const MANIFEST_STEP_BYTES: usize = 64 << 10;
 
 /// Builds the database-wide options.
 pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Options, DbError> {
-    let mut db = tracking_options(path)?;
+    let mut db = wal_tracking_options(path)?;
     db.set_paranoid_checks(true);
     db.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     db.set_max_total_wal_size(options.wal_bytes);
@@ -56,8 +56,8 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_is_fd_close_on_exec(true);
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
-    // RocksDB 7.8 with assertions, as Debian builds it, aborts on the next message after its info log
-    // hits a full disk. Errors still reach the caller as statuses.
+    // RocksDB 7.8 with assertions, as Debian builds it, aborts on the next message after its info
+    // log hits a full disk. Errors still reach the caller as statuses.
     db.set_log_level(LogLevel::Header);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
@@ -83,19 +83,19 @@ const WAL_TRACKING_OPTIONS: &str = "\
 ";
 
 /// Loads [`WAL_TRACKING_OPTIONS`] through a temporary file.
-fn tracking_options(path: &Path) -> Result<Options, DbError> {
-    let failed = |error: std::io::Error| {
+fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
+    let io_error = |error: std::io::Error| {
         DbError::Files(format!(
             "cannot prepare the options of the database {}: {error}; is there space for temporary files?",
             path.display()
         ))
     };
-    let dir = tempfile::tempdir().map_err(failed)?;
-    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS).map_err(failed)?;
-    let read = |error| engine_error("set the options of", path, error);
-    let env = Env::new().map_err(read)?;
-    let cache = Cache::new_lru_cache(0).map_err(read)?;
-    let (options, _) = Options::load_latest(dir.path(), env, true, cache).map_err(read)?;
+    let dir = tempfile::tempdir().map_err(io_error)?;
+    std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS).map_err(io_error)?;
+    let load_error = |error| engine_error("set the options of", path, error);
+    let env = Env::new().map_err(load_error)?;
+    let cache = Cache::new_lru_cache(0).map_err(load_error)?;
+    let (options, _) = Options::load_latest(dir.path(), env, true, cache).map_err(load_error)?;
     Ok(options)
 }
 

@@ -1,3 +1,5 @@
+//! Tests of the RocksDB wrapper.
+
 use std::ops::Bound;
 
 use super::*;
@@ -146,16 +148,17 @@ fn checkpoint_opens_read_only_and_stays_unchanged() {
         names
     };
     let before = names(&copy);
-    let messages = tempfile::tempdir().unwrap();
-    let read = Db::open_read_only(&copy, &ring(), &DbOptions::default(), messages.path()).unwrap();
+    let info_log_dir = tempfile::tempdir().unwrap();
+    let read_only =
+        Db::open_read_only(&copy, &ring(), &DbOptions::default(), info_log_dir.path()).unwrap();
     assert_eq!(
-        read.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
+        read_only.get(ColumnFamily::Obj, b"key").unwrap().unwrap(),
         b"value"
     );
-    let mut changes = read.changes();
+    let mut changes = read_only.changes();
     changes.put(ColumnFamily::Obj, b"key", b"no");
     assert!(changes.commit().is_err());
-    drop(read);
+    drop(read_only);
     assert_eq!(names(&copy), before);
 }
 

@@ -13,7 +13,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use crate::storage::crypto::seal::INDEX_HASH_BYTES;
 use crate::storage::db::{ColumnFamily, View};
-use crate::storage::store::summary::{self};
+use crate::storage::store::summary;
 use crate::storage::tables::digest::{ServiceTasks, TableCounts};
 use crate::storage::tables::keys::{self, Form, Index, KeyRef, take_text};
 use crate::storage::tables::object::{AnyObject, Table};
@@ -99,7 +99,7 @@ impl fmt::Display for Fault {
 
 /// An order-independent checksum of one index or record kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Sum {
+struct Checksum {
     count: u64,
     hashes: u128,
 }
@@ -108,8 +108,8 @@ struct Sum {
 type IndexId = (ColumnFamily, u8, u8);
 
 fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
-    let at = |index: usize| key.get(index).copied().unwrap_or_default();
-    (family, at(0), at(1))
+    let byte_at = |index: usize| key.get(index).copied().unwrap_or_default();
+    (family, byte_at(0), byte_at(1))
 }
 
 /// The resource name index. SwarmKit does not check names on resource updates, so two may share
@@ -119,7 +119,7 @@ const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Inde
 /// Checksums by index.
 struct Checksums<'a> {
     hashers: &'a [RandomState; 2],
-    sums: HashMap<IndexId, Sum>,
+    sums: HashMap<IndexId, Checksum>,
 }
 
 impl<'a> Checksums<'a> {
@@ -174,9 +174,9 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
         .keys()
         .chain(actual.checksums.sums.keys())
         .collect();
-    for place in index_ids {
-        if expected.checksums.sums.get(place) != actual.checksums.sums.get(place) {
-            locate_faults(view, *place, &mut report)?;
+    for index in index_ids {
+        if expected.checksums.sums.get(index) != actual.checksums.sums.get(index) {
+            locate_faults(view, *index, &mut report)?;
         }
     }
     report.objects = expected.objects;
@@ -233,7 +233,7 @@ fn read_entries<'a>(
                         report.add(Table::Task, "", "service tasks", kind);
                     }
                 }
-            } else if records::is_names(key) {
+            } else if records::is_name_record(key) {
                 // An unreadable record differs from any readable one.
                 let names = records::open_names(view.db(), key, value);
                 data.checksums.add(
@@ -266,7 +266,7 @@ impl<'a> DerivedData<'a> {
         row: &[u8],
         object: &AnyObject,
     ) -> Result<(), StoreError> {
-        for (family, key, value) in derived(view, row, object)? {
+        for (family, key, value) in derived_entries(view, row, object)? {
             if index_id(family, &key) == RESOURCE_NAMES {
                 let owners = self.resource_names.entry(key).or_default();
                 owners.push(object.id().to_owned());
@@ -287,7 +287,7 @@ impl<'a> DerivedData<'a> {
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
 /// Computes all entries derived from an object.
-fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
+fn derived_entries(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {
         let disk = key.disk(view.db().hasher());
@@ -315,8 +315,7 @@ fn derived(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, St
 
 fn compare_counts(expected: &DerivedData<'_>, actual: &DerivedData<'_>, report: &mut Report) {
     for table in Table::ALL {
-        let at = table as usize - 1;
-        if expected.objects.0[at] != actual.objects.0[at] {
+        if expected.objects.of(table) != actual.objects.of(table) {
             report.add(table, "", "count", FaultKind::Wrong);
         }
     }
@@ -334,7 +333,7 @@ fn compare_service_tasks(
             // Stale names are allowed.
             Some(stored)
                 if stored.counts == tasks.counts
-                    && (stored.any_name
+                    && (stored.names_overflowed
                         || tasks.names.iter().all(|name| stored.names.contains(name))) => {}
             Some(_) => fault(id, FaultKind::Wrong),
         }
@@ -369,12 +368,12 @@ fn compare_resource_names(
 /// Compares one index with its objects, entry by entry, in both directions.
 pub(super) fn locate_faults(
     view: &View,
-    place: IndexId,
+    index: IndexId,
     report: &mut Report,
 ) -> Result<(), StoreError> {
-    let (family, number, kind) = place;
+    let (family, table_number, kind) = index;
     let name = index_name(kind);
-    let Some(table) = rows::table_of(&[number]) else {
+    let Some(table) = rows::table_of(&[table_number]) else {
         report.add(
             Table::Cluster,
             "",
@@ -383,25 +382,25 @@ pub(super) fn locate_faults(
         );
         return Ok(());
     };
-    let mut stored = view.rows_with_prefix(rows::family_of(table), &[number])?;
+    let mut stored = view.rows_with_prefix(rows::family_of(table), &[table_number])?;
     while let Some((row, sealed)) = stored.next_row()? {
-        let Some(object) = readable(view, row, sealed) else {
+        let Some(object) = try_decode_row(view, row, sealed) else {
             continue;
         };
-        for (family, key, value) in derived(view, row, &object)? {
-            if index_id(family, &key) != place {
+        for (family, key, value) in derived_entries(view, row, &object)? {
+            if index_id(family, &key) != index {
                 continue;
             }
             match view.get(family, &key)? {
                 None => report.add(table, object.id(), name, FaultKind::Missing),
-                Some(found) if plain(view, &key, &found) != value => {
+                Some(found) if decrypted_value(view, &key, &found) != value => {
                     report.add(table, object.id(), name, FaultKind::Wrong);
                 }
                 Some(_) => {}
             }
         }
     }
-    let mut entries = view.rows_with_prefix(family, &[number, kind])?;
+    let mut entries = view.rows_with_prefix(family, &[table_number, kind])?;
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
         if !is_derived(view, table, &id, family, key)? {
@@ -424,22 +423,22 @@ fn is_derived(
         return Ok(false);
     };
     // An unreadable row is already reported; do not also blame its entries.
-    let Some(object) = readable(view, &row, &sealed) else {
+    let Some(object) = try_decode_row(view, &row, &sealed) else {
         return Ok(true);
     };
-    let derived = derived(view, &row, &object)?;
-    Ok(derived
+    let derived_entries = derived_entries(view, &row, &object)?;
+    Ok(derived_entries
         .iter()
         .any(|(other, name, _)| *other == family && name == key))
 }
 
-fn readable(view: &View, row: &[u8], sealed: &[u8]) -> Option<AnyObject> {
+fn try_decode_row(view: &View, row: &[u8], sealed: &[u8]) -> Option<AnyObject> {
     rows::open(view.db(), row, sealed).ok()?.decode(row).ok()
 }
 
-/// Decrypts a stored value for comparison with [`derived`].
-fn plain(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
-    if !records::is_names(key) {
+/// Decrypts a stored value for comparison with [`derived_entries`].
+fn decrypted_value(view: &View, key: &[u8], value: &[u8]) -> Vec<u8> {
+    if !records::is_name_record(key) {
         return value.to_vec();
     }
     records::open_names(view.db(), key, value)
@@ -462,8 +461,8 @@ pub(in crate::storage) fn entry_owner(
 
 /// Returns the offset of the ID in an `idx` key.
 fn id_offset(kind: u8, key: &[u8]) -> usize {
-    let Some(index) = index_of(kind) else {
-        return records::id_at(kind);
+    let Some(index) = Index::from_repr(kind) else {
+        return records::id_offset(kind);
     };
     let value = key.get(keys::INDEX_HEAD_BYTES..).unwrap_or_default();
     let text = || take_text(value).map_or(0, |(_, rest)| value.len() - rest.len());
@@ -477,12 +476,8 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
         }
 }
 
-fn index_of(kind: u8) -> Option<Index> {
-    Index::from_repr(kind)
-}
-
 fn index_name(kind: u8) -> &'static str {
-    match index_of(kind) {
+    match Index::from_repr(kind) {
         Some(index) => index.name(),
         None => records::kind_name(kind),
     }

@@ -30,7 +30,7 @@ pub fn diff(
 
 impl Inspection {
     fn require_database(&self) -> Result<&Arc<Db>, OpenError> {
-        let db = self.engines.db.as_ref();
+        let db = self.stores.db.as_ref();
         db.map_err(|error| OpenError::Other(error.to_string()))
     }
 }

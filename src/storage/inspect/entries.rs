@@ -65,7 +65,7 @@ impl EntryKind {
 /// One change within a transaction.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ActionLine {
-    /// `create`, `update`, `remove`; `unknown` fails the entry.
+    /// `create`, `update`, `remove` or `unknown`. An entry with an unknown action is discarded.
     pub action: &'static str,
     /// Empty if no known kind of object is named.
     pub table: &'static str,
@@ -109,8 +109,8 @@ impl Inspection {
         let log = self.log()?;
         let applied = self.applied_index();
         let commit = log.hard_state().commit.max(applied);
-        each_raw(log, range, |index, entry| {
-            f(line_of(index, entry, commit, applied))
+        each_in_range(log, range, |index, entry| {
+            f(entry_line(index, entry, commit, applied))
         });
         Ok(())
     }
@@ -121,25 +121,25 @@ impl Inspection {
         mut f: impl FnMut(Result<Entry, LogError>) -> ControlFlow<()>,
     ) -> Result<(), OpenError> {
         let log = self.log()?;
-        each_raw(log, 0..=u64::MAX, |_, entry| f(entry));
+        each_in_range(log, 0..=u64::MAX, |_, entry| f(entry));
         Ok(())
     }
 
     fn log(&self) -> Result<&RaftLog<Overlay>, OpenError> {
-        let log = self.engines.log.as_ref();
+        let log = self.stores.log.as_ref();
         log.map_err(|error| OpenError::Other(error.to_string()))
     }
 
     /// Returns the applied index, or 0 if the database is unreadable.
     fn applied_index(&self) -> u64 {
-        let applied = self.engines.db.as_ref().ok().map(|db| db.applied());
+        let applied = self.stores.db.as_ref().ok().map(|db| db.applied());
         applied
             .and_then(Result::ok)
             .map_or(0, |applied| applied.index)
     }
 }
 
-fn each_raw(
+fn each_in_range(
     log: &RaftLog<Overlay>,
     range: RangeInclusive<u64>,
     f: impl FnMut(u64, Result<Entry, LogError>) -> ControlFlow<()>,
@@ -147,11 +147,11 @@ fn each_raw(
     let first = log.first_index().max(*range.start());
     let last = log.last_index().min(*range.end());
     let read = |low, high| log.entries(low, high, READ_BATCH_BYTES);
-    each_read(first, last, read, f);
+    read_in_batches(first, last, read, f);
 }
 
 /// Calls `f` with entries `first..=last`. `read` returns a non-empty prefix of `[low, high)`.
-fn each_read(
+fn read_in_batches(
     first: u64,
     last: u64,
     read: impl Fn(u64, u64) -> Result<Vec<Entry>, LogError>,
@@ -178,7 +178,7 @@ fn each_read(
     }
 }
 
-fn line_of(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64) -> EntryLine {
+fn entry_line(index: u64, entry: Result<Entry, LogError>, commit: u64, applied: u64) -> EntryLine {
     let mut line = EntryLine {
         index,
         term: 0,
@@ -276,15 +276,15 @@ mod tests {
                 Ok((low..high).map(|_| Entry::default()).collect())
             }
         };
-        let (mut intact, mut broken) = (0, Vec::new());
-        each_read(1, 1000, read, |index, entry| {
+        let (mut intact, mut corrupt) = (0, Vec::new());
+        read_in_batches(1, 1000, read, |index, entry| {
             match entry {
                 Ok(_) => intact += 1,
-                Err(_) => broken.push(index),
+                Err(_) => corrupt.push(index),
             }
             ControlFlow::Continue(())
         });
-        assert_eq!((intact, broken), (999, vec![700]));
+        assert_eq!((intact, corrupt), (999, vec![700]));
         assert_eq!(failures.get(), 2);
     }
 }

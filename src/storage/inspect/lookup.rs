@@ -13,14 +13,11 @@ use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector, records, rows};
 use crate::storage::{By, StoreError};
 
-/// Size of the slot number in a service and slot key.
-const SLOT_BYTES: usize = 8;
-
 /// A lookup error.
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
-    #[error("unknown index {name}; expected one of {known}")]
-    NoIndex { name: String, known: String },
+    #[error("unknown index {name}; expected one of {valid_names}")]
+    NoIndex { name: String, valid_names: String },
     #[error("table {table} has no index {index}")]
     UnsupportedIndex {
         table: &'static str,
@@ -48,17 +45,17 @@ pub fn index_of_name(name: &str) -> Result<Index, LookupError> {
         .find(|index| index.name() == name);
     found.ok_or_else(|| LookupError::NoIndex {
         name: name.to_owned(),
-        known: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
+        valid_names: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
     })
 }
 
 /// Validates a lookup without opening the database.
 pub fn check_lookup(table: Table, index: Index, value: Option<&str>) -> Result<(), LookupError> {
-    selector_of(table, index, value).map(drop)
+    validated_selector(table, index, value).map(drop)
 }
 
-fn selector_of(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
-    let by = selector(index, value)?;
+fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result<By, LookupError> {
+    let by = parse_selector(index, value)?;
     check_selector(table, &by).map_err(|_| LookupError::UnsupportedIndex {
         table: table.name(),
         index: index.name(),
@@ -89,15 +86,15 @@ impl Inspection {
         value: Option<&str>,
         mut f: impl Visitor,
     ) -> Result<(), LookupError> {
-        let by = selector_of(table, index, value)?;
+        let by = validated_selector(table, index, value)?;
         let Some(view) = self.view() else {
             return Ok(());
         };
         let plain = match value {
-            Some(_) => plain_value(table, index, &by),
+            Some(_) => value_prefix(table, index, &by),
             None => vec![table as u8, index as u8],
         };
-        let is_unique = index == Index::Name && tables::names(table) == NameRule::Unique;
+        let is_unique = index == Index::Name && tables::name_rule(table) == NameRule::Unique;
         if is_unique && table != Table::Resource {
             for id in ids_by_name(&view, table, &plain, value.is_some())? {
                 if f(read_indexed(&view, table, index, &id)).is_break() {
@@ -124,7 +121,7 @@ impl Inspection {
                 (false, None) => entry_owner(family, index as u8, key, owner),
                 (false, Some(_)) => {
                     let skip = match by {
-                        By::ServiceId(_) => SLOT_BYTES,
+                        By::ServiceId(_) => keys::SLOT_BYTES,
                         _ => 0,
                     };
                     rows::id_of(key.get(prefix.len() + skip..).unwrap_or_default())?.to_owned()
@@ -149,8 +146,8 @@ fn ids_by_name(
     plain: &[u8],
     exact: bool,
 ) -> Result<Vec<String>, StoreError> {
-    let mut found = Vec::new();
-    records::each_names(view, table, |id, names| {
+    let mut ids = Vec::new();
+    records::each_name_record(view, table, |id, names| {
         let matches = names.iter().any(|name| {
             if exact {
                 name.as_ref() == plain
@@ -159,11 +156,11 @@ fn ids_by_name(
             }
         });
         if matches {
-            found.push(id.to_owned());
+            ids.push(id.to_owned());
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(ids)
 }
 
 /// Reads the object that an index entry refers to.
@@ -193,7 +190,7 @@ fn read_object(view: &View, table: Table, id: &str) -> Result<Option<AnyObject>,
 }
 
 /// Parses a command-line index value into a selector. Uses a placeholder if there is no value.
-fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
+fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
     let text = || value.unwrap_or_default().to_owned();
     let invalid = |expected| LookupError::Value {
         index: index.name(),
@@ -252,7 +249,7 @@ fn selector(index: Index, value: Option<&str>) -> Result<By, LookupError> {
 }
 
 /// Encodes a single-index selector as a plain `T I value`.
-fn plain_value(table: Table, index: Index, by: &By) -> Vec<u8> {
+fn value_prefix(table: Table, index: Index, by: &By) -> Vec<u8> {
     let value = ValueBuilder::new(table, index);
     let value = match by {
         By::Name(text) | By::Runtime(text) => value.text(&lower(text)),
@@ -270,7 +267,7 @@ fn plain_value(table: Table, index: Index, by: &By) -> Vec<u8> {
         | By::VolumeAttachment(text)
         | By::VolumeGroup(text)
         | By::Driver(text) => value.text(text),
-        // `selector` never returns these.
+        // `parse_selector` never returns these.
         By::All | By::Or(_) | By::IdPrefix(_) | By::NamePrefix(_) | By::CustomPrefix { .. } => {
             value
         }

@@ -1,8 +1,8 @@
 //! Offline inspection and integrity checks, used by `swarm-db`.
 //!
-//! An [`Inspection`] opens both engines read-only. If one part is corrupt, the others remain
-//! available, and unreadable rows are always reported rather than skipped. Listings contain only
-//! IDs, names and states, never secrets.
+//! An [`Inspection`] opens the database and the raft log read-only. If one part is corrupt, the
+//! others remain available, and unreadable rows are always reported rather than skipped. Listings
+//! contain only IDs, names and states, never secrets.
 //!
 //! There are three levels of checking: [`verify`] covers checksums and authentication tags,
 //! [`check`] compares indexes with objects, and [`state_hash`] compares replicas with each other.
@@ -29,7 +29,7 @@ use super::crypto::seal::DekRing;
 use super::db::{Applied, Db};
 use super::log::scan::{self, Queue};
 use super::log::{LogPosition, Overlay, RESTORED_MARKER, RaftLog};
-use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyEngines};
+use super::recovery::{self, OpenError, RaftStoreOptions, ReadOnlyStores};
 use super::snapshot;
 use super::snapshot::OutgoingSnapshot;
 use super::state_dir::{StateDir, StateDirError};
@@ -47,7 +47,7 @@ pub use stats::Stats;
 /// A state directory opened read-only.
 pub struct Inspection {
     dir: StateDir,
-    engines: ReadOnlyEngines,
+    stores: ReadOnlyStores,
 }
 
 /// A summary of a state directory, excluding its objects.
@@ -162,35 +162,35 @@ impl Inspection {
         ring: &DekRing,
         options: &RaftStoreOptions,
     ) -> Result<Inspection, OpenError> {
-        let engines = ReadOnlyEngines::open(&dir, ring, options)?;
-        Ok(Inspection { dir, engines })
+        let stores = ReadOnlyStores::open(&dir, ring, options)?;
+        Ok(Inspection { dir, stores })
     }
 
     pub fn report(&self) -> Report {
         Report {
             state_dir: self.dir.path().display().to_string(),
             startup: self.startup(),
-            log: part(&self.engines.log, |log| Ok(self.log_report(log))),
-            database: part(&self.engines.db, |db| self.db_report(db)),
+            log: report_part(&self.stores.log, |log| Ok(self.log_report(log))),
+            database: report_part(&self.stores.db, |db| self.db_report(db)),
             checkpoints: self.checkpoints(),
         }
     }
 
     /// Returns the log's first index, or 1 if the log is unreadable.
     pub fn first_index(&self) -> u64 {
-        self.engines.log.as_ref().map_or(1, RaftLog::first_index)
+        self.stores.log.as_ref().map_or(1, RaftLog::first_index)
     }
 
     /// Returns the term of a log entry, if available.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
-        self.engines.log.as_ref().ok()?.term(index).ok()
+        self.stores.log.as_ref().ok()?.term(index).ok()
     }
 
     /// Returns whether this is a backup, a checkpoint, or a restored backup that was never started.
     pub fn is_backup(&self) -> bool {
-        super::recovery::without_log(&self.dir).is_some()
+        super::recovery::missing_log_reason(&self.dir).is_some()
             || self
-                .engines
+                .stores
                 .log
                 .as_ref()
                 .is_ok_and(|log| matches!(log.marker(RESTORED_MARKER), Ok(Some(_))))
@@ -204,7 +204,7 @@ impl Inspection {
                 "snapshot install pending: the next start replaces the state shown here".to_owned(),
             );
         }
-        if let (Ok(log), Ok(_)) = (&self.engines.log, &self.engines.status)
+        if let (Ok(log), Ok(_)) = (&self.stores.log, &self.stores.status)
             && let Err((index, _)) = log.verify(log.first_index())
         {
             warnings.push(format!(
@@ -216,7 +216,7 @@ impl Inspection {
 
     /// Returns the ID of the recovery epoch, if the log is readable.
     pub fn epoch(&self) -> Option<u64> {
-        Some(self.engines.log.as_ref().ok()?.epoch().ok()?.id)
+        Some(self.stores.log.as_ref().ok()?.epoch().ok()?.id)
     }
 
     fn checkpoints(&self) -> Vec<CheckpointReport> {
@@ -231,7 +231,7 @@ impl Inspection {
     }
 
     fn startup(&self) -> StartupStatus {
-        let text = match (&self.engines.status, &self.engines.log) {
+        let text = match (&self.stores.status, &self.stores.log) {
             (Err(error), _) => {
                 return StartupStatus {
                     usable: false,
@@ -273,7 +273,7 @@ impl Inspection {
             files: files.iter().flatten().map(Vec::len).sum(),
             bytes: log.size_bytes(),
             key_id: log
-                .key_of_last()
+                .last_entry_key_id()
                 .map_or_else(String::new, |id| id.to_string()),
         }
     }
@@ -294,7 +294,7 @@ impl Inspection {
             created_by: db.schema().created_by.clone(),
             applied: applied.index,
             applied_term: applied.term,
-            bytes: bytes_below(db.path()),
+            bytes: dir_bytes(db.path()),
             members: members.collect(),
             removed: membership.removed,
         })
@@ -306,7 +306,7 @@ impl Inspection {
 
     /// Returns the database if it could be opened.
     pub(super) fn opened_database(&self) -> Option<&Arc<Db>> {
-        self.engines.db.as_ref().ok()
+        self.stores.db.as_ref().ok()
     }
 
     /// Returns the active database's path, even if it cannot be opened.
@@ -328,14 +328,14 @@ impl Inspection {
 
     /// Returns the error with which startup would fail, if any.
     pub(super) fn startup_error(&self) -> Option<&OpenError> {
-        self.engines.status.as_ref().err()
+        self.stores.status.as_ref().err()
     }
 
     /// Describes the first corruption in the log files, if any.
     pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
-        let found = scan::scan(&self.dir.raft_log())
+        let log_scan = scan::scan(&self.dir.raft_log())
             .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
-        Ok(found.corruption.map(|corruption| {
+        Ok(log_scan.corruption.map(|corruption| {
             let file = corruption.location.file.display();
             format!(
                 "{file}, offset {}: {}",
@@ -346,7 +346,7 @@ impl Inspection {
 
     /// Returns an error if the database could not be opened.
     pub fn database(&self) -> Result<(), StoreError> {
-        match &self.engines.db {
+        match &self.stores.db {
             Ok(_) => Ok(()),
             Err(error) => Err(StoreError::Disk(error.to_string())),
         }
@@ -354,7 +354,7 @@ impl Inspection {
 
     /// Returns a snapshot for export in SwarmKit's format.
     pub fn snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
-        match &self.engines.db {
+        match &self.stores.db {
             Ok(db) => OutgoingSnapshot::from_database(db),
             Err(error) => Err(StoreError::Disk(error.to_string())),
         }
@@ -367,12 +367,12 @@ impl Inspection {
         table: Table,
         mut f: impl FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let Ok(db) = &self.engines.db else {
+        let Ok(db) = &self.stores.db else {
             return Ok(());
         };
         let view = db.view();
-        let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
-        while let Some((key, sealed)) = stored.next_row()? {
+        let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+        while let Some((key, sealed)) = cursor.next_row()? {
             let object = rows::open(db, key, sealed).and_then(|row| row.decode(key));
             if f(object).is_break() {
                 break;
@@ -383,7 +383,7 @@ impl Inspection {
 
     /// Checks the indexes against the rows.
     pub fn check(&self) -> Result<check::Report, StoreError> {
-        match &self.engines.db {
+        match &self.stores.db {
             Ok(db) => check::check(&db.view()),
             Err(error) => Err(StoreError::Disk(error.to_string())),
         }
@@ -391,13 +391,13 @@ impl Inspection {
 
     /// Counts a table's rows, including unreadable ones.
     pub fn count(&self, table: Table) -> Result<u64, StoreError> {
-        let Ok(db) = &self.engines.db else {
+        let Ok(db) = &self.stores.db else {
             return Ok(0);
         };
         let view = db.view();
-        let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+        let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
         let mut count = 0;
-        while stored.next_row()?.is_some() {
+        while cursor.next_row()?.is_some() {
             count += 1;
         }
         Ok(count)
@@ -477,22 +477,22 @@ fn enum_name<E>(name: Result<&'static str, E>) -> &'static str {
     name.unwrap_or("unknown")
 }
 
-fn part<T, R>(
+fn report_part<T, R>(
     opened: &Result<T, OpenError>,
     report: impl FnOnce(&T) -> Result<R, String>,
 ) -> Part<R> {
-    let read = match opened {
-        Ok(opened) => report(opened),
-        Err(error) => Err(error.to_string()),
-    };
-    match read {
-        Ok(read) => Part::Read(read),
+    match opened
+        .as_ref()
+        .map_err(ToString::to_string)
+        .and_then(report)
+    {
+        Ok(report) => Part::Read(report),
         Err(reason) => Part::Unreadable(reason),
     }
 }
 
 /// Returns the total size of the files directly in a directory.
-fn bytes_below(path: &Path) -> u64 {
+fn dir_bytes(path: &Path) -> u64 {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| entry.metadata().ok())

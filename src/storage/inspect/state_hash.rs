@@ -17,12 +17,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::storage::StoreError;
 use crate::storage::backup::throttle;
 use crate::storage::db::ColumnFamily;
-use crate::storage::store::proposal::Proposal;
-use crate::storage::store::{MarkedState, Store};
+use crate::storage::store::{MarkerState, Store};
 use crate::storage::tables::rows;
-use crate::storage::{ProposeError, StoreError};
 
 /// SHA-256 over keys and payloads of all objects, in the order of their keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -43,7 +42,7 @@ impl fmt::Debug for StateHash {
     }
 }
 
-impl MarkedState {
+impl MarkerState {
     /// Returns the marker's index.
     pub fn index(&self) -> u64 {
         self.0.applied
@@ -57,8 +56,8 @@ impl MarkedState {
         let view = &self.0.view;
         let mut hash = digest::Context::new(&digest::SHA256);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-            let mut found = view.all_rows(family)?;
-            while let Some((key, sealed)) = found.next_row()? {
+            let mut cursor = view.all_rows(family)?;
+            while let Some((key, sealed)) = cursor.next_row()? {
                 if !should_continue() {
                     return Ok(None);
                 }
@@ -69,31 +68,9 @@ impl MarkedState {
                 }
             }
         }
-        let mut fingerprint = [0; digest::SHA256_OUTPUT_LEN];
-        fingerprint.copy_from_slice(hash.finish().as_ref());
-        Ok(Some(StateHash(fingerprint)))
-    }
-}
-
-impl Store {
-    /// Proposes a marker entry at which every member hashes its state. Leader only.
-    pub(crate) fn propose_hash_marker(&self) -> Result<(), ProposeError> {
-        let proposer = self.inner.proposer.read().clone();
-        let proposer = proposer.ok_or(ProposeError::Stopped)?;
-        let term = self.inner.pipeline.lock().term;
-        proposer.propose(Proposal {
-            request_id: 0,
-            data: Vec::new(),
-            term: term.ok_or(ProposeError::NotLeader)?,
-        })
-    }
-
-    /// Subscribes to the state at each marker, replacing any previous subscriber. Markers are
-    /// skipped while one is queued.
-    pub(crate) fn marked_states(&self) -> mpsc::Receiver<MarkedState> {
-        let (sender, receiver) = mpsc::channel(1);
-        *self.inner.marks.lock() = Some(sender);
-        receiver
+        let mut bytes = [0; digest::SHA256_OUTPUT_LEN];
+        bytes.copy_from_slice(hash.finish().as_ref());
+        Ok(Some(StateHash(bytes)))
     }
 }
 
@@ -112,7 +89,7 @@ const HISTORY_LEN: usize = 4;
 /// A cheaply cloneable handle to the most recent state hashes.
 #[derive(Clone)]
 pub struct StateHashes {
-    found: watch::Receiver<VecDeque<HashResult>>,
+    results: watch::Receiver<VecDeque<HashResult>>,
 }
 
 /// The background task that computes state hashes.
@@ -123,26 +100,26 @@ pub struct StateHasher {
 
 impl StateHashes {
     pub fn start(store: &Store) -> (StateHashes, StateHasher) {
-        let (sender, found) = watch::channel(VecDeque::new());
+        let (sender, results) = watch::channel(VecDeque::new());
         let stop = CancellationToken::new();
-        let task = tokio::spawn(hash_loop(store.marked_states(), sender, stop.clone()));
-        (StateHashes { found }, StateHasher { stop, task })
+        let task = tokio::spawn(hash_loop(store.marker_states(), sender, stop.clone()));
+        (StateHashes { results }, StateHasher { stop, task })
     }
 
     /// Returns the most recent result.
     pub fn newest(&self) -> Option<HashResult> {
-        self.found.borrow().back().cloned()
+        self.results.borrow().back().cloned()
     }
 
     /// Waits up to `timeout` for a result after `index`.
     pub async fn after(&self, index: u64, timeout: Duration) -> Option<HashResult> {
-        self.wait(timeout, |found| found.index > index).await
+        self.wait(timeout, |result| result.index > index).await
     }
 
     /// Waits up to `timeout` for the result at `index`. Returns `None` if that index was skipped.
     pub async fn at(&self, index: u64, timeout: Duration) -> Option<HashResult> {
-        let found = self.wait(timeout, |found| found.index >= index).await;
-        found.filter(|found| found.index == index)
+        let result = self.wait(timeout, |result| result.index >= index).await;
+        result.filter(|result| result.index == index)
     }
 
     async fn wait(
@@ -150,10 +127,10 @@ impl StateHashes {
         timeout: Duration,
         predicate: impl Fn(&HashResult) -> bool,
     ) -> Option<HashResult> {
-        let mut found = self.found.clone();
-        let waiting = found.wait_for(|found| found.iter().any(&predicate));
-        let found = tokio::time::timeout(timeout, waiting).await.ok()?.ok()?;
-        found.iter().find(|found| predicate(found)).cloned()
+        let mut results = self.results.clone();
+        let waiting = results.wait_for(|results| results.iter().any(&predicate));
+        let results = tokio::time::timeout(timeout, waiting).await.ok()?.ok()?;
+        results.iter().find(|result| predicate(result)).cloned()
     }
 }
 
@@ -168,37 +145,37 @@ impl StateHasher {
 }
 
 async fn hash_loop(
-    mut marks: mpsc::Receiver<MarkedState>,
+    mut marker_states: mpsc::Receiver<MarkerState>,
     results: watch::Sender<VecDeque<HashResult>>,
     stop: CancellationToken,
 ) {
-    while let Some(Some(marked)) = stop.run_until_cancelled(marks.recv()).await {
-        let index = marked.index();
-        let Some(fingerprint) = read(marked, stop.clone()).await else {
+    while let Some(Some(state)) = stop.run_until_cancelled(marker_states.recv()).await {
+        let index = state.index();
+        let Some(hash) = hash_in_background(state, stop.clone()).await else {
             return;
         };
-        if let Err(error) = &fingerprint {
+        if let Err(error) = &hash {
             tracing::error!(index, error, "cannot compute state hash");
         }
-        results.send_modify(|found| {
-            found.push_back(HashResult {
-                index,
-                hash: fingerprint,
-            });
-            let excess = found.len().saturating_sub(HISTORY_LEN);
-            found.drain(..excess);
+        results.send_modify(|history| {
+            history.push_back(HashResult { index, hash });
+            let excess = history.len().saturating_sub(HISTORY_LEN);
+            history.drain(..excess);
         });
     }
 }
 
 /// Hashes a state on a low-priority thread. Returns `None` if cancelled.
-async fn read(marked: MarkedState, stop: CancellationToken) -> Option<Result<StateHash, String>> {
-    let reading = throttle::run("fingerprint", move || {
-        let found = marked.hash(&|| !stop.is_cancelled());
-        drop(marked);
-        found.map_err(|error| error.to_string()).transpose()
+async fn hash_in_background(
+    state: MarkerState,
+    stop: CancellationToken,
+) -> Option<Result<StateHash, String>> {
+    let thread = throttle::run("fingerprint", move || {
+        let result = state.hash(&|| !stop.is_cancelled());
+        drop(state);
+        result.map_err(|error| error.to_string()).transpose()
     });
-    match reading {
+    match thread {
         Ok(result) => result.await.ok()?,
         Err(error) => Some(Err(format!("cannot spawn hashing thread: {error}"))),
     }
@@ -211,11 +188,11 @@ pub(crate) mod tests {
     use crate::api::types::store_action::Target;
     use crate::storage::tests::support::{CREATE, create, entry, service};
     use crate::storage::testutil::TestStore;
-    use crate::storage::{CommittedEntry, Payload};
+    use crate::storage::{CommittedEntry, Payload, ProposeError};
 
-    const LONG: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn empty(index: u64) -> CommittedEntry {
+    fn empty_entry(index: u64) -> CommittedEntry {
         CommittedEntry {
             index,
             term: 9,
@@ -223,24 +200,24 @@ pub(crate) mod tests {
         }
     }
 
-    fn created(index: u64, id: &str) -> CommittedEntry {
+    fn create_entry(index: u64, id: &str) -> CommittedEntry {
         entry(index, [(CREATE, Target::Service(service(id, id)))])
     }
 
     /// Returns a term's first entry, two services, a marker and another service.
     fn log() -> Vec<CommittedEntry> {
         vec![
-            empty(1),
-            created(2, "a"),
-            created(3, "b"),
-            empty(4),
-            created(5, "c"),
+            empty_entry(1),
+            create_entry(2, "a"),
+            create_entry(3, "b"),
+            empty_entry(4),
+            create_entry(5, "c"),
         ]
     }
 
     #[tokio::test]
     async fn hash_is_independent_of_apply_batching() {
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         for split in [1, 3, 4, 5] {
             let store = TestStore::without_proposer();
             let (hashes, hasher) = StateHashes::start(&store);
@@ -249,31 +226,34 @@ pub(crate) mod tests {
             store.apply(first).unwrap();
             store.apply(second).unwrap();
             assert_eq!(store.applied(), 5);
-            found.push(hashes.after(0, LONG).await.unwrap());
-            assert_eq!(hashes.at(4, LONG).await, hashes.newest());
+            results.push(hashes.after(0, TIMEOUT).await.unwrap());
+            assert_eq!(hashes.at(4, TIMEOUT).await, hashes.newest());
             hasher.stop().await;
         }
-        assert_eq!(found[0].index, 4, "the first entry of a term marks nothing");
-        assert!(found[0].hash.is_ok());
-        assert!(found.iter().all(|one| *one == found[0]), "{found:?}");
+        assert_eq!(
+            results[0].index, 4,
+            "the first entry of a term marks nothing"
+        );
+        assert!(results[0].hash.is_ok());
+        assert!(results.iter().all(|one| *one == results[0]), "{results:?}");
     }
 
     #[tokio::test]
     async fn modified_or_corrupt_object_is_detected() {
-        let fingerprint = async |tamper: fn(&TestStore)| {
+        let hash_after = async |tamper: fn(&TestStore)| {
             let store = TestStore::without_proposer();
             let (hashes, hasher) = StateHashes::start(&store);
             store.apply(log()[..3].to_vec()).unwrap();
             tamper(&store);
             store.apply(log()[3..].to_vec()).unwrap();
-            let found = hashes.at(4, LONG).await.unwrap();
+            let result = hashes.at(4, TIMEOUT).await.unwrap();
             hasher.stop().await;
-            found.hash
+            result.hash
         };
-        let intact = fingerprint(|_| {}).await.unwrap();
-        let other = fingerprint(|store| overwrite(store, "b", "another")).await;
+        let intact = hash_after(|_| {}).await.unwrap();
+        let other = hash_after(|store| overwrite(store, "b", "another")).await;
         assert_ne!(other.unwrap(), intact);
-        let corrupt = fingerprint(|store| {
+        let corrupt = hash_after(|store| {
             let key = crate::storage::tables::keys::row(crate::storage::Table::Service, "b");
             let db = store.db();
             let mut row = db.get(ColumnFamily::Obj, &key).unwrap().unwrap();
@@ -298,23 +278,23 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn the_leader_marks_the_log() {
+    async fn only_the_leader_proposes_markers() {
         let store = TestStore::new();
         let (hashes, hasher) = StateHashes::start(&store);
         create::<Service>(&store, service("a", "a")).await;
         store.propose_hash_marker().unwrap();
-        let first = hashes.after(0, LONG).await.unwrap();
+        let first = hashes.after(0, TIMEOUT).await.unwrap();
         assert_eq!(first.index, store.applied());
         create::<Service>(&store, service("b", "b")).await;
         store.propose_hash_marker().unwrap();
-        let second = hashes.after(first.index, LONG).await.unwrap();
+        let second = hashes.after(first.index, TIMEOUT).await.unwrap();
         assert_ne!(first.hash, second.hash);
         // Earlier results are kept, and an index without a marker has none.
-        assert_eq!(hashes.at(first.index, LONG).await, Some(first.clone()));
-        assert_eq!(hashes.at(first.index + 1, LONG).await, None);
+        assert_eq!(hashes.at(first.index, TIMEOUT).await, Some(first.clone()));
+        assert_eq!(hashes.at(first.index + 1, TIMEOUT).await, None);
         store.lose_leadership();
         assert_eq!(store.propose_hash_marker(), Err(ProposeError::NotLeader));
         hasher.stop().await;
-        assert_eq!(hashes.after(second.index, LONG).await, None);
+        assert_eq!(hashes.after(second.index, TIMEOUT).await, None);
     }
 }

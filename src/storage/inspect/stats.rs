@@ -1,9 +1,9 @@
 //! Disk usage by table, column family and file kind.
 
+use std::fs;
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
 
 use raft::eraftpb::{Entry, EntryType};
 use serde::Serialize;
@@ -120,13 +120,15 @@ impl Inspection {
             unreadable_rows: 0,
         };
         if let Some(db) = self.opened_database() {
-            let part = |error: StoreError| OpenError::Other(error.to_string());
+            let open_error = |error: StoreError| OpenError::Other(error.to_string());
             for table in Table::ALL {
-                let rows = table_stats(db, table, &mut stats).map_err(part)?;
+                let rows = table_stats(db, table, &mut stats).map_err(open_error)?;
                 stats.tables.push(rows);
             }
             for family in ColumnFamily::ALL {
-                stats.families.push(family_stats(db, family).map_err(part)?);
+                stats
+                    .families
+                    .push(family_stats(db, family).map_err(open_error)?);
             }
         }
         stats.reclaimable = self.reclaimable(&stats);
@@ -141,7 +143,7 @@ impl Inspection {
             changes: 0,
             bytes: 0,
         });
-        let counted = self.each_raw_entry(|entry| {
+        let result = self.each_raw_entry(|entry| {
             entries += 1;
             if let Ok(entry) = entry {
                 entry_bytes += entry.data.len() as u64;
@@ -149,7 +151,7 @@ impl Inspection {
             }
             ControlFlow::Continue(())
         });
-        counted.ok()?;
+        result.ok()?;
         let mut changes = changes.to_vec();
         changes.retain(|table| table.changes > 0);
         Some(LogStats {
@@ -167,7 +169,7 @@ impl Inspection {
             let found = stats.files.iter().find(|files| files.kind == kind);
             found.map_or(0, |files| files.bytes)
         };
-        let replaced = stats
+        let obsolete_bytes = stats
             .families
             .iter()
             .map(|family| family.table_file_bytes.saturating_sub(family.live_bytes))
@@ -178,7 +180,7 @@ impl Inspection {
             files.saturating_sub(log.entry_bytes)
         });
         Reclaimable {
-            table_file_bytes: replaced,
+            table_file_bytes: obsolete_bytes,
             log_file_bytes: log,
             leftover_bytes: unused.iter().map(|path| bytes_below(path)).sum(),
         }
@@ -193,12 +195,12 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
         return;
     };
     for (table, payload) in request.actions.iter().filter_map(|a| a.target.as_ref()) {
-        let counted = changes
+        let totals = changes
             .iter_mut()
-            .find(|counted| counted.table == table.name());
-        if let Some(counted) = counted {
-            counted.changes += 1;
-            counted.bytes += payload.len() as u64;
+            .find(|totals| totals.table == table.name());
+        if let Some(totals) = totals {
+            totals.changes += 1;
+            totals.bytes += payload.len() as u64;
         }
     }
 }
@@ -213,8 +215,8 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
         largest_bytes: 0,
     };
     let view = db.view();
-    let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
-    while let Some((key, sealed)) = stored.next_row()? {
+    let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
+    while let Some((key, sealed)) = cursor.next_row()? {
         stats.rows += 1;
         stats.sealed_bytes += (key.len() + sealed.len()) as u64;
         match rows::plain_bytes(sealed) {
@@ -244,17 +246,17 @@ fn record_if_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], byt
 
 fn family_stats(db: &Arc<Db>, family: ColumnFamily) -> Result<FamilyStats, StoreError> {
     let files = db.table_files()?;
-    let own = files.iter().filter(|file| file.family == family);
+    let family_files = files.iter().filter(|file| file.family == family);
     let mut stats = FamilyStats {
         family: family.name(),
         entries: 0,
         live_bytes: 0,
-        table_files: own.clone().count() as u64,
-        table_file_bytes: own.map(|file| file.bytes).sum(),
+        table_files: family_files.clone().count() as u64,
+        table_file_bytes: family_files.map(|file| file.bytes).sum(),
     };
     let view = db.view();
-    let mut stored = view.all_rows(family)?;
-    while let Some((key, value)) = stored.next_row()? {
+    let mut cursor = view.all_rows(family)?;
+    while let Some((key, value)) = cursor.next_row()? {
         stats.entries += 1;
         stats.live_bytes += (key.len() + value.len()) as u64;
     }
@@ -293,8 +295,8 @@ const FILES_MAX: usize = 1_000_000;
 
 fn file_stats(dir: &Path) -> Vec<FileStats> {
     let mut kinds: Vec<FileStats> = Vec::new();
-    let mut seen = 0;
-    each_file(dir, dir, &mut seen, &mut |path, bytes| {
+    let mut visited_count = 0;
+    each_file(dir, dir, &mut visited_count, &mut |path, bytes| {
         let kind = kind_of(path);
         match kinds.iter_mut().find(|stats| stats.kind == kind) {
             Some(stats) => {
@@ -313,23 +315,24 @@ fn file_stats(dir: &Path) -> Vec<FileStats> {
 }
 
 fn bytes_below(dir: &Path) -> u64 {
-    let (mut bytes, mut seen) = (0, 0);
-    each_file(dir, dir, &mut seen, &mut |_, more| bytes += more);
+    let (mut bytes, mut visited_count) = (0, 0);
+    each_file(dir, dir, &mut visited_count, &mut |_, file_bytes| {
+        bytes += file_bytes
+    });
     bytes
 }
 
 /// Calls `f` with the relative path and size of each file. Skips unreadable entries and symlinks.
-fn each_file(root: &Path, dir: &Path, seen: &mut usize, f: &mut impl FnMut(&Path, u64)) {
+fn each_file(root: &Path, dir: &Path, visited_count: &mut usize, f: &mut impl FnMut(&Path, u64)) {
     let entries = fs::read_dir(dir).into_iter().flatten();
     for entry in entries.flatten() {
-        *seen += 1;
-        if *seen > FILES_MAX {
+        *visited_count += 1;
+        if *visited_count > FILES_MAX {
             return;
         }
-        let path: PathBuf = entry.path();
-        let metadata: io::Result<fs::Metadata> = entry.metadata();
-        match metadata {
-            Ok(metadata) if metadata.is_dir() => each_file(root, &path, seen, f),
+        let path = entry.path();
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => each_file(root, &path, visited_count, f),
             Ok(metadata) if metadata.is_file() => {
                 f(path.strip_prefix(root).unwrap_or(&path), metadata.len());
             }

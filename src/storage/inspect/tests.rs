@@ -1,3 +1,5 @@
+//! Tests of object listings.
+
 use super::*;
 use crate::api::types::{Node, NodeStatus, Secret, SecretSpec, Task, TaskStatus};
 

@@ -10,9 +10,9 @@ pub enum LogError {
     /// Nothing was acknowledged; the same write may be tried again.
     #[error("no space left for the raft log {dir} ({reason}); free space on its file system")]
     NoSpace { dir: String, reason: String },
-    #[error("cannot {attempt} the raft log {dir}: {reason}; {advice}")]
+    #[error("cannot {operation} the raft log {dir}: {reason}; {advice}")]
     Engine {
-        attempt: &'static str,
+        operation: &'static str,
         dir: String,
         reason: String,
         /// The remedy.

@@ -8,7 +8,7 @@
 //! ordinary error: nothing was acknowledged and the append can be retried.
 //!
 //! Indexes are validated here because raft-engine panics on gaps. The truncated state record
-//! defines where the log starts.
+//! defines where the log starts. A new log is *claimed* by writing a member's identity to it.
 
 mod block_cache;
 mod error;
@@ -84,9 +84,9 @@ pub struct RaftLog<F: FileSystem = Disk> {
     /// Wraps every call of `engine` that reads entries.
     cache: CacheScope,
     sealer: Arc<Sealer>,
-    mark_path: PathBuf,
+    watermark_path: PathBuf,
     /// `None` until the log is claimed, and when opened read-only.
-    mark: Option<WatermarkFile>,
+    watermark: Option<WatermarkFile>,
     purge_bytes: u64,
     identity: Option<Identity>,
     truncated: LogPosition,
@@ -181,16 +181,16 @@ impl<F: FileSystem> RaftLog<F> {
             })
             .map_err(|error| self.read_error(low + entries.len() as u64, error.to_string()))?;
         // raft-engine limits by stored size, but compressed entries can expand a thousandfold.
-        let (mut bytes, mut fit) = (0, 0);
+        let (mut bytes, mut count) = (0, 0);
         for entry in &mut entries {
             self.unseal(entry)?;
             bytes += entry.data.len();
-            if fit > 0 && bytes > bytes_max {
+            if count > 0 && bytes > bytes_max {
                 break;
             }
-            fit += 1;
+            count += 1;
         }
-        entries.truncate(fit);
+        entries.truncate(count);
         Ok(entries)
     }
 
@@ -219,7 +219,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     fn unseal(&self, entry: &mut Entry) -> Result<(), LogError> {
-        let context = Context::of(entry);
+        let context = SealContext::of(entry);
         let opened = self
             .sealer
             .open(&context.parts(), 0, &entry.data)
@@ -239,7 +239,7 @@ impl<F: FileSystem> RaftLog<F> {
                 advice: ADVICE_CORRUPT,
             },
             None => LogError::Engine {
-                attempt: "read from",
+                operation: "read from",
                 dir: self.dir.display().to_string(),
                 reason,
                 advice: ADVICE_CORRUPT,
@@ -248,7 +248,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     /// Returns the ID of the data key that sealed the last entry, if any.
-    pub(crate) fn key_of_last(&self) -> Option<KeyId> {
+    pub(crate) fn last_entry_key_id(&self) -> Option<KeyId> {
         let entry = self
             .cache
             .run(|| self.engine.get_entry::<EntryFormat>(GROUP, self.last.index))
@@ -288,7 +288,7 @@ impl RaftLog {
         hard_state: &HardState,
         entries: &[Entry],
     ) -> Result<(), LogError> {
-        self.claim_behind(identity, LogPosition::default(), hard_state, entries, None)
+        self.claim_after(identity, LogPosition::default(), hard_state, entries, None)
     }
 
     /// Durably replaces the identity, for a new raft ID or address.
@@ -371,15 +371,23 @@ impl RaftLog {
     /// Durably discards all entries and restarts the log after the snapshot position `at`.
     pub fn reset(&mut self, at: LogPosition) -> Result<(), LogError> {
         let hard_state = self.hard_state.after_reset(at);
-        let beyond = at.index.max(self.last.index) + 1;
+        let compact_index = at.index.max(self.last.index) + 1;
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::TRUNCATED, &at)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
-        batch.add_command(GROUP, Command::Compact { index: beyond });
-        if let Some(marked) = self.mark.as_ref().map(WatermarkFile::mark)
-            && marked.last.index >= at.index
+        batch.add_command(
+            GROUP,
+            Command::Compact {
+                index: compact_index,
+            },
+        );
+        if let Some(watermark) = self.watermark.as_ref().map(WatermarkFile::watermark)
+            && watermark.last.index >= at.index
         {
-            self.set_watermark(Watermark { last: at, ..marked })?;
+            self.set_watermark(Watermark {
+                last: at,
+                ..watermark
+            })?;
         }
         self.write(batch, "reset")?;
         (self.truncated, self.last) = (at, at);
@@ -410,15 +418,15 @@ impl RaftLog {
     fn all_records(&self) -> Result<LogBatch, LogError> {
         let mut batch = LogBatch::default();
         self.put_record(&mut batch, key::HARD_STATE, &self.hard_state)?;
-        let mut copied = Ok(());
+        let mut result = Ok(());
         self.engine
             .scan_raw_messages(GROUP, None, None, false, |key, value| {
                 if key != key::HARD_STATE {
-                    copied = batch.put(GROUP, key.to_vec(), value.to_vec());
+                    result = batch.put(GROUP, key.to_vec(), value.to_vec());
                 }
-                copied.is_ok()
+                result.is_ok()
             })
-            .and(copied)
+            .and(result)
             .map_err(|error| self.engine_error("read from", &error))?;
         Ok(batch)
     }
@@ -451,23 +459,23 @@ impl RaftLog {
 
     /// Lowers the watermark to at most `index`. Must precede truncating the log.
     fn lower_watermark(&mut self, index: u64) -> Result<(), LogError> {
-        let marked = match &self.mark {
-            Some(file) => file.mark(),
+        let watermark = match &self.watermark {
+            Some(file) => file.watermark(),
             None => return Ok(()),
         };
-        if marked.last.index <= index {
+        if watermark.last.index <= index {
             return Ok(());
         }
         let last = LogPosition {
             index,
             term: self.term(index)?,
         };
-        self.set_watermark(Watermark { last, ..marked })
+        self.set_watermark(Watermark { last, ..watermark })
     }
 
-    fn set_watermark(&mut self, mark: Watermark) -> Result<(), LogError> {
-        match &mut self.mark {
-            Some(file) if file.mark() != mark => Ok(file.write(mark)?),
+    fn set_watermark(&mut self, watermark: Watermark) -> Result<(), LogError> {
+        match &mut self.watermark {
+            Some(file) if file.watermark() != watermark => Ok(file.write(watermark)?),
             _ => Ok(()),
         }
     }
@@ -508,7 +516,7 @@ impl RaftLog {
 
     /// Seals an entry's data and drops the fields that SwarmKit's entry format lacks.
     fn seal(&self, entry: &Entry) -> Result<Entry, LogError> {
-        let context = Context::of(entry);
+        let context = SealContext::of(entry);
         let data = self
             .sealer
             .seal(&context.parts(), b"", &entry.data)
@@ -541,16 +549,16 @@ impl RaftLog {
             .map_err(|error| self.engine_error("write to", &error))
     }
 
-    fn write(&self, mut batch: LogBatch, attempt: &'static str) -> Result<(), LogError> {
+    fn write(&self, mut batch: LogBatch, operation: &'static str) -> Result<(), LogError> {
         fail::fail_point!("log::before_append");
         self.engine
             .write(&mut batch, true)
-            .map_err(|error| self.engine_error(attempt, &error))?;
+            .map_err(|error| self.engine_error(operation, &error))?;
         fail::fail_point!("log::after_append");
         Ok(())
     }
 
-    fn engine_error(&self, attempt: &'static str, error: &raft_engine::Error) -> LogError {
+    fn engine_error(&self, operation: &'static str, error: &raft_engine::Error) -> LogError {
         let dir = self.dir.display().to_string();
         match error {
             raft_engine::Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => {
@@ -560,7 +568,7 @@ impl RaftLog {
                 }
             }
             error => LogError::Engine {
-                attempt,
+                operation,
                 dir,
                 reason: error.to_string(),
                 advice: ADVICE_DISK,
@@ -584,16 +592,16 @@ impl HardStateRecord {
 }
 
 /// The associated data of a sealed entry.
-struct Context {
+struct SealContext {
     group: [u8; 8],
     index: [u8; 8],
     term: [u8; 8],
     kind: [u8; 1],
 }
 
-impl Context {
-    fn of(entry: &Entry) -> Context {
-        Context {
+impl SealContext {
+    fn of(entry: &Entry) -> SealContext {
+        SealContext {
             group: GROUP.to_be_bytes(),
             index: entry.index.to_be_bytes(),
             term: entry.term.to_be_bytes(),

@@ -21,20 +21,20 @@ impl<F: FileSystem> RaftLog<F> {
         dir: &StateDir,
         engine_dir: &Path,
         files: Arc<F>,
-        mark: Option<WatermarkFile>,
+        watermark: Option<WatermarkFile>,
         ring: &DekRing,
         options: &LogOptions,
     ) -> Result<RaftLog<F>, LogError> {
-        let (mark_path, dir) = (dir.raft_mark(), dir.raft_log());
+        let (watermark_path, dir) = (dir.raft_mark(), dir.raft_log());
         let engine = open_engine(&dir, engine_dir, files, options)?;
         let mut log = RaftLog {
             purge_bytes: options.purge_bytes,
-            mark_path,
+            watermark_path,
             sealer: Arc::new(sealer(&dir, ring, &[])?),
             dir,
             engine,
             cache: CacheScope::new(),
-            mark,
+            watermark,
             identity: None,
             truncated: LogPosition::default(),
             last: LogPosition::default(),
@@ -54,9 +54,9 @@ impl<F: FileSystem> RaftLog<F> {
         if self.identity.is_none() {
             return self.load_unclaimed(ring);
         }
-        let format: records::Format = self.required(key::FORMAT)?;
+        let format: records::Format = self.required_record(key::FORMAT)?;
         if format.version != records::FORMAT_VERSION {
-            return Err(self.unusable(format!(
+            return Err(self.open_error(format!(
                 "it has format {}, this release knows format {}: start the release that wrote it",
                 format.version,
                 records::FORMAT_VERSION
@@ -65,20 +65,20 @@ impl<F: FileSystem> RaftLog<F> {
         self.salt = self
             .engine
             .get(GROUP, key::SALT)
-            .ok_or_else(|| self.missing(key::SALT))?;
+            .ok_or_else(|| self.missing_record_error(key::SALT))?;
         self.sealer = Arc::new(sealer(&self.dir, ring, &self.salt)?);
-        self.hard_state = self.required(key::HARD_STATE)?;
-        self.truncated = self.required(key::TRUNCATED)?;
+        self.hard_state = self.required_record(key::HARD_STATE)?;
+        self.truncated = self.required_record(key::TRUNCATED)?;
         self.last = self.truncated;
         self.load_entries()
     }
 
     /// Initializes a log without an identity, which must be empty.
     fn load_unclaimed(&mut self, ring: &DekRing) -> Result<(), LogError> {
-        let used = self.engine.last_index(GROUP).is_some()
+        let has_data = self.engine.last_index(GROUP).is_some()
             || self.engine.get(GROUP, key::HARD_STATE).is_some();
-        if used {
-            return Err(self.missing(key::IDENTITY));
+        if has_data {
+            return Err(self.missing_record_error(key::IDENTITY));
         }
         let salt = new_salt().map_err(|error| LogError::Seal { index: 0, error })?;
         self.salt = salt.to_vec();
@@ -98,7 +98,7 @@ impl<F: FileSystem> RaftLog<F> {
             batch.add_command(GROUP, Command::Compact { index: first });
             self.engine
                 .write(&mut batch, true)
-                .map_err(|error| self.unusable(error.to_string()))?;
+                .map_err(|error| self.open_error(error.to_string()))?;
         }
         let (Some(lowest), Some(highest)) = (
             self.engine.first_index(GROUP),
@@ -107,7 +107,7 @@ impl<F: FileSystem> RaftLog<F> {
             return Ok(());
         };
         if lowest != first {
-            return Err(self.unusable(format!(
+            return Err(self.open_error(format!(
                 "entries {first} to {} are missing; {ADVICE_CORRUPT}",
                 lowest - 1
             )));
@@ -120,20 +120,21 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    fn required<R: codec::Record>(&self, key: &[u8]) -> Result<R, LogError> {
-        self.record(key)?.ok_or_else(|| self.missing(key))
+    fn required_record<R: codec::Record>(&self, key: &[u8]) -> Result<R, LogError> {
+        self.record(key)?
+            .ok_or_else(|| self.missing_record_error(key))
     }
 
-    fn missing(&self, key: &[u8]) -> LogError {
-        self.unusable(format!(
+    fn missing_record_error(&self, key: &[u8]) -> LogError {
+        self.open_error(format!(
             "its record {} is missing; {ADVICE_CORRUPT}",
             String::from_utf8_lossy(key)
         ))
     }
 
-    fn unusable(&self, reason: String) -> LogError {
+    fn open_error(&self, reason: String) -> LogError {
         LogError::Engine {
-            attempt: "open",
+            operation: "open",
             dir: self.dir.display().to_string(),
             reason,
             advice: ADVICE_DISK,
@@ -160,14 +161,14 @@ impl<F: FileSystem> RaftLog<F> {
     }
 }
 
-const ADVICE_OPEN: &str = "wait for it to be closed";
+const ADVICE_LOCKED: &str = "wait for it to be closed";
 
 /// Bytes read per batch during verification.
 const VERIFY_BYTES: u64 = 4 << 20;
 
 fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
     Sealer::new(ring.clone(), salt, "log").map_err(|error: SealError| LogError::Engine {
-        attempt: "derive the keys of",
+        operation: "derive the keys of",
         dir: dir.display().to_string(),
         reason: error.to_string(),
         advice: ADVICE_DISK,
@@ -182,14 +183,14 @@ fn open_engine<F: FileSystem>(
     files: Arc<F>,
     options: &LogOptions,
 ) -> Result<Engine<F>, LogError> {
-    let failed = |reason: String| LogError::Engine {
-        attempt: "open",
+    let corruption_error = |reason: String| LogError::Engine {
+        operation: "open",
         dir: dir.display().to_string(),
         reason,
         advice: ADVICE_CORRUPT,
     };
     let Some(path) = engine_dir.to_str() else {
-        return Err(failed("its path is not valid UTF-8".into()));
+        return Err(corruption_error("its path is not valid UTF-8".into()));
     };
     let config = Config {
         dir: path.to_owned(),
@@ -210,7 +211,7 @@ fn open_engine<F: FileSystem>(
         Ok(Ok(engine)) => return Ok(engine),
         Ok(Err(error)) => error,
         Err(_) => {
-            return Err(failed(
+            return Err(corruption_error(
                 "raft-engine panicked while reading its files".into(),
             ));
         }
@@ -219,12 +220,12 @@ fn open_engine<F: FileSystem>(
         raft_engine::Error::Io(io) => (io.to_string(), ADVICE_DISK),
         // raft-engine has no error variant for this.
         other if other.to_string().contains("Failed to lock file") => {
-            ("it is open already".to_owned(), ADVICE_OPEN)
+            ("it is open already".to_owned(), ADVICE_LOCKED)
         }
         other => (other.to_string(), ADVICE_CORRUPT),
     };
     Err(LogError::Engine {
-        attempt: "open",
+        operation: "open",
         dir: dir.display().to_string(),
         reason,
         advice,

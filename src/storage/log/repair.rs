@@ -16,11 +16,11 @@ impl RaftLog<Overlay> {
 impl RaftLog {
     /// Replaces a missing, corrupt or too-high watermark with the current end of the log.
     pub(in crate::storage) fn replace_watermark(&mut self) -> Result<(), LogError> {
-        let mark = Watermark {
+        let watermark = Watermark {
             last: self.last,
             hard_state_term: self.hard_state.term,
         };
-        self.mark = Some(WatermarkFile::create(&self.mark_path, mark)?);
+        self.watermark = Some(WatermarkFile::create(&self.watermark_path, watermark)?);
         Ok(())
     }
 

@@ -87,7 +87,7 @@ impl RaftLog {
         }
         drop(log);
         remove_all_but_newest(&path).map_err(|error| LogError::Engine {
-            attempt: "remove old files of",
+            operation: "remove old files of",
             dir: path.display().to_string(),
             reason: error.to_string(),
             advice: ADVICE_DISK,

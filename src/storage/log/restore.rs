@@ -21,7 +21,7 @@ impl<F: FileSystem> RaftLog<F> {
     pub fn epoch(&self) -> Result<Epoch, LogError> {
         let bytes = self.engine.get(GROUP, EPOCH_KEY).unwrap_or_default();
         Epoch::decode(bytes.as_slice()).map_err(|error| LogError::Engine {
-            attempt: "read the epoch of",
+            operation: "read the epoch of",
             dir: self.dir.display().to_string(),
             reason: error.to_string(),
             advice: super::ADVICE_CORRUPT,
@@ -30,8 +30,8 @@ impl<F: FileSystem> RaftLog<F> {
 }
 
 impl RaftLog {
-    /// Atomically initializes the log of a restored backup, whose last entry is `at`, with a term of
-    /// at least `term` and the [`RESTORED_MARKER`].
+    /// Atomically initializes the log of a restored backup, whose last entry is `at`, with a term
+    /// of at least `term` and the [`RESTORED_MARKER`].
     pub(crate) fn claim_restored(
         &mut self,
         identity: Identity,
@@ -44,17 +44,17 @@ impl RaftLog {
             commit: at.index,
             ..HardState::default()
         };
-        self.claim_behind(identity, at, &hard_state, &[], Some(origin))
+        self.claim_after(identity, at, &hard_state, &[], Some(origin))
     }
 
     /// Writes the first records of a log that starts after `at`, as one durable batch.
-    pub(super) fn claim_behind(
+    pub(super) fn claim_after(
         &mut self,
         identity: Identity,
         at: LogPosition,
         hard_state: &HardState,
         entries: &[Entry],
-        restored: Option<&str>,
+        restored_from: Option<&str>,
     ) -> Result<(), LogError> {
         if let Some(owner) = &self.identity {
             return Err(LogError::AlreadyClaimed {
@@ -62,8 +62,8 @@ impl RaftLog {
                 raft_id: owner.raft_id,
             });
         }
-        self.mark = Some(WatermarkFile::create(
-            &self.mark_path,
+        self.watermark = Some(WatermarkFile::create(
+            &self.watermark_path,
             Watermark::default(),
         )?);
         (self.truncated, self.last) = (at, at);
@@ -82,7 +82,7 @@ impl RaftLog {
         self.put_record(&mut batch, key::TRUNCATED, &self.truncated)?;
         let hard_state = HardStateRecord::of(hard_state);
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
-        if let Some(origin) = restored {
+        if let Some(origin) = restored_from {
             self.put_marker(&mut batch, RESTORED_MARKER, origin)?;
         }
         let last = self.add_entries(&mut batch, entries)?;
@@ -100,15 +100,15 @@ impl RaftLog {
         self.write(batch, "write the epoch of")
     }
 
-    /// Starts a new epoch under a new identity at time `at`, as one durable batch. `entries` replace
-    /// any entries from their first index on.
+    /// Starts a new epoch under a new identity at time `time`, as one durable batch. `entries`
+    /// replace any entries from their first index on.
     pub(crate) fn fork(
         &mut self,
         identity: Identity,
         epoch: &Epoch,
         entries: &[Entry],
         hard_state: &HardState,
-        at: &str,
+        time: &str,
     ) -> Result<(), LogError> {
         let hard_state = HardStateRecord::of(hard_state);
         let mut batch = LogBatch::default();
@@ -116,7 +116,7 @@ impl RaftLog {
         let last = self.add_entries(&mut batch, entries)?;
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
         batch.delete(GROUP, marker_key(RESTORED_MARKER));
-        self.put_marker(&mut batch, FORCED_MARKER, at)?;
+        self.put_marker(&mut batch, FORCED_MARKER, time)?;
         self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;
         if let Some(first) = entries.first() {
             self.lower_watermark(first.index - 1)?;

@@ -107,23 +107,23 @@ fn scan_file(file: &LogFile, queue: Queue, is_last: bool, result: &mut Scan) -> 
     let content = fs::read(&file.path)?;
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
-    let mut last_block_broken = false;
-    let broken = loop {
+    let mut last_block_corrupt = false;
+    let parse_error = loop {
         let offset = batches.offset;
         match batches.next() {
             Ok(None) => break None,
             Ok(Some(batch)) => {
                 result.highest_index = result.highest_index.max(batch.last_index());
-                last_block_broken = !batch.block_is_intact();
+                last_block_corrupt = !batch.block_is_intact();
                 last_offset = offset;
             }
             Err(reason) => break Some((offset, reason)),
         }
     };
     // The engine also drops the last batch of a file if its entries do not match their checksum.
-    let (offset, reason) = match broken {
-        _ if last_block_broken => (last_offset, "entries do not match their checksum".into()),
-        Some(broken) => broken,
+    let (offset, reason) = match parse_error {
+        _ if last_block_corrupt => (last_offset, "entries do not match their checksum".into()),
+        Some(parse_error) => parse_error,
         None => return Ok(()),
     };
     let location = Location {
@@ -314,19 +314,19 @@ impl<'a> Batch<'a> {
                 .fold(0, |word, byte| word << 8 | u64::from(*byte))
         };
         let (bytes, compression) = ((word(0) >> 8) as usize, word(0) & 0xff);
-        let items_at = usize::try_from(word(8)).unwrap_or(usize::MAX);
+        let items_offset = usize::try_from(word(8)).unwrap_or(usize::MAX);
         let plausible = compression <= 1
-            && items_at >= BATCH_HEADER_BYTES
-            && items_at.saturating_add(ITEMS_BYTES_MIN) <= bytes;
+            && items_offset >= BATCH_HEADER_BYTES
+            && items_offset.saturating_add(ITEMS_BYTES_MIN) <= bytes;
         if !plausible {
             return Err("invalid batch header".into());
         }
         let batch = rest.get(..bytes).ok_or("truncated batch")?;
         let items =
-            verify_checksum(&batch[items_at..], signature).ok_or("batch checksum mismatch")?;
+            verify_checksum(&batch[items_offset..], signature).ok_or("batch checksum mismatch")?;
         Ok(Batch {
             bytes,
-            block: &batch[BATCH_HEADER_BYTES..items_at],
+            block: &batch[BATCH_HEADER_BYTES..items_offset],
             entries: entry_runs(items).ok_or("unknown item in batch")?,
         })
     }
@@ -356,6 +356,7 @@ fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
     let mut reader = Reader(items);
     let mut runs = Vec::new();
     for _ in 0..reader.varint()? {
+        // Each item starts with its raft group ID and its type.
         reader.varint()?;
         match reader.byte()? {
             // Entries: count, first index, end of each.
@@ -424,14 +425,14 @@ pub struct Walk {
     /// Missing files, and errors followed by readable data.
     pub corruptions: Vec<Corruption>,
     /// Errors in a final batch, which may be torn writes or corruption.
-    pub unfinished: Vec<Corruption>,
+    pub torn_tails: Vec<Corruption>,
 }
 
 /// Maximum number of errors recorded.
 const ERRORS_MAX: usize = 1000;
 
 impl Walk {
-    fn corruption(&mut self, corruption: Corruption) {
+    fn add_corruption(&mut self, corruption: Corruption) {
         if self.corruptions.len() < ERRORS_MAX {
             self.corruptions.push(corruption);
         }
@@ -454,7 +455,7 @@ pub fn walk(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Walk> {
                 .get(position + 1)
                 .is_some_and(|next| next.number != file.number + 1)
             {
-                result.corruption(Corruption {
+                result.add_corruption(Corruption {
                     location: Location {
                         file: file.path.clone(),
                         offset: content.len() as u64,
@@ -470,7 +471,7 @@ pub fn walk(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Walk> {
 fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &mut Walk) {
     let mut batches = Batches::new(content, number);
     // The latest error. It is corruption if anything readable follows.
-    let mut trailing: Option<Corruption> = None;
+    let mut last_error: Option<Corruption> = None;
     let location = |offset: usize| Location {
         file: path.to_owned(),
         offset: offset as u64,
@@ -480,7 +481,7 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &m
         let reason = match batches.next() {
             Ok(None) => break,
             Ok(Some(batch)) => {
-                result.corruptions.extend(trailing.take());
+                result.corruptions.extend(last_error.take());
                 result.batches += 1;
                 if batch.block_is_intact() {
                     continue;
@@ -495,15 +496,15 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &m
                 match next_readable(content, offset + 1, number, version) {
                     Some(next) => {
                         batches.resume(next);
-                        result.corruption(Corruption {
+                        result.add_corruption(Corruption {
                             location: location(offset),
                             reason,
                         });
                         continue;
                     }
                     None => {
-                        result.corruptions.extend(trailing.take());
-                        trailing = Some(Corruption {
+                        result.corruptions.extend(last_error.take());
+                        last_error = Some(Corruption {
                             location: location(offset),
                             reason,
                         });
@@ -512,18 +513,18 @@ fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &m
                 }
             }
         };
-        trailing = Some(Corruption {
+        last_error = Some(Corruption {
             location: location(offset),
             reason,
         });
     }
     let header = location(0);
-    match trailing {
+    match last_error {
         // A bad file header is never a torn write.
         Some(corruption) if !is_last || corruption.location == header => {
-            result.corruption(corruption)
+            result.add_corruption(corruption)
         }
-        Some(corruption) => result.unfinished.push(corruption),
+        Some(corruption) => result.torn_tails.push(corruption),
         None => {}
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of the raft log on real files.
+
 use super::*;
 use crate::storage::crypto::seal::{Dek, DekRing};
 use crate::storage::db::{Applied, Db, meta};
@@ -68,7 +70,7 @@ impl Fixture {
     }
 
     /// Sets the applied index in the closed database.
-    fn apply(&self, index: u64, term: u64) {
+    fn set_applied(&self, index: u64, term: u64) {
         let path = self.temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &self.options.db).unwrap();
         let mut changes = db.changes();
@@ -79,7 +81,7 @@ impl Fixture {
     }
 
     /// Creates a claimed log with entries 1 to `last` in term 1.
-    fn claimed(&self, last: u64) -> RaftLog {
+    fn log_with_entries(&self, last: u64) -> RaftLog {
         let mut log = self.open();
         log.claim(identity(), &hard_state(1, 11, 0), &[]).unwrap();
         log.append(&entries(1..=last, 1), None).unwrap();
@@ -87,10 +89,10 @@ impl Fixture {
     }
 }
 
-fn assert_holds(log: &RaftLog, expected: &[Entry]) {
+fn assert_entries(log: &RaftLog, expected: &[Entry]) {
     let (first, last) = (log.first_index(), log.last_index());
-    let held = log.entries(first, last + 1, u64::MAX).unwrap();
-    assert_eq!(held, expected);
+    let actual = log.entries(first, last + 1, u64::MAX).unwrap();
+    assert_eq!(actual, expected);
     for entry in expected {
         assert_eq!(log.term(entry.index).unwrap(), entry.term);
     }
@@ -113,7 +115,7 @@ fn appends_survive_reopen() {
     assert_eq!(log.identity(), Some(&identity()));
     assert_eq!(log.hard_state(), hard_state(2, 0, 5));
     assert_eq!(log.marker("forced").unwrap().unwrap(), "at noon");
-    assert_holds(&log, &entries(1..=9, 1));
+    assert_entries(&log, &entries(1..=9, 1));
     log.set_marker("forced", None).unwrap();
     assert_eq!(log.marker("forced").unwrap(), None);
     assert!(matches!(
@@ -125,12 +127,12 @@ fn appends_survive_reopen() {
 #[test]
 fn reads_are_limited_but_make_progress() {
     let fixture = Fixture::new();
-    let log = fixture.claimed(9);
+    let log = fixture.log_with_entries(9);
     assert_eq!(log.entries(3, 7, 0).unwrap(), entries(3..=3, 1));
     assert_eq!(log.entries(3, 7, u64::MAX).unwrap(), entries(3..=6, 1));
     assert_eq!(log.entries(3, 3, 0).unwrap(), []);
-    let some = log.entries(1, 10, 200).unwrap();
-    assert!((2..9).contains(&some.len()), "{}", some.len());
+    let limited = log.entries(1, 10, 200).unwrap();
+    assert!((2..9).contains(&limited.len()), "{}", limited.len());
     assert!(matches!(
         log.entries(9, 11, 0),
         Err(LogError::Unavailable { index: 10, last: 9 })
@@ -140,9 +142,9 @@ fn reads_are_limited_but_make_progress() {
 #[test]
 fn commit_index_write_is_deferred() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     let size = log.engine.get_used_size();
-    let written = std::fs::metadata(
+    let metadata_before = std::fs::metadata(
         scan::list(log.dir(), scan::Queue::Append).unwrap()[0]
             .path
             .clone(),
@@ -151,7 +153,7 @@ fn commit_index_write_is_deferred() {
     assert_eq!(log.hard_state().commit, 7);
     assert_eq!(log.engine.get_used_size(), size);
     assert_eq!(
-        written.unwrap().modified().unwrap(),
+        metadata_before.unwrap().modified().unwrap(),
         std::fs::metadata(
             scan::list(log.dir(), scan::Queue::Append).unwrap()[0]
                 .path
@@ -173,7 +175,7 @@ fn commit_index_write_is_deferred() {
 #[test]
 fn locked_log_is_not_reported_as_corrupt() {
     let fixture = Fixture::new();
-    let log = fixture.claimed(1);
+    let log = fixture.log_with_entries(1);
     let (dir, options) = (fixture.dir(), LogOptions::default());
     let files = Arc::new(Disk);
     let again = RaftLog::open_with(&dir, log.dir(), files, None, &ring(), &options);
@@ -182,11 +184,11 @@ fn locked_log_is_not_reported_as_corrupt() {
     assert!(!error.contains("--accept-log-loss"), "{error}");
 }
 
-/// raft-engine would panic on these.
+/// raft-engine would panic on such appends, so the wrapper must reject them.
 #[test]
 fn gaps_and_compacted_indexes_are_rejected() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     log.compact(4).unwrap();
     for bad in [
         entries(11..=12, 1),
@@ -208,29 +210,29 @@ fn gaps_and_compacted_indexes_are_rejected() {
         );
     }
     log.append(&entries(10..=10, 1), None).unwrap();
-    assert_holds(&log, &entries(5..=10, 1));
+    assert_entries(&log, &entries(5..=10, 1));
 }
 
 #[test]
 fn conflicting_append_truncates_suffix() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     log.update_watermark().unwrap();
     log.append(&entries(6..=7, 2), Some(&hard_state(2, 0, 5)))
         .unwrap();
     let expected = [entries(1..=5, 1), entries(6..=7, 2)].concat();
-    assert_holds(&log, &expected);
+    assert_entries(&log, &expected);
     // The old watermark at index 9 must not make the shorter log look corrupt.
     drop(log);
     let log = fixture.open();
-    assert_holds(&log, &expected);
+    assert_entries(&log, &expected);
     assert_eq!(log.last(), LogPosition { index: 7, term: 2 });
 }
 
 #[test]
 fn compaction_keeps_last_compacted_term() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     log.compact(4).unwrap();
     log.compact(3).unwrap();
     let check = |log: &RaftLog| {
@@ -244,25 +246,25 @@ fn compaction_keeps_last_compacted_term() {
             log.entries(4, 6, 0),
             Err(LogError::Compacted { .. })
         ));
-        assert_holds(log, &entries(5..=9, 1));
+        assert_entries(log, &entries(5..=9, 1));
     };
     check(&log);
     drop(log);
-    fixture.apply(4, 1);
+    fixture.set_applied(4, 1);
     check(&fixture.open());
 }
 
 #[test]
 fn fully_compacted_log_accepts_appends() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     log.compact(9).unwrap();
     assert_eq!(
         (log.first_index(), log.last_index(), log.term(9).unwrap()),
         (10, 9, 1)
     );
     log.append(&entries(10..=11, 1), None).unwrap();
-    assert_holds(&log, &entries(10..=11, 1));
+    assert_entries(&log, &entries(10..=11, 1));
     assert!(log.compact(12).is_err());
 }
 
@@ -270,7 +272,7 @@ fn fully_compacted_log_accepts_appends() {
 fn reset_restarts_log_after_snapshot() {
     for last in [0, 9, 60] {
         let fixture = Fixture::new();
-        let mut log = fixture.claimed(last);
+        let mut log = fixture.log_with_entries(last);
         log.append(&[], Some(&hard_state(3, 12, 0))).unwrap();
         log.update_watermark().unwrap();
         let at = LogPosition { index: 50, term: 3 };
@@ -279,17 +281,17 @@ fn reset_restarts_log_after_snapshot() {
         assert_eq!(log.term(50).unwrap(), 3);
         assert_eq!(log.hard_state(), hard_state(3, 12, 50));
         log.append(&entries(51..=52, 3), None).unwrap();
-        assert_holds(&log, &entries(51..=52, 3));
+        assert_entries(&log, &entries(51..=52, 3));
 
         log.reset(LogPosition { index: 70, term: 4 }).unwrap();
         assert_eq!(log.hard_state(), hard_state(4, 0, 70));
         drop(log);
-        fixture.apply(70, 4);
+        fixture.set_applied(70, 4);
         let mut log = fixture.open();
         assert_eq!((log.first_index(), log.last_index()), (71, 70));
         assert_eq!(log.hard_state(), hard_state(4, 0, 70));
         log.append(&entries(71..=71, 4), None).unwrap();
-        assert_holds(&log, &entries(71..=71, 4));
+        assert_entries(&log, &entries(71..=71, 4));
         assert!(matches!(
             log.entries(52, 53, 0),
             Err(LogError::Compacted { .. })
@@ -300,7 +302,7 @@ fn reset_restarts_log_after_snapshot() {
 #[test]
 fn entry_moved_to_another_index_or_term_does_not_open() {
     let fixture = Fixture::new();
-    let log = fixture.claimed(3);
+    let log = fixture.log_with_entries(3);
     for (index, term) in [(4, 1), (3, 2)] {
         let mut moved = log.read_entry(3).unwrap();
         (moved.index, moved.term) = (index, term);
@@ -316,7 +318,7 @@ fn entry_moved_to_another_index_or_term_does_not_open() {
 #[test]
 fn entries_are_sealed_on_disk() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(9);
+    let mut log = fixture.log_with_entries(9);
     let dir = log.dir().to_owned();
     log.close().unwrap();
     for file in scan::list(&dir, scan::Queue::Append).unwrap() {
@@ -329,7 +331,7 @@ fn entries_are_sealed_on_disk() {
 #[test]
 fn read_limit_uses_uncompressed_size() {
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(1);
+    let mut log = fixture.log_with_entries(1);
     let compressible = |index| Entry {
         data: vec![1; 500_000].into(),
         ..entry(index, 1)
@@ -344,18 +346,14 @@ fn read_limit_uses_uncompressed_size() {
 
 #[test]
 fn purging_bounds_the_directory() {
-    let scale: f64 = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse().ok())
-        .unwrap_or(0.1);
     let mut fixture = Fixture::new();
     // A sixteenth of the real sizes, for entries of a sixteenth of the usual size.
     fixture.options.log = LogOptions {
         file_bytes: 1 << 20,
         purge_bytes: 4 << 20,
     };
-    let mut log = fixture.claimed(1);
-    let total = (1_000_000.0 * scale) as u64;
+    let mut log = fixture.log_with_entries(1);
+    let total = scaled(1_000_000);
     let bound = 6 * (1 << 20) + 2 * (1 << 20);
     let mut next = 2;
     while next < total {
@@ -373,7 +371,7 @@ fn purging_bounds_the_directory() {
     }
     let truncated = log.truncated();
     drop(log);
-    fixture.apply(truncated.index, truncated.term);
+    fixture.set_applied(truncated.index, truncated.term);
     let log = fixture.open();
     assert_eq!(log.truncated(), truncated);
     assert_eq!(log.last_index(), next - 1);
@@ -387,7 +385,7 @@ fn purge_without_compaction_does_not_rewrite() {
         file_bytes: 16 << 10,
         purge_bytes: 32 << 10,
     };
-    let mut log = fixture.claimed(1);
+    let mut log = fixture.log_with_entries(1);
     for first in (2..2002).step_by(50) {
         log.append(&entries(first..first + 50, 1), None).unwrap();
     }
@@ -418,7 +416,7 @@ fn tiny_entries_need_little_memory() {
     let total = scaled(2_000_000);
     let allowed = scaled(300) * (1 << 20);
     let fixture = Fixture::new();
-    let mut log = fixture.claimed(1);
+    let mut log = fixture.log_with_entries(1);
     let before = resident_bytes();
     let tiny = |index| Entry {
         index,
@@ -430,9 +428,9 @@ fn tiny_entries_need_little_memory() {
         let run: Vec<Entry> = (first..first + 1000).map(tiny).collect();
         log.append(&run, None).unwrap();
     }
-    let grown = resident_bytes().saturating_sub(before);
-    println!("{total} entries take {} KiB of memory", grown >> 10);
-    assert!(grown < allowed, "{grown} bytes, {allowed} allowed");
+    let growth = resident_bytes().saturating_sub(before);
+    println!("{total} entries take {} KiB of memory", growth >> 10);
+    assert!(growth < allowed, "{growth} bytes, {allowed} allowed");
     // A compaction trims the files as well.
     let last = log.last_index();
     log.compact(last - 500).unwrap();
@@ -450,7 +448,7 @@ mod failpoints {
     fn full_disk_rejects_appends_until_space_returns() {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
-        let mut log = fixture.claimed(9);
+        let mut log = fixture.log_with_entries(9);
         for point in ["log::write::no_space", "log::write::short"] {
             fail::cfg(point, "return").unwrap();
             let last = log.last_index();
@@ -460,13 +458,13 @@ mod failpoints {
                     .unwrap_err();
                 assert!(matches!(error, LogError::NoSpace { .. }), "{error}");
                 assert_eq!(log.last_index(), last);
-                assert_holds(&log, &entries(1..=last, 1));
+                assert_entries(&log, &entries(1..=last, 1));
             }
             fail::remove(point);
             log.append(&entries(last + 1..=last + 2, 1), None).unwrap();
         }
         drop(log);
-        assert_holds(&fixture.open(), &entries(1..=13, 1));
+        assert_entries(&fixture.open(), &entries(1..=13, 1));
         scenario.teardown();
     }
 
@@ -474,7 +472,7 @@ mod failpoints {
     fn failed_sync_panics_before_acknowledging() {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
-        let mut log = fixture.claimed(9);
+        let mut log = fixture.log_with_entries(9);
         fail::cfg("log::sync", "return").unwrap();
         let appended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             log.append(&entries(10..=10, 1), None)

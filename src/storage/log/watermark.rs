@@ -33,9 +33,9 @@ pub enum WatermarkError {
     Missing(String),
     #[error("both slots of {0} are corrupt")]
     Corrupt(String),
-    #[error("cannot {attempt} {path}: {error}")]
+    #[error("cannot {operation} {path}: {error}")]
     Io {
-        attempt: &'static str,
+        operation: &'static str,
         path: String,
         error: io::Error,
     },
@@ -50,14 +50,14 @@ pub struct WatermarkFile {
     file: File,
     /// Number of the last write; its slot is the number modulo two.
     sequence: u64,
-    mark: Watermark,
+    watermark: Watermark,
 }
 
 impl WatermarkFile {
     /// Creates the file, or replaces it, durably.
-    pub fn create(path: &Path, mark: Watermark) -> Result<WatermarkFile, WatermarkError> {
-        let mut content = encode(1, mark).to_vec();
-        content.splice(0..0, encode(0, mark));
+    pub fn create(path: &Path, watermark: Watermark) -> Result<WatermarkFile, WatermarkError> {
+        let mut content = encode(1, watermark).to_vec();
+        content.splice(0..0, encode(0, watermark));
         state_dir::write_atomic(path, &content, FILE_MODE)?;
         WatermarkFile::open(path, true)
     }
@@ -72,7 +72,7 @@ impl WatermarkFile {
             .map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => WatermarkError::Missing(name()),
                 _ => WatermarkError::Io {
-                    attempt: "open",
+                    operation: "open",
                     path: name(),
                     error,
                 },
@@ -87,7 +87,7 @@ impl WatermarkFile {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
                 Err(error) => {
                     return Err(WatermarkError::Io {
-                        attempt: "read",
+                        operation: "read",
                         path: name(),
                         error,
                     });
@@ -95,17 +95,17 @@ impl WatermarkFile {
             }
         }
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
-        let (sequence, mark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
+        let (sequence, watermark) = newest.ok_or_else(|| WatermarkError::Corrupt(name()))?;
         Ok(WatermarkFile {
             path: path.to_owned(),
             file,
             sequence,
-            mark,
+            watermark,
         })
     }
 
     /// Counts the slots that fail their checksum. One is expected after a torn write.
-    pub fn broken_slots(path: &Path) -> io::Result<usize> {
+    pub fn corrupt_slots(path: &Path) -> io::Result<usize> {
         let content = std::fs::read(path)?;
         let slots = [0, 1].map(|slot| content.get(slot * SLOT_BYTES..));
         let intact = slots
@@ -116,35 +116,35 @@ impl WatermarkFile {
     }
 
     /// Returns the current watermark.
-    pub fn mark(&self) -> Watermark {
-        self.mark
+    pub fn watermark(&self) -> Watermark {
+        self.watermark
     }
 
     /// Durably writes a new watermark.
-    pub fn write(&mut self, mark: Watermark) -> Result<(), WatermarkError> {
+    pub fn write(&mut self, watermark: Watermark) -> Result<(), WatermarkError> {
         let sequence = self.sequence + 1;
         let offset = (sequence % 2) * SLOT_BYTES as u64;
         self.file
-            .write_all_at(&encode(sequence, mark), offset)
+            .write_all_at(&encode(sequence, watermark), offset)
             .and_then(|()| self.file.sync_data())
             .map_err(|error| WatermarkError::Io {
-                attempt: "write",
+                operation: "write",
                 path: self.path.display().to_string(),
                 error,
             })?;
         self.sequence = sequence;
-        self.mark = mark;
+        self.watermark = watermark;
         Ok(())
     }
 }
 
-fn encode(sequence: u64, mark: Watermark) -> [u8; SLOT_BYTES] {
+fn encode(sequence: u64, watermark: Watermark) -> [u8; SLOT_BYTES] {
     let mut slot = [0; SLOT_BYTES];
     slot[..8].copy_from_slice(MAGIC);
     slot[8..16].copy_from_slice(&sequence.to_be_bytes());
-    slot[16..24].copy_from_slice(&mark.last.index.to_be_bytes());
-    slot[24..32].copy_from_slice(&mark.last.term.to_be_bytes());
-    slot[32..40].copy_from_slice(&mark.hard_state_term.to_be_bytes());
+    slot[16..24].copy_from_slice(&watermark.last.index.to_be_bytes());
+    slot[24..32].copy_from_slice(&watermark.last.term.to_be_bytes());
+    slot[32..40].copy_from_slice(&watermark.hard_state_term.to_be_bytes());
     let checksum = crc32fast::hash(&slot[..SLOT_BYTES - 4]);
     slot[SLOT_BYTES - 4..].copy_from_slice(&checksum.to_be_bytes());
     slot
@@ -159,21 +159,21 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
         let bytes = body.get(at..at + 8)?;
         Some(u64::from_be_bytes(bytes.try_into().ok()?))
     };
-    let mark = Watermark {
+    let watermark = Watermark {
         last: LogPosition {
             index: number(16)?,
             term: number(24)?,
         },
         hard_state_term: number(32)?,
     };
-    Some((number(8)?, mark))
+    Some((number(8)?, watermark))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mark(index: u64) -> Watermark {
+    fn watermark(index: u64) -> Watermark {
         Watermark {
             last: LogPosition { index, term: 2 },
             hard_state_term: 3,
@@ -184,12 +184,12 @@ mod tests {
     fn torn_write_leaves_previous_watermark() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("MARK");
-        let mut file = WatermarkFile::create(&path, mark(0)).unwrap();
+        let mut file = WatermarkFile::create(&path, watermark(0)).unwrap();
         for index in 1..6 {
-            file.write(mark(index)).unwrap();
+            file.write(watermark(index)).unwrap();
             assert_eq!(
-                WatermarkFile::open(&path, false).unwrap().mark(),
-                mark(index)
+                WatermarkFile::open(&path, false).unwrap().watermark(),
+                watermark(index)
             );
         }
         let intact = std::fs::read(&path).unwrap();
@@ -199,7 +199,10 @@ mod tests {
             let mut torn = intact.clone();
             torn[at] ^= 0x10;
             std::fs::write(&path, &torn).unwrap();
-            assert_eq!(WatermarkFile::open(&path, false).unwrap().mark(), mark(4));
+            assert_eq!(
+                WatermarkFile::open(&path, false).unwrap().watermark(),
+                watermark(4)
+            );
         }
     }
 

@@ -72,7 +72,7 @@ impl LogLoss {
             .push(ValidationError::Corruption(corruption.clone()).to_string());
         truncate_files(log_dir, corruption).map_err(|error| {
             OpenError::Log(LogError::Engine {
-                attempt: "truncate",
+                operation: "truncate",
                 dir: log_dir.display().to_string(),
                 reason: error.to_string(),
                 advice: "check the disk and the file permissions",

@@ -1,8 +1,9 @@
 //! Startup recovery: opens the database and the raft log and checks them against each other.
 //!
-//! Either engine can lose data and still open cleanly. [`RaftStores::open`] therefore scans the log
-//! files, compares the database, log and watermark, and verifies every unapplied entry before raft
-//! starts. A mismatch is reported with the file, index and remedy; it never causes a panic.
+//! Both RocksDB and raft-engine can lose data and still open cleanly. [`RaftStores::open`]
+//! therefore scans the log files, compares the database, log and watermark, and verifies every
+//! unapplied entry before raft starts. A mismatch is reported with the file, index and remedy; it
+//! never causes a panic.
 //!
 //! With `accept_log_loss`, a single manager starts from the intact part of the log and reports a
 //! [`LogLoss`].
@@ -33,12 +34,12 @@ use super::tables::rows;
 use validate::{DiskState, RecoveryAction, validate};
 
 pub use loss::LogLoss;
-pub use read_only::{ReadOnlyEngines, without_log};
+pub use read_only::{ReadOnlyStores, missing_log_reason};
 pub use validate::ValidationError;
 
 /// The text before the version number in `FORMAT`.
 const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
-/// Disk space needed to open both engines: a 9 MiB WAL, 2 MiB of raft log and small files.
+/// Disk space needed to open the database and log: a 9 MiB WAL, 2 MiB of raft log and small files.
 const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
@@ -66,7 +67,7 @@ pub struct RaftStores {
     pub loss: Option<LogLoss>,
 }
 
-/// An error opening the engines.
+/// An error opening the database or the raft log.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -77,7 +78,7 @@ pub enum OpenError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// Opening writes to disk, and the engines cannot handle running out of space then.
+    /// Opening writes to disk, and RocksDB and raft-engine cannot handle running out of space then.
     #[error(
         "cannot open the raft data in {dir}: {free_mib} MiB are free on its file system and \
          {needed_mib} MiB are needed; nothing was changed, free some space and start again"
@@ -92,7 +93,7 @@ pub enum OpenError {
         dir: String,
         rejection: ValidationError,
     },
-    /// A preformatted error from one of the engines.
+    /// A preformatted error from the database or the log.
     #[error("{0}")]
     Other(String),
 }
@@ -107,27 +108,27 @@ impl RaftStores {
     ) -> Result<RaftStores, OpenError> {
         debug_assert_eq!(dir.access(), Access::Exclusive);
         require_space(dir)?;
-        prepare(dir)?;
+        prepare_raft_dir(dir)?;
         install_snapshot(dir, ring, options)?;
         let db = match active_database(dir)? {
             Some(path) => Some(Arc::new(open_db(dir, &path, ring, options)?)),
             None => None,
         };
         let mut loss = LogLoss::default();
-        let found = scan_log(dir)?;
-        if let Some(torn) = found.torn {
+        let log_scan = scan_log(dir)?;
+        if let Some(torn) = log_scan.torn {
             tracing::info!(
                 file = %torn.file.display(),
                 offset = torn.offset,
                 "dropping torn, unacknowledged write at the end of the raft log"
             );
         }
-        if let Some(corruption) = found.corruption {
+        if let Some(corruption) = log_scan.corruption {
             let rejection = ValidationError::Corruption(corruption.clone());
             check_loss_allowed(dir, db.as_ref(), options, &rejection)?;
             loss.truncate_at(&dir.raft_log(), &corruption)?;
         }
-        let (mut log, mark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
+        let (mut log, watermark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
         let db = match db {
             Some(db) => db,
             None => {
@@ -136,9 +137,9 @@ impl RaftStores {
                 Arc::new(create_db(dir, ring, options, is_used)?)
             }
         };
-        check_owner(dir, &db, &log, &mark, options)?;
+        check_owner(dir, &db, &log, &watermark, options)?;
         let applied = match log.identity() {
-            Some(_) => reconcile(dir, &db, &mut log, mark, options, &mut loss)?,
+            Some(_) => reconcile(dir, &db, &mut log, watermark, options, &mut loss)?,
             None => Applied::default(),
         };
         let log = rewrite_files(dir, log, ring, options)?;
@@ -161,12 +162,12 @@ fn open_log(
     loss: &mut LogLoss,
 ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
-        let (mark, mark_file) = match WatermarkFile::open(&dir.raft_mark(), true) {
-            Ok(file) => (Ok(file.mark()), Some(file)),
+        let (watermark, watermark_file) = match WatermarkFile::open(&dir.raft_mark(), true) {
+            Ok(file) => (Ok(file.watermark()), Some(file)),
             Err(error) => (Err(error.to_string()), None),
         };
         let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-        let opened = RaftLog::open_with(dir, &log_dir, files, mark_file, ring, &options.log);
+        let opened = RaftLog::open_with(dir, &log_dir, files, watermark_file, ring, &options.log);
         let corruption = match opened {
             Err(LogError::Corrupt {
                 file,
@@ -180,7 +181,7 @@ fn open_log(
                 },
                 reason,
             },
-            opened => return Ok((opened?, mark)),
+            opened => return Ok((opened?, watermark)),
         };
         check_loss_allowed(
             dir,
@@ -226,9 +227,9 @@ fn rewrite_files(
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
-    let mark = WatermarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
+    let watermark = WatermarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-    let mut log = RaftLog::open_with(dir, &log_dir, files, Some(mark), ring, &options.log)?;
+    let mut log = RaftLog::open_with(dir, &log_dir, files, Some(watermark), ring, &options.log)?;
     if rewritten {
         log.set_marker(RESEALED_MARKER, None)?;
         tracing::info!("removed log files sealed with the previous data key");
@@ -249,18 +250,18 @@ fn reconcile(
     dir: &StateDir,
     db: &Arc<Db>,
     log: &mut RaftLog,
-    mark: Result<Watermark, String>,
+    watermark: Result<Watermark, String>,
     options: &RaftStoreOptions,
     loss: &mut LogLoss,
 ) -> Result<Applied, OpenError> {
-    let mut disk = read_disk_state(db, log, mark, options)?;
+    let mut disk = read_disk_state(db, log, watermark, options)?;
     for _ in 0..LOSS_ROUNDS_MAX {
         let applied = disk.applied;
         match validate(&disk) {
             RecoveryAction::Start { commit } => {
                 log.raise_commit(commit);
                 clear_install_marker(db, &disk)?;
-                verify(dir, db, log, applied, options, loss)?;
+                verify_unapplied(dir, db, log, applied, options, loss)?;
                 return Ok(applied);
             }
             RecoveryAction::FinishInstall { at } => {
@@ -272,10 +273,10 @@ fn reconcile(
                 loss.repair(log, applied, &rejection)?;
             }
         }
-        let mark = WatermarkFile::open(&dir.raft_mark(), false)
-            .map(|file| file.mark())
+        let watermark = WatermarkFile::open(&dir.raft_mark(), false)
+            .map(|file| file.watermark())
             .map_err(|error| error.to_string());
-        disk = read_disk_state(db, log, mark, options)?;
+        disk = read_disk_state(db, log, watermark, options)?;
     }
     Err(OpenError::Other(format!(
         "cannot reconcile the raft log and database in {}; restore a backup with `swarm-db \
@@ -285,7 +286,7 @@ fn reconcile(
 }
 
 /// Verifies every unapplied entry.
-fn verify(
+fn verify_unapplied(
     dir: &StateDir,
     db: &Arc<Db>,
     log: &mut RaftLog,
@@ -311,7 +312,7 @@ fn check_loss_allowed(
     rejection: &ValidationError,
 ) -> Result<(), OpenError> {
     if !options.accept_log_loss || !rejection.is_log_loss() {
-        return Err(refused(dir, rejection.clone()));
+        return Err(validation_error(dir, rejection.clone()));
     }
     match db {
         Some(db) => require_single_voter(dir, db),
@@ -326,7 +327,10 @@ fn require_single_voter(dir: &StateDir, db: &Arc<Db>) -> Result<(), OpenError> {
         rows::read_membership(&db.view()).map_err(|error| OpenError::Other(error.to_string()))?;
     match membership.conf_state.voters.len() {
         0 | 1 => Ok(()),
-        voters => Err(refused(dir, ValidationError::NotSingleVoter { voters })),
+        voters => Err(validation_error(
+            dir,
+            ValidationError::NotSingleVoter { voters },
+        )),
     }
 }
 
@@ -344,13 +348,13 @@ fn clear_install_marker(db: &Db, disk: &DiskState) -> Result<(), OpenError> {
 fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
-    mark: Result<Watermark, String>,
+    watermark: Result<Watermark, String>,
     options: &RaftStoreOptions,
 ) -> Result<DiskState, OpenError> {
     let applied = db.applied()?;
     let term_at = |index: u64| {
-        let known = (log.truncated().index..=log.last_index()).contains(&index);
-        match known.then(|| log.term(index)).transpose() {
+        let is_in_log = (log.truncated().index..=log.last_index()).contains(&index);
+        match is_in_log.then(|| log.term(index)).transpose() {
             // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
             // The applied entry implies that earlier ones match, and compaction repairs them.
@@ -367,11 +371,11 @@ fn read_disk_state<F: FileSystem>(
         term_at_applied: term_at(applied.index)?,
         hard_state_term: hard_state.term,
         commit: hard_state.commit,
-        term_at_mark: match &mark {
-            Ok(mark) => term_at(mark.last.index)?,
+        term_at_watermark: match &watermark {
+            Ok(watermark) => term_at(watermark.last.index)?,
             Err(_) => None,
         },
-        mark,
+        watermark,
     })
 }
 
@@ -380,18 +384,20 @@ fn check_owner<F: FileSystem>(
     dir: &StateDir,
     db: &Db,
     log: &RaftLog<F>,
-    mark: &Result<Watermark, String>,
+    watermark: &Result<Watermark, String>,
     options: &RaftStoreOptions,
 ) -> Result<(), OpenError> {
     let Some(identity) = log.identity() else {
-        let marked = mark.as_ref().is_ok_and(|mark| mark.last.index > 0);
-        if marked || db.applied()?.index > 0 {
-            return Err(refused(dir, ValidationError::NoIdentity));
+        let had_entries = watermark
+            .as_ref()
+            .is_ok_and(|watermark| watermark.last.index > 0);
+        if had_entries || db.applied()?.index > 0 {
+            return Err(validation_error(dir, ValidationError::NoIdentity));
         }
         return Ok(());
     };
     match &options.cluster_id {
-        Some(expected) if *expected != identity.cluster_id => Err(refused(
+        Some(expected) if *expected != identity.cluster_id => Err(validation_error(
             dir,
             ValidationError::OtherCluster {
                 found: identity.cluster_id.clone(),
@@ -402,7 +408,7 @@ fn check_owner<F: FileSystem>(
     }
 }
 
-fn refused(dir: &StateDir, rejection: ValidationError) -> OpenError {
+fn validation_error(dir: &StateDir, rejection: ValidationError) -> OpenError {
     OpenError::Refused {
         dir: dir.raft().display().to_string(),
         rejection,
@@ -414,15 +420,15 @@ fn scan_log(dir: &StateDir) -> Result<Scan, OpenError> {
 }
 
 /// Initializes an empty `raft/`, or checks the format of an existing one.
-fn prepare(dir: &StateDir) -> Result<(), OpenError> {
+fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
     for path in [dir.raft_log(), dir.raft_db(), dir.raft_incoming()] {
         state_dir::create_dir(&path)?;
     }
     if dir.raft_format().exists() {
-        return read_format(dir);
+        return check_format(dir);
     }
     if !is_empty(&dir.raft_log())? || !is_empty(&dir.raft_db())? {
-        return Err(refused(
+        return Err(validation_error(
             dir,
             ValidationError::Format("is missing, but data is present".into()),
         ));
@@ -440,7 +446,7 @@ pub(super) fn format_text() -> String {
 }
 
 /// Rejects an unsupported format version.
-fn read_format(dir: &StateDir) -> Result<(), OpenError> {
+fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     let path = dir.raft_format();
     let text = fs::read(&path).map_err(|error| StateDirError::read(&path, error))?;
     let text = String::from_utf8_lossy(&text);
@@ -450,13 +456,13 @@ fn read_format(dir: &StateDir) -> Result<(), OpenError> {
         .and_then(|number| number.parse::<u32>().ok());
     let reason = match version {
         Some(FORMAT_VERSION) => return Ok(()),
-        Some(found) => ValidationError::OtherVersion {
+        Some(found) => ValidationError::UnsupportedVersion {
             found,
-            known: FORMAT_VERSION,
+            supported: FORMAT_VERSION,
         },
         None => ValidationError::Format("is unreadable".into()),
     };
-    Err(refused(dir, reason))
+    Err(validation_error(dir, reason))
 }
 
 fn is_empty(path: &Path) -> Result<bool, OpenError> {
@@ -472,7 +478,9 @@ pub(super) fn active_database(dir: &StateDir) -> Result<Option<PathBuf>, OpenErr
 
 fn active_number(dir: &StateDir) -> Result<Option<u64>, OpenError> {
     read_active(dir).map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => refused(dir, ValidationError::NoDatabase(error.to_string())),
+        io::ErrorKind::InvalidData => {
+            validation_error(dir, ValidationError::NoDatabase(error.to_string()))
+        }
         _ => StateDirError::read(&dir.raft_active(), error).into(),
     })
 }
@@ -484,14 +492,14 @@ fn install_snapshot(
     options: &RaftStoreOptions,
 ) -> Result<(), OpenError> {
     let active = || {
-        let part = |error: OpenError| SnapshotError::Corrupt(error.to_string());
-        let Some(number) = active_number(dir).map_err(part)? else {
+        let snapshot_error = |error: OpenError| SnapshotError::Corrupt(error.to_string());
+        let Some(number) = active_number(dir).map_err(snapshot_error)? else {
             return Ok(None);
         };
         let path = database_path(dir, number);
         Ok(Some((number, Db::open(&path, ring, &options.db)?)))
     };
-    snapshot::install(dir, active, ring, &options.db)?;
+    snapshot::install_at_startup(dir, active, ring, &options.db)?;
     Ok(())
 }
 
@@ -515,7 +523,7 @@ fn create_db(
     is_used: bool,
 ) -> Result<Db, OpenError> {
     if is_used {
-        return Err(refused(
+        return Err(validation_error(
             dir,
             ValidationError::NoDatabase("no such file".into()),
         ));
@@ -528,11 +536,11 @@ fn create_db(
 
 fn remove_databases_except(dir: &StateDir, keep: Option<&Path>) -> Result<(), OpenError> {
     let root = dir.raft_db();
-    let failed = |error| StateDirError::read(&root, error);
-    for entry in fs::read_dir(&root).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    let read_error = |error| StateDirError::read(&root, error);
+    for entry in fs::read_dir(&root).map_err(read_error)? {
+        let path = entry.map_err(read_error)?.path();
         if path.is_dir() && Some(path.as_path()) != keep {
-            fs::remove_dir_all(&path).map_err(failed)?;
+            fs::remove_dir_all(&path).map_err(read_error)?;
         }
     }
     Ok(())

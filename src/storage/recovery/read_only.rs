@@ -1,8 +1,8 @@
 //! Read-only access to a stopped node's raft data, even on a read-only mount.
 //!
 //! RocksDB has a read-only mode. raft-engine does not, so it runs on a temporary directory of links
-//! through a file system that keeps writes in memory. The engines open independently: if one fails,
-//! the other can still be inspected.
+//! through a file system that keeps writes in memory. The database and log open independently: if
+//! one fails, the other can still be inspected.
 
 use std::io;
 use std::os::unix::fs::symlink;
@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use super::validate::{RecoveryAction, validate};
 use super::{
-    OpenError, RaftStoreOptions, ValidationError, active_database, read_disk_state, read_format,
-    refused,
+    OpenError, RaftStoreOptions, ValidationError, active_database, check_format, read_disk_state,
+    validation_error,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Applied, Db};
@@ -21,8 +21,8 @@ use crate::storage::log::scan::{self, Queue};
 use crate::storage::log::{Overlay, RaftLog, WatermarkFile};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
-/// The read-only engines, and the predicted outcome of starting the node.
-pub struct ReadOnlyEngines {
+/// The read-only database and log, and the predicted outcome of starting the node.
+pub struct ReadOnlyStores {
     pub db: Result<Arc<Db>, OpenError>,
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
@@ -31,36 +31,36 @@ pub struct ReadOnlyEngines {
     _scratch: TempDir,
 }
 
-impl ReadOnlyEngines {
+impl ReadOnlyStores {
     /// Opens the raft data of a directory that no node is using.
     pub fn open(
         dir: &StateDir,
         ring: &DekRing,
         options: &RaftStoreOptions,
-    ) -> Result<ReadOnlyEngines, OpenError> {
+    ) -> Result<ReadOnlyStores, OpenError> {
         if !dir.raft().is_dir() {
             return Err(OpenError::Files(StateDirError::Missing {
                 path: dir.raft().display().to_string(),
             }));
         }
-        read_format(dir)?;
+        check_format(dir)?;
         let scratch = tempfile::Builder::new()
             .prefix("swarm-db-")
             .tempdir()
             .map_err(|error| StateDirError::copy(&std::env::temp_dir(), error))?;
         let db = open_db(dir, ring, options, &scratch);
-        let (log, startup) = match without_log(dir) {
-            Some(what) => check_without_log(what, &db),
+        let (log, status) = match missing_log_reason(dir) {
+            Some(reason) => check_without_log(reason, &db),
             None => {
                 let mut log = open_log(dir, ring, options, &scratch);
-                let startup = check_startup(dir, &db, &mut log, options);
-                (log, startup)
+                let status = check_startup(dir, &db, &mut log, options);
+                (log, status)
             }
         };
-        Ok(ReadOnlyEngines {
+        Ok(ReadOnlyStores {
             db,
             log,
-            status: startup,
+            status,
             _scratch: scratch,
         })
     }
@@ -73,7 +73,7 @@ fn open_db(
     scratch: &TempDir,
 ) -> Result<Arc<Db>, OpenError> {
     let path = active_database(dir)?
-        .ok_or_else(|| refused(dir, ValidationError::NoDatabase("no such file".into())))?;
+        .ok_or_else(|| validation_error(dir, ValidationError::NoDatabase("no such file".into())))?;
     let db = Db::open_read_only(&path, ring, &options.db, scratch.path())?;
     Ok(Arc::new(db))
 }
@@ -85,7 +85,7 @@ fn open_log(
     scratch: &TempDir,
 ) -> Result<RaftLog<Overlay>, OpenError> {
     let links = scratch.path().join("log");
-    let link = || -> io::Result<()> {
+    let create_links = || -> io::Result<()> {
         std::fs::create_dir(&links)?;
         for queue in [Queue::Append, Queue::Rewrite] {
             for file in scan::list(&dir.raft_log(), queue)? {
@@ -97,7 +97,7 @@ fn open_log(
         }
         Ok(())
     };
-    link().map_err(|error| StateDirError::copy(&dir.raft_log(), error))?;
+    create_links().map_err(|error| StateDirError::copy(&dir.raft_log(), error))?;
     let overlay = Arc::new(Overlay);
     Ok(RaftLog::open_with(
         dir,
@@ -110,7 +110,7 @@ fn open_log(
 }
 
 /// Describes the directory if it is a backup or checkpoint, which have no log.
-pub fn without_log(dir: &StateDir) -> Option<&'static str> {
+pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
     if dir.path().join(BACKUP_FILE).exists() {
         return Some(
             "a backup, which has no log; use `swarm-db restore` to create a state directory",
@@ -122,17 +122,17 @@ pub fn without_log(dir: &StateDir) -> Option<&'static str> {
 }
 
 fn check_without_log(
-    no_log: &'static str,
+    reason: &'static str,
     db: &Result<Arc<Db>, OpenError>,
 ) -> (
     Result<RaftLog<Overlay>, OpenError>,
     Result<Applied, OpenError>,
 ) {
-    let startup = match db {
+    let status = match db {
         Ok(db) => db.applied().map_err(OpenError::Db),
         Err(error) => Err(OpenError::Other(error.to_string())),
     };
-    (Err(OpenError::Other(no_log.into())), startup)
+    (Err(OpenError::Other(reason.into())), status)
 }
 
 /// Runs the startup checks and applies any resulting log reset in memory.
@@ -142,23 +142,26 @@ fn check_startup(
     log: &mut Result<RaftLog<Overlay>, OpenError>,
     options: &RaftStoreOptions,
 ) -> Result<Applied, OpenError> {
-    let found = super::scan_log(dir)?;
-    if let Some(corruption) = found.corruption {
-        return Err(refused(dir, ValidationError::Corruption(corruption)));
+    let log_scan = super::scan_log(dir)?;
+    if let Some(corruption) = log_scan.corruption {
+        return Err(validation_error(
+            dir,
+            ValidationError::Corruption(corruption),
+        ));
     }
-    let part = |error: &OpenError| OpenError::Other(error.to_string());
-    let log = log.as_mut().map_err(|error| part(error))?;
-    let db = db.as_ref().map_err(part)?;
-    let mark = WatermarkFile::open(&dir.raft_mark(), false)
-        .map(|file| file.mark())
+    let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
+    let log = log.as_mut().map_err(|error| copy_error(error))?;
+    let db = db.as_ref().map_err(copy_error)?;
+    let watermark = WatermarkFile::open(&dir.raft_mark(), false)
+        .map(|file| file.watermark())
         .map_err(|error| error.to_string());
-    super::check_owner(dir, db, log, &mark, options)?;
-    let disk = read_disk_state(db, log, mark, options)?;
+    super::check_owner(dir, db, log, &watermark, options)?;
+    let disk = read_disk_state(db, log, watermark, options)?;
     match validate(&disk) {
         RecoveryAction::Start { .. } => {}
         // The existing entries belong to the replaced state.
         RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
-        RecoveryAction::Refuse(rejection) => return Err(refused(dir, rejection)),
+        RecoveryAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
     }
     log.verify(disk.applied.index + 1)
         .map_err(|(_, error)| OpenError::Log(error))?;

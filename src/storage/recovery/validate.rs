@@ -26,9 +26,9 @@ pub struct DiskState {
     pub term_at_applied: Option<u64>,
     pub hard_state_term: u64,
     pub commit: u64,
-    pub mark: Result<Watermark, String>,
-    /// Term of the log's entry at the mark, if the log has it.
-    pub term_at_mark: Option<u64>,
+    pub watermark: Result<Watermark, String>,
+    /// Term of the log's entry at the watermark, if the log has it.
+    pub term_at_watermark: Option<u64>,
 }
 
 /// The action to take at startup.
@@ -45,67 +45,70 @@ pub enum RecoveryAction {
     Refuse(ValidationError),
 }
 
-const REJOIN: &str = "run `swarmd --rejoin` to resync from the other managers";
-const RESTORE: &str = "restore a backup with `swarm-db restore`, or resync with `swarmd --rejoin`";
-const ACCEPT: &str =
+const ADVICE_REJOIN: &str = "run `swarmd --rejoin` to resync from the other managers";
+const ADVICE_RESTORE: &str =
+    "restore a backup with `swarm-db restore`, or resync with `swarmd --rejoin`";
+const ADVICE_ACCEPT_LOSS: &str =
     "a single manager can start with `--accept-log-loss`, which reports the lost entries";
 
 /// The reason raft data failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValidationError {
-    #[error("log file {}, offset {}: {}; {REJOIN}; {ACCEPT}", .0.location.file.display(), .0.location.offset, .0.reason)]
+    #[error("log file {}, offset {}: {}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}", .0.location.file.display(), .0.location.offset, .0.reason)]
     Corruption(Corruption),
     #[error(
         "the log has lost its tail: it ends at entry {last}, but entry {expected} was \
-         {proof}; {REJOIN}; {ACCEPT}"
+         {evidence}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
     )]
     TailLost {
         last: u64,
         /// The highest index known to have existed.
         expected: u64,
         /// The evidence for `expected`.
-        proof: &'static str,
+        evidence: &'static str,
     },
     #[error(
-        "the log holds entry {index} of term {log_term}, but {proof} says term {expected_term}; {REJOIN}; {ACCEPT}"
+        "the log holds entry {index} of term {log_term}, but {evidence} says term {expected_term}; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
     )]
     TermMismatch {
         index: u64,
         log_term: u64,
         expected_term: u64,
-        proof: &'static str,
+        evidence: &'static str,
     },
     #[error(
-        "the log's term is {term}, but term {expected} was reached: its newest records are lost; {REJOIN}; {ACCEPT}"
+        "the log's term is {term}, but term {expected} was reached: its newest records are lost; {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}"
     )]
     TermLost { term: u64, expected: u64 },
-    #[error("cannot read the log watermark ({0}); {REJOIN}; {ACCEPT}")]
+    #[error("cannot read the log watermark ({0}); {ADVICE_REJOIN}; {ADVICE_ACCEPT_LOSS}")]
     NoWatermark(String),
     #[error(
         "the database ends at entry {applied}, but the log is compacted up to entry \
-         {truncated}; {RESTORE}"
+         {truncated}; {ADVICE_RESTORE}"
     )]
     StateBehind { applied: u64, truncated: u64 },
-    #[error("the log has no member identity, but data is present; {RESTORE}")]
+    #[error("the log has no member identity, but data is present; {ADVICE_RESTORE}")]
     NoIdentity,
-    #[error("raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use; {RESTORE}")]
+    #[error(
+        "raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use; {ADVICE_RESTORE}"
+    )]
     NoDatabase(String),
     #[error(
         "it belongs to cluster {found}, but this node's certificate to cluster {expected}; use the state directory of that cluster, or an empty one"
     )]
     OtherCluster { found: String, expected: String },
     #[error(
-        "--accept-log-loss requires a single manager, but there are {} other managers; {REJOIN}",
+        "--accept-log-loss requires a single manager, but there are {} other managers; {ADVICE_REJOIN}",
         .voters - 1
     )]
     NotSingleVoter { voters: usize },
-    #[error("raft/FORMAT {0}; {RESTORE}")]
+    #[error("raft/FORMAT {0}; {ADVICE_RESTORE}")]
     Format(String),
     #[error(
-        "raft/FORMAT says format {found}, this release knows format {known}; start the release \
+        "raft/FORMAT says format {found}, this release knows format {supported}; start the release \
          that wrote it"
     )]
-    OtherVersion { found: u32, known: u32 },
+    UnsupportedVersion { found: u32, supported: u32 },
 }
 
 impl ValidationError {
@@ -147,14 +150,14 @@ pub fn validate(disk: &DiskState) -> RecoveryAction {
 
 /// Returns the first evidence that the log is incomplete.
 fn find_loss(disk: &DiskState) -> Option<ValidationError> {
-    let mark = match &disk.mark {
-        Ok(mark) => mark,
+    let watermark = match &disk.watermark {
+        Ok(watermark) => watermark,
         Err(reason) => return Some(ValidationError::NoWatermark(reason.clone())),
     };
-    let (expected, proof) = [
+    let (expected, evidence) = [
         (disk.applied.index, "applied"),
         (disk.commit, "committed"),
-        (mark.last.index, "written and synced"),
+        (watermark.last.index, "written and synced"),
     ]
     .into_iter()
     .max_by_key(|(index, _)| *index)?;
@@ -162,7 +165,7 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
         return Some(ValidationError::TailLost {
             last: disk.last.index,
             expected,
-            proof,
+            evidence,
         });
     }
     let comparisons = [
@@ -173,13 +176,13 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
             "the database",
         ),
         (
-            disk.term_at_mark,
-            mark.last.index,
-            mark.last.term,
+            disk.term_at_watermark,
+            watermark.last.index,
+            watermark.last.term,
             "the watermark",
         ),
     ];
-    for (log_term, index, expected_term, proof) in comparisons {
+    for (log_term, index, expected_term, evidence) in comparisons {
         if let Some(log_term) = log_term
             && log_term != expected_term
         {
@@ -187,11 +190,11 @@ fn find_loss(disk: &DiskState) -> Option<ValidationError> {
                 index,
                 log_term,
                 expected_term,
-                proof,
+                evidence,
             });
         }
     }
-    let expected = mark.hard_state_term.max(disk.last.term);
+    let expected = watermark.hard_state_term.max(disk.last.term);
     (disk.hard_state_term < expected).then_some(ValidationError::TermLost {
         term: disk.hard_state_term,
         expected,
@@ -206,7 +209,7 @@ mod tests {
         LogPosition { index, term }
     }
 
-    /// Log of entries 11..=20 of term 2, applied up to 15, committed 18, marked 19.
+    /// Log of entries 11..=20 of term 2, applied up to 15, committed 18, watermark at 19.
     fn healthy() -> DiskState {
         DiskState {
             applied: Applied { index: 15, term: 2 },
@@ -216,11 +219,11 @@ mod tests {
             term_at_applied: Some(2),
             hard_state_term: 3,
             commit: 18,
-            mark: Ok(Watermark {
+            watermark: Ok(Watermark {
                 last: position(19, 2),
                 hard_state_term: 3,
             }),
-            term_at_mark: Some(2),
+            term_at_watermark: Some(2),
         }
     }
 
@@ -245,10 +248,10 @@ mod tests {
 
     #[test]
     fn lost_tail_is_detected_from_any_source() {
-        let expected = |expected, proof| ValidationError::TailLost {
+        let expected = |expected, evidence| ValidationError::TailLost {
             last: 20,
             expected,
-            proof,
+            evidence,
         };
         assert_eq!(
             rejection(|disk| disk.applied.index = 21),
@@ -258,15 +261,15 @@ mod tests {
             rejection(|disk| disk.commit = 22),
             expected(22, "committed")
         );
-        let marked = rejection(|disk| {
-            disk.mark = Ok(Watermark {
+        let error = rejection(|disk| {
+            disk.watermark = Ok(Watermark {
                 last: position(23, 2),
                 hard_state_term: 3,
             });
         });
-        assert_eq!(marked, expected(23, "written and synced"));
-        assert!(marked.is_log_loss());
-        assert!(marked.to_string().contains("--accept-log-loss"));
+        assert_eq!(error, expected(23, "written and synced"));
+        assert!(error.is_log_loss());
+        assert!(error.to_string().contains("--accept-log-loss"));
     }
 
     #[test]
@@ -281,7 +284,7 @@ mod tests {
             }
         ));
         assert!(matches!(
-            rejection(|disk| disk.term_at_mark = Some(3)),
+            rejection(|disk| disk.term_at_watermark = Some(3)),
             ValidationError::TermMismatch {
                 index: 19,
                 log_term: 3,
@@ -296,7 +299,7 @@ mod tests {
             }
         ));
         assert!(matches!(
-            rejection(|disk| disk.mark = Err("gone".into())),
+            rejection(|disk| disk.watermark = Err("gone".into())),
             ValidationError::NoWatermark(_)
         ));
     }
@@ -347,7 +350,7 @@ mod tests {
             applied: Applied { index: 20, term: 2 },
             truncated: position(20, 2),
             term_at_applied: Some(2),
-            term_at_mark: None,
+            term_at_watermark: None,
             ..healthy()
         };
         assert_eq!(validate(&disk), RecoveryAction::Start { commit: 20 });

@@ -20,7 +20,7 @@ const HEADER_BYTES_MAX: usize = 20;
 #[derive(Default)]
 pub(super) struct Decoder {
     /// Input that has not been decoded yet.
-    rest: BytesMut,
+    buffer: BytesMut,
     /// Bytes remaining in the current `StoreSnapshot` message.
     store_remaining: u64,
     /// The membership decoded so far.
@@ -30,7 +30,7 @@ pub(super) struct Decoder {
 /// A field's key and first varint.
 struct Header {
     field: u32,
-    kind: WireType,
+    wire_type: WireType,
     /// The length, or the value of a varint field.
     value: u64,
     bytes: usize,
@@ -38,11 +38,11 @@ struct Header {
 
 impl Decoder {
     /// Consumes a chunk and returns the objects that it completes.
-    pub fn take(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
-        self.rest.extend_from_slice(chunk);
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<(Table, Bytes)>, SnapshotError> {
+        self.buffer.extend_from_slice(chunk);
         let mut objects = Vec::new();
-        while let Some(header) = header_of(&self.rest)? {
-            let done = match self.store_remaining {
+        while let Some(header) = parse_header(&self.buffer)? {
+            let consumed = match self.store_remaining {
                 0 => self.top_level_field(&header)?,
                 _ => match self.object(&header)? {
                     Some(object) => {
@@ -52,7 +52,7 @@ impl Decoder {
                     None => false,
                 },
             };
-            if !done {
+            if !consumed {
                 break;
             }
         }
@@ -61,7 +61,7 @@ impl Decoder {
 
     /// Checks that the input is complete and returns the membership.
     pub fn finish(self) -> Result<ClusterSnapshot, SnapshotError> {
-        if self.rest.is_empty() && self.store_remaining == 0 {
+        if self.buffer.is_empty() && self.store_remaining == 0 {
             Ok(self.cluster)
         } else {
             Err(corrupt("truncated object"))
@@ -70,19 +70,19 @@ impl Decoder {
 
     /// Consumes a top-level field. Returns false if more input is needed.
     fn top_level_field(&mut self, header: &Header) -> Result<bool, SnapshotError> {
-        match (header.field, header.kind) {
+        match (header.field, header.wire_type) {
             (FIELD_MEMBERSHIP, WireType::LengthDelimited) => {
-                let Some(payload) = self.payload(header)? else {
+                let Some(payload) = self.take_payload(header)? else {
                     return Ok(false);
                 };
                 self.cluster.merge(payload).map_err(corrupt)?;
             }
             (FIELD_STORE, WireType::LengthDelimited) => {
-                self.rest.advance(header.bytes);
+                self.buffer.advance(header.bytes);
                 self.store_remaining = header.value;
             }
             (FIELD_VERSION, WireType::Varint) if header.value == 0 => {
-                self.rest.advance(header.bytes);
+                self.buffer.advance(header.bytes);
             }
             (FIELD_VERSION, WireType::Varint) => {
                 return Err(corrupt(format!("unknown version {}", header.value)));
@@ -97,7 +97,7 @@ impl Decoder {
         let table = Table::ALL
             .into_iter()
             .find(|table| field_of(*table) == header.field);
-        let table = match header.kind {
+        let table = match header.wire_type {
             WireType::LengthDelimited => table,
             _ => None,
         };
@@ -107,37 +107,37 @@ impl Decoder {
         if bytes > self.store_remaining {
             return Err(corrupt("object extends past the end of the store"));
         }
-        let Some(object) = self.payload(header)? else {
+        let Some(object) = self.take_payload(header)? else {
             return Ok(None);
         };
         self.store_remaining -= bytes;
         Ok(Some((table, object)))
     }
 
-    fn payload(&mut self, header: &Header) -> Result<Option<Bytes>, SnapshotError> {
+    fn take_payload(&mut self, header: &Header) -> Result<Option<Bytes>, SnapshotError> {
         let length = usize::try_from(header.value)
             .ok()
             .filter(|length| *length <= CHUNK_BYTES_MAX)
             .ok_or_else(|| corrupt(format!("object too large: {} bytes", header.value)))?;
-        if self.rest.len() < header.bytes + length {
+        if self.buffer.len() < header.bytes + length {
             return Ok(None);
         }
-        self.rest.advance(header.bytes);
-        Ok(Some(self.rest.split_to(length).freeze()))
+        self.buffer.advance(header.bytes);
+        Ok(Some(self.buffer.split_to(length).freeze()))
     }
 }
 
 /// Parses a field header. Returns `None` if more input is needed.
-fn header_of(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
+fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
     let mut rest = bytes;
-    let read = decode_key(&mut rest).and_then(|(field, kind)| {
+    let read = decode_key(&mut rest).and_then(|(field, wire_type)| {
         let value = decode_varint(&mut rest)?;
-        Ok((field, kind, value))
+        Ok((field, wire_type, value))
     });
     match read {
-        Ok((field, kind, value)) => Ok(Some(Header {
+        Ok((field, wire_type, value)) => Ok(Some(Header {
             field,
-            kind,
+            wire_type,
             value,
             bytes: bytes.len() - rest.len(),
         })),

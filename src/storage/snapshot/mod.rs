@@ -5,7 +5,7 @@
 //!
 //! An incoming snapshot is spooled, sealed, under `raft/incoming`. [`Incoming::install`] builds a
 //! new database from it and switches over by replacing the `ACTIVE` file, so a crash leaves either
-//! the old or the new state. At startup, [`install()`] repeats an interrupted install.
+//! the old or the new state. At startup, [`install_at_startup`] repeats an interrupted install.
 
 mod decode;
 pub(super) mod install;
@@ -48,7 +48,7 @@ const FIELD_VERSION: u32 = 1;
 const FIELD_MEMBERSHIP: u32 = 2;
 const FIELD_STORE: u32 = 3;
 /// Spool file names while receiving, once complete and once accepted by raft.
-const PART: &str = "part";
+const PARTIAL: &str = "part";
 const RECEIVED: &str = "received";
 const ACCEPTED: &str = "accepted";
 /// The associated data of spooled chunks.
@@ -57,9 +57,9 @@ const CONTEXT: &[&[u8]] = &[b"incoming snapshot"];
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("cannot {attempt} the incoming snapshot {path}: {error}", path = .path.display())]
+    #[error("cannot {operation} the incoming snapshot {path}: {error}", path = .path.display())]
     File {
-        attempt: &'static str,
+        operation: &'static str,
         path: PathBuf,
         error: io::Error,
     },
@@ -100,7 +100,7 @@ fn field_of(table: Table) -> u32 {
 /// A consistent snapshot to send or export.
 pub struct OutgoingSnapshot {
     source: Source,
-    at: Applied,
+    position: Applied,
     membership: Membership,
 }
 
@@ -110,28 +110,25 @@ enum Source {
     Database(View),
 }
 
-impl Store {
-    /// Takes a snapshot of the current state.
-    pub(crate) fn outgoing_snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
-        let state = self.inner.state.load_full();
-        let membership = rows::read_membership(&state.view)?;
+impl OutgoingSnapshot {
+    /// Takes a snapshot of a store's current state.
+    pub(crate) fn from_store(store: &Store) -> Result<OutgoingSnapshot, StoreError> {
+        let state = store.inner.state.load_full();
         Ok(OutgoingSnapshot {
-            at: Applied {
+            position: Applied {
                 index: state.applied,
                 term: state.applied_term,
             },
+            membership: rows::read_membership(&state.view)?,
             source: Source::Store(state),
-            membership,
         })
     }
-}
 
-impl OutgoingSnapshot {
     /// Takes a snapshot of a database that has no store, such as one opened read-only.
     pub(crate) fn from_database(db: &Arc<Db>) -> Result<OutgoingSnapshot, StoreError> {
         let view = db.view();
         Ok(OutgoingSnapshot {
-            at: view.record(meta::APPLIED)?.unwrap_or_default(),
+            position: view.record(meta::APPLIED)?.unwrap_or_default(),
             membership: rows::read_membership(&view)?,
             source: Source::Database(view),
         })
@@ -148,8 +145,8 @@ impl OutgoingSnapshot {
     pub fn metadata(&self) -> raftpb::SnapshotMetadata {
         raftpb::SnapshotMetadata {
             conf_state: Some(self.membership.conf_state.clone()),
-            index: Some(self.at.index),
-            term: Some(self.at.term),
+            index: Some(self.position.index),
+            term: Some(self.position.term),
         }
     }
 
@@ -169,8 +166,8 @@ impl OutgoingSnapshot {
         let view = self.view();
         let mut objects = Vec::with_capacity(CHUNK_BYTES);
         for family in [ColumnFamily::Obj, ColumnFamily::Task] {
-            let mut found = view.all_rows(family)?;
-            while let Some((key, sealed)) = found.next_row()? {
+            let mut cursor = view.all_rows(family)?;
+            while let Some((key, sealed)) = cursor.next_row()? {
                 let table = rows::table_of(key).ok_or_else(|| {
                     StoreError::Disk("row belongs to an unknown table".to_owned())
                 })?;
@@ -219,7 +216,7 @@ pub struct Spool {
     state_dir: Arc<StateDir>,
     sealer: Arc<Sealer>,
     file: BufWriter<File>,
-    at: (u64, u64),
+    position: (u64, u64),
     is_complete: bool,
     received: Received,
     progress: Arc<AtomicU64>,
@@ -245,20 +242,20 @@ impl Incoming {
     /// Starts spooling a snapshot, replacing any partial one.
     pub fn begin(&self, metadata: &raftpb::SnapshotMetadata) -> Result<Spool, SnapshotError> {
         state_dir::create_dir(&self.dir)?;
-        let path = self.dir.join(PART);
+        let path = self.dir.join(PARTIAL);
         let file = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(FILE_MODE)
             .open(&path)
-            .map_err(failed("create", &path))?;
+            .map_err(file_error("create", &path))?;
         let mut spool = Spool {
             dir: self.dir.clone(),
             state_dir: self.state_dir.clone(),
-            sealer: self.store.inner.state.load().view.db().sealer().clone(),
+            sealer: self.store.db().sealer().clone(),
             file: BufWriter::new(file),
-            at: (metadata.index(), metadata.term()),
+            position: (metadata.index(), metadata.term()),
             is_complete: false,
             received: self.received.clone(),
             progress: self.progress.clone(),
@@ -295,9 +292,7 @@ impl Incoming {
             self.progress.fetch_add(1, Ordering::Relaxed);
             should_continue()
         };
-        let installed = self
-            .store
-            .install_snapshot(&self.state_dir, &should_continue);
+        let installed = install::install_online(&self.store, &self.state_dir, &should_continue);
         // The install also removed any snapshot received in the meantime.
         *self.received.lock() = None;
         installed
@@ -307,7 +302,7 @@ impl Incoming {
 impl Spool {
     /// Seals and appends a chunk.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        let path = self.dir.join(PART);
+        let path = self.dir.join(PARTIAL);
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
         }
@@ -317,26 +312,26 @@ impl Spool {
         self.progress.fetch_add(1, Ordering::Relaxed);
         let sealed = self.sealer.seal(CONTEXT, &[], chunk);
         let sealed = sealed.map_err(corrupt)?;
-        let [length, plain] = [sealed.len(), chunk.len()].map(u32::try_from);
-        let length = length.map_err(corrupt)?.to_be_bytes();
-        let plain = plain.map_err(corrupt)?.to_be_bytes();
+        let [sealed_len, plain_len] = [sealed.len(), chunk.len()].map(u32::try_from);
+        let sealed_len = sealed_len.map_err(corrupt)?.to_be_bytes();
+        let plain_len = plain_len.map_err(corrupt)?.to_be_bytes();
         self.file
-            .write_all([length, plain].as_flattened())
+            .write_all([sealed_len, plain_len].as_flattened())
             .and_then(|()| self.file.write_all(&sealed))
-            .map_err(failed("write", &path))
+            .map_err(file_error("write", &path))
     }
 
     /// Syncs the spool and marks the snapshot as received.
     pub fn finish(mut self) -> Result<(), SnapshotError> {
-        let path = self.dir.join(PART);
+        let path = self.dir.join(PARTIAL);
         self.file
             .flush()
             .and_then(|()| self.file.get_ref().sync_all())
-            .map_err(failed("sync", &path))?;
+            .map_err(file_error("sync", &path))?;
         let mut received = self.received.lock();
         *received = None;
-        rename(&self.dir, PART, RECEIVED)?;
-        *received = Some(self.at);
+        rename(&self.dir, PARTIAL, RECEIVED)?;
+        *received = Some(self.position);
         self.is_complete = true;
         Ok(())
     }
@@ -346,17 +341,17 @@ impl Drop for Spool {
     fn drop(&mut self) {
         if !self.is_complete {
             // On failure, the next transfer truncates the file.
-            let _ = fs::remove_file(self.dir.join(PART));
+            let _ = fs::remove_file(self.dir.join(PARTIAL));
         }
     }
 }
 
-fn failed<'a>(
-    attempt: &'static str,
+fn file_error<'a>(
+    operation: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> SnapshotError + use<'a> {
     move |error| SnapshotError::File {
-        attempt,
+        operation,
         path: path.to_owned(),
         error,
     }
@@ -364,7 +359,7 @@ fn failed<'a>(
 
 fn rename(dir: &Path, from: &str, to: &str) -> Result<(), SnapshotError> {
     let path = dir.join(from);
-    fs::rename(&path, dir.join(to)).map_err(failed("rename", &path))?;
+    fs::rename(&path, dir.join(to)).map_err(file_error("rename", &path))?;
     Ok(state_dir::sync_dir(dir)?)
 }
 
@@ -375,10 +370,10 @@ pub(super) fn install_bytes(dir: &StateDir) -> u64 {
         return 0;
     };
     let (mut file, mut bytes) = (BufReader::new(file), 0);
-    while let Ok(Some((length, plain))) = next_lengths(&mut file)
-        && file.seek_relative(i64::from(length)).is_ok()
+    while let Ok(Some((sealed_len, plain_len))) = next_lengths(&mut file)
+        && file.seek_relative(i64::from(sealed_len)).is_ok()
     {
-        bytes += u64::from(plain).min(CHUNK_BYTES_MAX as u64);
+        bytes += u64::from(plain_len).min(CHUNK_BYTES_MAX as u64);
     }
     2 * bytes
 }
@@ -396,44 +391,44 @@ fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
 }
 
 /// Installs the accepted snapshot, if any, and returns its index. Call it before opening the
-/// engines, which then reset the log. Blocks.
-pub fn install(
+/// database and log; recovery then resets the log. Blocks.
+pub fn install_at_startup(
     dir: &StateDir,
-    active: impl FnOnce() -> Result<Option<(u64, Db)>, SnapshotError>,
+    open_active: impl FnOnce() -> Result<Option<(u64, Db)>, SnapshotError>,
     ring: &DekRing,
     options: &DbOptions,
 ) -> Result<Option<u64>, SnapshotError> {
     let incoming = dir.raft_incoming();
     let accepted = incoming.join(ACCEPTED);
     if !accepted.exists() {
-        clear(&incoming)?;
+        clear_spool(&incoming)?;
         return Ok(None);
     }
-    let built = active().and_then(|active| {
+    let result = open_active().and_then(|active| {
         let (number, old) = active.ok_or_else(|| corrupt("no active database"))?;
         let sealer = old.sealer().clone();
         drop(old);
         let db = build_accepted(dir, number, &sealer, ring, *options, &|| true)?;
         Ok(db.applied()?.index)
     });
-    let Some(at) = discard_if_corrupt(built, &incoming)? else {
+    let Some(index) = discard_if_corrupt(result, &incoming)? else {
         return Ok(None);
     };
-    clear(&incoming)?;
-    tracing::info!(index = at, "installed snapshot");
-    Ok(Some(at))
+    clear_spool(&incoming)?;
+    tracing::info!(index, "installed snapshot");
+    Ok(Some(index))
 }
 
 /// Discards a corrupt snapshot and returns `None`. The old state remains and the leader resends.
 fn discard_if_corrupt<T>(
-    built: Result<T, SnapshotError>,
+    result: Result<T, SnapshotError>,
     incoming: &Path,
 ) -> Result<Option<T>, SnapshotError> {
-    match built {
-        Ok(built) => Ok(Some(built)),
+    match result {
+        Ok(value) => Ok(Some(value)),
         Err(SnapshotError::Corrupt(reason)) => {
             tracing::error!(reason, "discarding corrupt snapshot");
-            clear(incoming)?;
+            clear_spool(incoming)?;
             Ok(None)
         }
         Err(error) => Err(error),
@@ -452,7 +447,7 @@ fn build_accepted(
     should_continue: &dyn Fn() -> bool,
 ) -> Result<Arc<Db>, SnapshotError> {
     let accepted = dir.raft_incoming().join(ACCEPTED);
-    let file = File::open(&accepted).map_err(failed("open", &accepted))?;
+    let file = File::open(&accepted).map_err(file_error("open", &accepted))?;
     let mut chunks = SpoolReader {
         file: BufReader::new(file),
         path: accepted,
@@ -460,7 +455,7 @@ fn build_accepted(
     };
     let path = active::database_path(dir, number + 1);
     remove(&path)?;
-    let built = Db::create(&path, ring, &options)
+    let result = Db::create(&path, ring, &options)
         .map(Arc::new)
         .map_err(SnapshotError::from)
         .and_then(|db| {
@@ -471,28 +466,28 @@ fn build_accepted(
             fail::fail_point!("snapshot::before_active");
             active::set_active(dir, number + 1)?;
             fail::fail_point!("snapshot::after_active", |_| {
-                let failed = failed("sync the directory of", &path);
-                Err(failed(io::Error::other("injected")))
+                let file_error = file_error("sync the directory of", &path);
+                Err(file_error(io::Error::other("injected")))
             });
             Ok(db)
         });
     // Remove a failed build, which may have filled the disk. Keep it if `ACTIVE` already names it
     // (only the sync failed), because the next start needs it.
     let is_inactive = || active::read_active(dir).is_ok_and(|active| active != Some(number + 1));
-    if built.is_err() && is_inactive() {
+    if result.is_err() && is_inactive() {
         remove(&path)?;
     }
-    built
+    result
 }
 
 /// Removes all spool files.
-fn clear(incoming: &Path) -> Result<(), SnapshotError> {
+fn clear_spool(incoming: &Path) -> Result<(), SnapshotError> {
     remove(incoming)?;
     Ok(state_dir::create_dir(incoming)?)
 }
 
 fn remove(path: &Path) -> Result<(), SnapshotError> {
-    files::remove_directory(path).map_err(failed("remove", path))
+    files::remove_directory(path).map_err(file_error("remove", path))
 }
 
 /// A reader for a spooled snapshot.
@@ -504,20 +499,20 @@ struct SpoolReader {
 
 impl SpoolReader {
     fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
-        let lengths = next_lengths(&mut self.file).map_err(failed("read", &self.path))?;
-        let Some((length, _)) = lengths else {
+        let lengths = next_lengths(&mut self.file).map_err(file_error("read", &self.path))?;
+        let Some((sealed_len, _)) = lengths else {
             return Ok(None);
         };
-        let length = length as usize;
-        if length > 2 * CHUNK_BYTES_MAX {
-            return Err(corrupt(format!("chunk too large: {length} bytes")));
+        let sealed_len = sealed_len as usize;
+        if sealed_len > 2 * CHUNK_BYTES_MAX {
+            return Err(corrupt(format!("chunk too large: {sealed_len} bytes")));
         }
-        let mut sealed = vec![0; length];
+        let mut sealed = vec![0; sealed_len];
         self.file
             .read_exact(&mut sealed)
             .map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => corrupt("truncated chunk"),
-                _ => failed("read", &self.path)(error),
+                _ => file_error("read", &self.path)(error),
             })?;
         let opened = self.sealer.open(CONTEXT, 0, &sealed);
         Ok(Some(Bytes::from(opened.map_err(corrupt)?.body)))
@@ -561,7 +556,7 @@ fn build(
         if !should_continue() {
             return Err(SnapshotError::Interrupted);
         }
-        let mut objects = decoder.take(&chunk)?;
+        let mut objects = decoder.push(&chunk)?;
         resources.extend(objects.extract_if(.., |(table, _)| *table == Table::Resource));
         put(&objects)?;
     }
@@ -577,10 +572,10 @@ fn build(
     };
     store.close();
     // Overwrite the synthetic applied index, which may exceed the snapshot's.
-    let at = Applied { index, term };
+    let position = Applied { index, term };
     let mut changes = db.changes();
     rows::put_membership(&mut changes, db, &membership)?;
-    changes.put_record(meta::APPLIED, &at)?;
-    changes.put_record(meta::INSTALLING, &at)?;
+    changes.put_record(meta::APPLIED, &position)?;
+    changes.put_record(meta::INSTALLING, &position)?;
     Ok(changes.commit_synced()?)
 }

@@ -28,18 +28,22 @@ fn config(id: &str, bytes: usize) -> Config {
 }
 
 /// Creates a store with tasks and configs, one of them larger than a chunk.
-async fn source() -> TestStore {
+async fn populated_store() -> TestStore {
     let store = TestStore::new();
     for round in 0..20 {
         let create = move |tx: &mut Tx| -> Result<(), StoreError> {
-            for at in 0..20 {
-                let bytes = if at == 3 && round == 4 { 400_000 } else { 1000 };
-                tx.create(config(&format!("c{round:02}{at:02}"), bytes))?;
+            for number in 0..20 {
+                let bytes = if number == 3 && round == 4 {
+                    400_000
+                } else {
+                    1000
+                };
+                tx.create(config(&format!("c{round:02}{number:02}"), bytes))?;
                 tx.create(Task {
-                    id: format!("t{round:02}{at:02}"),
+                    id: format!("t{round:02}{number:02}"),
                     service_id: "s".into(),
-                    node_id: format!("n{at}"),
-                    slot: at,
+                    node_id: format!("n{number}"),
+                    slot: number,
                     meta: Some(Meta {
                         version: Some(Version { index: 9 }),
                         ..Default::default()
@@ -54,11 +58,16 @@ async fn source() -> TestStore {
     store
 }
 
+/// Opens the raft data as a starting manager does, which installs any accepted snapshot.
+fn open_stores(dir: &StateDir) -> RaftStores {
+    RaftStores::open(dir, &ring(), &RaftStoreOptions::default()).unwrap()
+}
+
 /// Creates a state directory with an empty database and a claimed log.
-fn member() -> (TempDir, Arc<StateDir>) {
+fn empty_member() -> (TempDir, Arc<StateDir>) {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = Arc::new(StateDir::open(dir.path().join("state")).unwrap());
-    let mut engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
+    let mut stores = open_stores(&state_dir);
     let identity = Identity {
         raft_id: 5,
         node_id: "n".into(),
@@ -66,7 +75,7 @@ fn member() -> (TempDir, Arc<StateDir>) {
         address: "a:1".into(),
         created_unix_s: 0,
     };
-    engines
+    stores
         .log
         .claim(identity, &Default::default(), &[])
         .unwrap();
@@ -75,8 +84,8 @@ fn member() -> (TempDir, Arc<StateDir>) {
 
 /// Spools a snapshot into a member's directory.
 fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
-    let engines = RaftStores::open(state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
+    let stores = open_stores(state_dir);
+    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     outgoing
         .write(|chunk| {
@@ -88,12 +97,12 @@ fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
     incoming
 }
 
-// No later transfer may come to overwrite it.
+// The partial file would otherwise use disk space until the next transfer, which may never come.
 #[test]
 fn aborted_transfer_removes_spool() {
-    let (_dir, state_dir) = member();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db).unwrap());
+    let (_dir, state_dir) = empty_member();
+    let stores = open_stores(&state_dir);
+    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
     let mut spool = incoming.begin(&Default::default()).unwrap();
     spool.push(&[7; 100_000]).unwrap();
     drop(spool);
@@ -101,11 +110,11 @@ fn aborted_transfer_removes_spool() {
 }
 
 /// Creates a member that has received and accepted a snapshot.
-async fn accepted() -> (TempDir, Arc<StateDir>) {
-    let store = source().await;
-    with_membership(&store);
-    let outgoing = store.outgoing_snapshot().unwrap();
-    let (dir, state_dir) = member();
+async fn member_with_accepted_snapshot() -> (TempDir, Arc<StateDir>) {
+    let store = populated_store().await;
+    apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
+    let (dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
     assert!(incoming.accept(1000, 3).unwrap());
     (dir, state_dir)
@@ -132,7 +141,8 @@ fn objects_of(store: &Store) -> (Vec<Arc<Config>>, Vec<Arc<Task>>) {
     })
 }
 
-fn with_membership(store: &TestStore) -> Membership {
+/// Applies a membership entry, which moves the store to index 1000 and term 3.
+fn apply_membership(store: &TestStore) -> Membership {
     let membership = Membership {
         conf_state: raftpb::ConfState {
             voters: vec![1, 5],
@@ -157,9 +167,9 @@ fn with_membership(store: &TestStore) -> Membership {
 
 #[tokio::test]
 async fn snapshot_round_trips() {
-    let store = source().await;
-    let membership = with_membership(&store);
-    let outgoing = store.outgoing_snapshot().unwrap();
+    let store = populated_store().await;
+    let membership = apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let metadata = outgoing.metadata();
     assert_eq!((metadata.index(), metadata.term()), (1000, 3));
 
@@ -171,13 +181,13 @@ async fn snapshot_round_trips() {
     assert_eq!((objects.configs.len(), objects.tasks.len()), (400, 400));
     assert_eq!(message.membership.unwrap().removed, [3, 4]);
 
-    let (_dir, state_dir) = member();
+    let (_dir, state_dir) = empty_member();
     drop(receive(&state_dir, &outgoing));
     // A snapshot that was received but not accepted is ignored at startup.
     let incoming = {
-        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 0);
-        drop(engines);
+        let stores = open_stores(&state_dir);
+        assert_eq!(stores.applied.index, 0);
+        drop(stores);
         receive(&state_dir, &outgoing)
     };
     let spooled = fs::read(state_dir.raft_incoming().join(RECEIVED)).unwrap();
@@ -186,21 +196,21 @@ async fn snapshot_round_trips() {
     assert!(incoming.accept(1000, 3).unwrap());
     drop(incoming);
 
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!((engines.applied.index, engines.applied.term), (1000, 3));
-    assert_eq!(engines.log.first_index(), 1001);
+    let stores = open_stores(&state_dir);
+    assert_eq!((stores.applied.index, stores.applied.term), (1000, 3));
+    assert_eq!(stores.log.first_index(), 1001);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
-    let installed = Store::open(engines.db.clone()).unwrap();
+    let installed = Store::open(stores.db.clone()).unwrap();
     assert_eq!(installed.membership(), membership);
     assert_eq!(objects_of(&installed), objects_of(&store.store()));
     let by_name = installed.view(|tx| tx.find::<Config>(By::Name("name-c0403".into())));
     assert_eq!(by_name.unwrap().len(), 1);
     let by_node = installed.view(|tx| tx.find::<Task>(By::NodeId("n7".into())));
     assert_eq!(by_node.unwrap().len(), 20);
-    drop((installed, engines));
+    drop((installed, stores));
     // The installed state survives another restart.
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, 1000);
+    let stores = open_stores(&state_dir);
+    assert_eq!(stores.applied.index, 1000);
 }
 
 /// A new cluster with one large service has few entries and many tasks.
@@ -208,29 +218,29 @@ async fn snapshot_round_trips() {
 async fn snapshot_may_have_more_chunks_than_its_index() {
     let store = TestStore::new();
     let create = |tx: &mut Tx| -> Result<(), StoreError> {
-        for at in 0..3 {
-            tx.create(config(&format!("c{at}"), 400_000))?;
+        for number in 0..3 {
+            tx.create(config(&format!("c{number}"), 400_000))?;
         }
         Ok(())
     };
     store.update(create).await.unwrap();
-    let outgoing = store.outgoing_snapshot().unwrap();
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let metadata = outgoing.metadata();
     assert_eq!((metadata.index(), metadata.term()), (3, 1));
-    let (_dir, state_dir) = member();
+    let (_dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
     assert!(incoming.accept(3, 1).unwrap());
     drop(incoming);
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!((engines.applied.index, engines.applied.term), (3, 1));
-    let installed = Store::open(engines.db.clone()).unwrap();
+    let stores = open_stores(&state_dir);
+    assert_eq!((stores.applied.index, stores.applied.term), (3, 1));
+    let installed = Store::open(stores.db.clone()).unwrap();
     assert_eq!(objects_of(&installed), objects_of(&store.store()));
     assert!(installed.check().unwrap().is_clean());
 }
 
 #[tokio::test]
 async fn online_install_publishes_the_difference() {
-    let node = |id: &str, data: &str| Config {
+    let named_config = |id: &str, data: &str| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
             annotations: Some(Annotations {
@@ -252,23 +262,23 @@ async fn online_install_publishes_the_difference() {
         store.apply(vec![entry]).unwrap();
         assert_eq!(store.apply_errors().count(), 0);
     };
-    let (_dir, state_dir) = member();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let first = engines.db.path().to_owned();
-    let store = Store::open(engines.db).unwrap();
+    let (_dir, state_dir) = empty_member();
+    let stores = open_stores(&state_dir);
+    let old_db_path = stores.db.path().to_owned();
+    let store = Store::open(stores.db).unwrap();
     let old = ["same", "other", "gone", "also-gone"];
-    let old = old.map(|id| node(id, id)).to_vec();
+    let old = old.map(|id| named_config(id, id)).to_vec();
     create(&store, 5, old);
 
     let source = TestStore::new();
     // A name moves from a removed object to a new one.
     let new = vec![
-        node("same", "same"),
-        node("other", "changed"),
-        node("new", "gone"),
+        named_config("same", "same"),
+        named_config("other", "changed"),
+        named_config("new", "gone"),
     ];
     create(&source, 5, new);
-    let membership = with_membership(&source);
+    let membership = apply_membership(&source);
     let incoming = Incoming::new(state_dir.clone(), store.clone());
     let spool = |outgoing: &OutgoingSnapshot| {
         let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
@@ -276,7 +286,7 @@ async fn online_install_publishes_the_difference() {
         assert!(pushed.unwrap());
         spool.finish().unwrap();
     };
-    spool(&source.outgoing_snapshot().unwrap());
+    spool(&OutgoingSnapshot::from_store(&source).unwrap());
     assert!(incoming.accept(1000, 3).unwrap());
 
     let mut events = store.watch(&[Interest::Table(Table::Config)]);
@@ -287,7 +297,7 @@ async fn online_install_publishes_the_difference() {
         // The existing view still reads the old database.
         let gone = before.get::<Config>("gone").unwrap();
         assert_eq!(gone.unwrap().id, "gone");
-        assert!(first.exists());
+        assert!(old_db_path.exists());
     });
     let batch = events.try_recv().unwrap().unwrap();
     assert_eq!(batch.index, 1000);
@@ -310,11 +320,12 @@ async fn online_install_publishes_the_difference() {
     assert_eq!(named.unwrap()[0].id, "new");
     assert_eq!((store.applied(), store.len(Table::Config)), (1000, 3));
     assert!(store.check().unwrap().is_clean());
-    assert!(!first.exists(), "the old database should be removed");
+    assert!(!old_db_path.exists(), "the old database should be removed");
     store.finish_install().unwrap();
 
     // Too many changes to queue, so subscribers must resynchronize.
-    let many = (0..QUEUE_CHANGES_MAX as u64 + 1).map(|n| node(&format!("n{n}"), &format!("n{n}")));
+    let many =
+        (0..QUEUE_CHANGES_MAX as u64 + 1).map(|n| named_config(&format!("n{n}"), &format!("n{n}")));
     create(&source, 1001, many.collect());
     let entry = CommittedEntry {
         index: 2000,
@@ -322,7 +333,7 @@ async fn online_install_publishes_the_difference() {
         payload: Payload::Empty,
     };
     source.apply(vec![entry]).unwrap();
-    spool(&source.outgoing_snapshot().unwrap());
+    spool(&OutgoingSnapshot::from_store(&source).unwrap());
     assert!(incoming.accept(2000, 3).unwrap());
     assert!(incoming.install(&|| true).unwrap().is_some());
     assert_eq!(events.try_recv().unwrap_err(), RecvError::Lagged(2000));
@@ -332,12 +343,12 @@ async fn online_install_publishes_the_difference() {
 #[tokio::test]
 async fn snapshot_received_during_install_is_not_accepted() {
     let source = TestStore::new();
-    with_membership(&source);
-    let (_dir, state_dir) = member();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db).unwrap());
+    apply_membership(&source);
+    let (_dir, state_dir) = empty_member();
+    let stores = open_stores(&state_dir);
+    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db).unwrap());
     let receive = || {
-        let outgoing = source.outgoing_snapshot().unwrap();
+        let outgoing = OutgoingSnapshot::from_store(&source).unwrap();
         let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
         let pushed = outgoing.write(|chunk| spool.push(&chunk).is_ok());
         assert!(pushed.unwrap());
@@ -358,36 +369,36 @@ async fn snapshot_received_during_install_is_not_accepted() {
 
 #[tokio::test]
 async fn corrupt_snapshot_changes_nothing() {
-    let (_dir, state_dir) = accepted().await;
+    let (_dir, state_dir) = member_with_accepted_snapshot().await;
     let path = state_dir.raft_incoming().join(ACCEPTED);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, 0);
+    let stores = open_stores(&state_dir);
+    assert_eq!(stores.applied.index, 0);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn truncated_snapshot_changes_nothing() {
-    let (_dir, state_dir) = accepted().await;
+    let (_dir, state_dir) = member_with_accepted_snapshot().await;
     let path = state_dir.raft_incoming().join(ACCEPTED);
     let encoded = fs::read(&path).unwrap();
     fs::write(&path, &encoded[..encoded.len() - 1]).unwrap();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, 0);
+    let stores = open_stores(&state_dir);
+    assert_eq!(stores.applied.index, 0);
     assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn interrupted_install_is_repeated() {
-    let (_dir, state_dir) = accepted().await;
+    let (_dir, state_dir) = member_with_accepted_snapshot().await;
     // Killed while the new database was built.
     fs::create_dir(state_dir.raft_db().join("2")).unwrap();
     fs::write(state_dir.raft_db().join("2/CURRENT"), "half").unwrap();
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, 1000);
+    let stores = open_stores(&state_dir);
+    assert_eq!(stores.applied.index, 1000);
 }
 
 /// Spools an encoded snapshot in chunks of the given size.
@@ -397,8 +408,8 @@ fn receive_in_chunks(
     encoded: &[u8],
     bytes: usize,
 ) {
-    let engines = RaftStores::open(state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    let incoming = Incoming::new(state_dir.clone(), Store::open(engines.db.clone()).unwrap());
+    let stores = open_stores(state_dir);
+    let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     for chunk in encoded.chunks(bytes) {
         spool.push(chunk).unwrap();
@@ -410,18 +421,18 @@ fn receive_in_chunks(
 // SwarmKit splits by size, even inside objects and varints.
 #[tokio::test]
 async fn chunks_may_be_split_anywhere() {
-    let store = source().await;
-    let membership = with_membership(&store);
-    let outgoing = store.outgoing_snapshot().unwrap();
+    let store = populated_store().await;
+    let membership = apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (bytes, _) = concat_chunks(&outgoing);
     // Re-encode as SwarmKit does, with a single store field.
     let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
     for size in [997, 100_003, 4 * 1024 * 1024] {
-        let (_dir, state_dir) = member();
+        let (_dir, state_dir) = empty_member();
         receive_in_chunks(&state_dir, &outgoing, &encoded, size);
-        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 1000, "chunk size {size}");
-        let installed = Store::open(engines.db.clone()).unwrap();
+        let stores = open_stores(&state_dir);
+        assert_eq!(stores.applied.index, 1000, "chunk size {size}");
+        let installed = Store::open(stores.db.clone()).unwrap();
         assert_eq!(installed.membership(), membership);
         assert_eq!(
             objects_of(&installed),
@@ -431,11 +442,11 @@ async fn chunks_may_be_split_anywhere() {
     }
     // A truncated snapshot is not installed.
     for missing in [1, 50_000] {
-        let (_dir, state_dir) = member();
+        let (_dir, state_dir) = empty_member();
         let short = &encoded[..encoded.len() - missing];
         receive_in_chunks(&state_dir, &outgoing, short, 100_003);
-        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 0, "{missing} bytes missing");
+        let stores = open_stores(&state_dir);
+        assert_eq!(stores.applied.index, 0, "{missing} bytes missing");
     }
 }
 
@@ -464,16 +475,16 @@ async fn resources_may_come_before_their_extension() {
         Ok(())
     };
     store.update(create).await.unwrap();
-    with_membership(&store);
-    let outgoing = store.outgoing_snapshot().unwrap();
+    apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (bytes, _) = concat_chunks(&outgoing);
     let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
     for size in [20, encoded.len()] {
-        let (_dir, state_dir) = member();
+        let (_dir, state_dir) = empty_member();
         receive_in_chunks(&state_dir, &outgoing, &encoded, size);
-        let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-        assert_eq!(engines.applied.index, 1000, "chunk size {size}");
-        let installed = Store::open(engines.db.clone()).unwrap();
+        let stores = open_stores(&state_dir);
+        assert_eq!(stores.applied.index, 1000, "chunk size {size}");
+        let installed = Store::open(stores.db.clone()).unwrap();
         let resource = installed.view(|tx| tx.get::<Resource>("r")).unwrap();
         assert_eq!(resource.unwrap().kind, "kind");
     }
@@ -481,10 +492,10 @@ async fn resources_may_come_before_their_extension() {
 
 #[tokio::test]
 async fn accept_requires_matching_index_and_term() {
-    let store = source().await;
-    with_membership(&store);
-    let outgoing = store.outgoing_snapshot().unwrap();
-    let (_dir, state_dir) = member();
+    let store = populated_store().await;
+    apply_membership(&store);
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
+    let (_dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
     assert!(!incoming.accept(999, 3).unwrap());
     assert!(!incoming.accept(1000, 2).unwrap());
@@ -549,7 +560,7 @@ fn objects_with_unknown_fields() -> [(Table, Bytes); 2] {
 
 #[tokio::test]
 async fn unknown_fields_survive_byte_for_byte() {
-    let store = source().await;
+    let store = populated_store().await;
     let objects = objects_with_unknown_fields();
     // Apply a create and an update, as if proposed by another manager.
     for (index, action) in [(900, Action::Create), (901, Action::Update)] {
@@ -568,7 +579,7 @@ async fn unknown_fields_survive_byte_for_byte() {
         store.apply(vec![entry]).unwrap();
     }
     assert_eq!(store.apply_errors().count(), 0);
-    with_membership(&store);
+    apply_membership(&store);
     let applied = payloads(&store.db());
     for (table, payload) in &objects {
         let is_row = |(key, stored): &&(Vec<u8>, Vec<u8>)| {
@@ -582,15 +593,15 @@ async fn unknown_fields_survive_byte_for_byte() {
         .unwrap();
     assert_eq!(config.spec.as_ref().unwrap().data, b"data");
 
-    let outgoing = store.outgoing_snapshot().unwrap();
+    let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (sent, _) = concat_chunks(&outgoing);
-    let (_dir, state_dir) = member();
+    let (_dir, state_dir) = empty_member();
     assert!(receive(&state_dir, &outgoing).accept(1000, 3).unwrap());
-    let engines = RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default()).unwrap();
-    assert_eq!(engines.applied.index, 1000);
-    assert!(payloads(&engines.db) == applied, "rows differ");
+    let stores = open_stores(&state_dir);
+    assert_eq!(stores.applied.index, 1000);
+    assert!(payloads(&stores.db) == applied, "rows differ");
     // Sending it on yields the same bytes.
-    let again = OutgoingSnapshot::from_database(&engines.db).unwrap();
+    let again = OutgoingSnapshot::from_database(&stores.db).unwrap();
     assert!(concat_chunks(&again).0 == sent, "what is sent differs");
 }
 
@@ -601,7 +612,7 @@ mod failpoints {
     /// The rename of `ACTIVE` may reach the disk even if the following sync fails.
     #[tokio::test]
     async fn active_database_is_kept_after_failed_sync() {
-        let (_dir, state_dir) = accepted().await;
+        let (_dir, state_dir) = member_with_accepted_snapshot().await;
         let open = || RaftStores::open(&state_dir, &ring(), &RaftStoreOptions::default());
         let scenario = fail::FailScenario::setup();
         fail::cfg("snapshot::after_active", "return").unwrap();

@@ -20,7 +20,7 @@ use super::proposal::{self, RawRequest};
 use super::read::State;
 use super::summary::{Dirty, Summary};
 use super::tx::{Mode, ReplayError, Tx};
-use super::{MarkedState, Store};
+use super::{MarkerState, Store};
 use crate::storage::db::{Applied, ColumnFamily, Db, meta};
 use crate::storage::membership::Membership;
 use crate::storage::metrics;
@@ -67,7 +67,7 @@ impl ApplyErrors {
         self.last_index.load(Ordering::Relaxed)
     }
 
-    fn note(&self, index: u64) {
+    fn record(&self, index: u64) {
         self.last_index.store(index, Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
     }
@@ -91,9 +91,9 @@ struct ApplyBatch {
     base: Arc<State>,
     /// Entries with changes, in order.
     commits: Vec<Commit>,
-    /// The changes of the first `overlaid` commits, visible to replayed entries.
+    /// The changes of the first `commits_in_overlay` commits, visible to replayed entries.
     overlay: Overlay,
-    overlaid: usize,
+    commits_in_overlay: usize,
     summary: Summary,
     /// Auxiliary records that must be written with the changes.
     dirty: Dirty,
@@ -110,7 +110,7 @@ impl ApplyBatch {
         ApplyBatch {
             commits: Vec::new(),
             overlay: Overlay::default(),
-            overlaid: 0,
+            commits_in_overlay: 0,
             summary: base.summary.clone(),
             dirty: Dirty::default(),
             discarded: Vec::new(),
@@ -134,10 +134,10 @@ impl ApplyBatch {
 
     /// Replays an entry that was not proposed locally. Has no effect on error.
     fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
-        for commit in &self.commits[self.overlaid..] {
+        for commit in &self.commits[self.commits_in_overlay..] {
             self.overlay.apply_all(&commit.changes, commit.index);
         }
-        self.overlaid = self.commits.len();
+        self.commits_in_overlay = self.commits.len();
         let mut tx = Tx::new(self.base.clone(), self.overlay.clone(), Mode::Apply);
         for action in request.actions {
             match (action.action, action.target) {
@@ -151,34 +151,36 @@ impl ApplyBatch {
 
     /// Returns the last change to each row and index entry, sorted by key because RocksDB inserts
     /// adjacent keys much faster.
-    fn net(&self) -> NetChanges<'_> {
-        let mut net = NetChanges::default();
+    fn net_changes(&self) -> NetChanges<'_> {
+        let mut net_changes = NetChanges::default();
         let changes = self.commits.iter().map(|commit| commit.changes.len()).sum();
         let mut rows = HashSet::with_capacity(changes);
         let mut entries = HashSet::with_capacity(2 * changes);
         for commit in self.commits.iter().rev() {
             for change in commit.changes.iter().rev() {
                 if rows.insert(&change.row) {
-                    net.rows.push((commit.index, change));
+                    net_changes.rows.push((commit.index, change));
                 }
                 for (key, owner) in &change.index {
                     if entries.insert(&key.plain) {
-                        net.index.push((key, owner.as_ref()));
+                        net_changes.index.push((key, owner.as_ref()));
                     }
                 }
             }
         }
-        net.rows
+        net_changes
+            .rows
             .sort_unstable_by(|(_, a), (_, b)| a.row.cmp(&b.row));
-        net.index
+        net_changes
+            .index
             .sort_unstable_by(|(a, _), (b, _)| a.plain.cmp(&b.plain));
-        net
+        net_changes
     }
 
     /// Writes everything as one batch.
-    fn write(&self, net: &NetChanges<'_>, db: &Db) -> Result<(), StoreError> {
+    fn write(&self, net_changes: &NetChanges<'_>, db: &Db) -> Result<(), StoreError> {
         let mut changes = db.changes();
-        for (index, change) in &net.rows {
+        for (index, change) in &net_changes.rows {
             let row = &change.row;
             match change.stored() {
                 Some(_) => rows::put(&mut changes, db, row, *index, &change.payload)?,
@@ -188,7 +190,7 @@ impl ApplyBatch {
                 records::put_digest(&mut changes, row, change.stored());
             }
         }
-        for (key, owner) in &net.index {
+        for (key, owner) in &net_changes.index {
             let key = key.as_ref();
             if !key.is_stored() {
                 continue;
@@ -199,11 +201,11 @@ impl ApplyBatch {
             } else {
                 ColumnFamily::Idx
             };
-            let name = key.disk(db.hasher());
+            let disk_key = key.disk(db.hasher());
             match owner {
-                Some(owner) if unique => changes.put(family, &name, owner.as_bytes()),
-                Some(_) => changes.put(family, &name, &[]),
-                None => changes.delete(family, &name),
+                Some(owner) if unique => changes.put(family, &disk_key, owner.as_bytes()),
+                Some(_) => changes.put(family, &disk_key, &[]),
+                None => changes.delete(family, &disk_key),
             }
         }
         self.summary.write(&self.dirty, db, &mut changes)?;
@@ -211,7 +213,7 @@ impl ApplyBatch {
             let mut discarded = records::discarded(&self.base.view)?;
             self.discarded
                 .iter()
-                .for_each(|index| discarded.note(*index));
+                .for_each(|index| discarded.record(*index));
             records::put_discarded(&mut changes, &discarded)?;
         }
         if let Some(membership) = &self.membership {
@@ -234,11 +236,11 @@ impl Store {
     /// retried, even after the term has ended.
     pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
         let _applier = self.inner.applier.lock();
-        let applied = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
-        if applied.is_err() {
+        let result = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
+        if result.is_err() {
             self.inner.pipeline.lock().uncommit();
         }
-        applied
+        result
     }
 
     fn apply_entries(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
@@ -258,15 +260,15 @@ impl Store {
             batch.applied = entry.index;
             batch.term = entry.term;
             if is_marker {
-                self.finish(batch)?;
-                if let Some(marks) = &*self.inner.marks.lock() {
+                self.write_and_publish(batch)?;
+                if let Some(marker_states) = &*self.inner.marker_states.lock() {
                     // Skip this marker if the previous one is still queued.
-                    let _ = marks.try_send(MarkedState(self.inner.state.load_full()));
+                    let _ = marker_states.try_send(MarkerState(self.inner.state.load_full()));
                 }
                 batch = ApplyBatch::new(self.inner.state.load_full());
             }
         }
-        self.finish(batch)
+        self.write_and_publish(batch)
     }
 
     /// Applies changes without a log, for a store that has no proposer.
@@ -275,7 +277,7 @@ impl Store {
         let mut batch = ApplyBatch::new(self.inner.state.load_full());
         batch.applied += 1;
         batch.commit(batch.applied, changes.into());
-        self.finish(batch)
+        self.write_and_publish(batch)
     }
 
     fn apply_request(
@@ -300,7 +302,7 @@ impl Store {
             }
         };
         // Another leader's entry invalidates the pending transactions, which did not see it.
-        if self.inner.pipeline.lock().is_waiting() {
+        if self.inner.pipeline.lock().has_uncommitted() {
             self.fail_pending(ProposeError::LostLeadership, None);
         }
         match batch.replay(index, request) {
@@ -320,17 +322,17 @@ impl Store {
     }
 
     /// Writes a batch, publishes its state and events, and wakes the waiting callers.
-    fn finish(&self, batch: ApplyBatch) -> Result<(), StoreError> {
+    fn write_and_publish(&self, batch: ApplyBatch) -> Result<(), StoreError> {
         let db = batch.base.view.db().clone();
-        let net = batch.net();
-        batch.write(&net, &db)?;
+        let net_changes = batch.net_changes();
+        batch.write(&net_changes, &db)?;
         for index in &batch.discarded {
-            self.inner.apply_errors.note(*index);
+            self.inner.apply_errors.record(*index);
         }
         if let Some(membership) = &batch.membership {
             *self.inner.membership.write() = membership.clone();
         }
-        for (index, change) in net.rows {
+        for (index, change) in net_changes.rows {
             let object = change.stored().map(|object| (object, change.payload.len()));
             batch.base.cache.change(&change.row, object, index);
         }
@@ -346,9 +348,9 @@ impl Store {
             self.inner.events.publish(commit.index, changes);
         }
         if batch.has_local {
-            let settled = self.inner.pipeline.lock().retire();
+            let replies = self.inner.pipeline.lock().retire();
             self.inner.capacity.notify_one();
-            WakeList::wake(settled);
+            WakeList::wake(replies);
         }
         Ok(())
     }

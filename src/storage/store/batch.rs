@@ -1,8 +1,9 @@
 //! Batches: many small transactions packed into few log entries.
 //!
-//! Each call's changes stay in one entry. They accumulate in an open transaction, which is proposed
-//! when it is full, when the batch commits or when another writer needs to go next; no lock is held
-//! between calls. One proposed part may be in flight while the next is filled.
+//! The changes of one [`Batch::update`] call stay in one entry. Calls accumulate in an open
+//! transaction, called a *part*, which is proposed when it is full, when the batch commits or when
+//! another writer needs to go next; no lock is held between calls. One proposed part may be in
+//! flight while the next is filled.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,24 +32,24 @@ const LOCK_HOLD_MAX: Duration = Duration::from_micros(500);
 /// A long series of small changes, split into entries of at most 200 changes or 1,179,648 bytes.
 pub struct Batch {
     store: Store,
-    shared: Arc<Mutex<Shared>>,
+    status: Arc<Mutex<BatchStatus>>,
     in_flight: VecDeque<Outcome>,
     started_at: Instant,
 }
 
 /// State shared between a batch and other writers, which may propose its open part.
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct BatchStatus {
     /// Proposed parts that the batch has not collected yet.
     proposed: VecDeque<Outcome>,
-    failed: Option<StoreError>,
+    error: Option<StoreError>,
     /// True if the batch was dropped, so its open part must be discarded.
     dropped: bool,
 }
 
 /// The unproposed part of a batch. Guarded by the writer lock.
 pub(crate) struct OpenBatch {
-    owner: Arc<Mutex<Shared>>,
+    owner: Arc<Mutex<BatchStatus>>,
     tx: Tx,
     tx_start: TxStart,
 }
@@ -57,7 +58,7 @@ impl Batch {
     pub(crate) fn new(store: Store) -> Batch {
         Batch {
             store,
-            shared: Arc::default(),
+            status: Arc::default(),
             in_flight: VecDeque::new(),
             started_at: Instant::now(),
         }
@@ -77,7 +78,9 @@ impl Batch {
     {
         self.wait_in_flight(PARTS_IN_FLIGHT_MAX).await?;
         let store = self.store.clone();
-        store.with_writer(|writer| self.call(writer, f)).await?
+        store
+            .with_writer(|writer| self.run_update(writer, f))
+            .await?
     }
 
     /// Runs [`Batch::update`] for each item in order. Holds the writer lock across several items,
@@ -97,10 +100,10 @@ impl Batch {
         while results.len() < items.len() {
             self.wait_in_flight(PARTS_IN_FLIGHT_MAX).await?;
             let run_items = |writer: &mut Writer| {
-                let begin = Instant::now();
+                let started_at = Instant::now();
                 for item in &items[results.len()..] {
-                    results.push(self.call(writer, |tx| f(tx, item)));
-                    if begin.elapsed() > LOCK_HOLD_MAX || self.has_proposed() {
+                    results.push(self.run_update(writer, |tx| f(tx, item)));
+                    if started_at.elapsed() > LOCK_HOLD_MAX || self.has_proposed() {
                         break;
                     }
                 }
@@ -112,12 +115,12 @@ impl Batch {
 
     /// Returns true if there is an uncollected proposal or an error.
     fn has_proposed(&self) -> bool {
-        let shared = self.shared.lock();
-        shared.failed.is_some() || !shared.proposed.is_empty()
+        let status = self.status.lock();
+        status.error.is_some() || !status.proposed.is_empty()
     }
 
     /// Runs one call. The caller holds the writer lock.
-    fn call<R, E>(
+    fn run_update<R, E>(
         &self,
         writer: &mut Writer,
         f: impl FnOnce(&mut Tx) -> Result<R, E>,
@@ -126,24 +129,24 @@ impl Batch {
         E: From<StoreError>,
     {
         let store = &self.store;
-        store.flush_open(writer, Some(&self.shared));
-        self.check()?;
+        store.flush_open_batch(writer, Some(&self.status));
+        self.check_error()?;
         let (mut tx, mut tx_start) = match writer.open.take() {
             Some(open) => (open.tx, open.tx_start),
             None => store.begin(),
         };
         // A panic in `f` loses the open transaction, so poison the batch until it returns.
-        self.shared.lock().failed = Some(StoreError::Rule("a batch update panicked"));
-        let before = tx.savepoint();
+        self.status.lock().error = Some(StoreError::Rule("a batch update panicked"));
+        let savepoint = tx.savepoint();
         let result = f(&mut tx);
-        self.shared.lock().failed = None;
+        self.status.lock().error = None;
 
         let result = match result {
             Ok(value) if tx.request_bytes() > MAX_REQUEST_BYTES => {
                 let bytes = tx.request_bytes();
-                match self.split(&mut tx, &before, tx_start) {
+                match self.split(&mut tx, &savepoint, tx_start) {
                     Some(rest) => {
-                        store.propose_open(self.open(tx, tx_start));
+                        store.propose_open_batch(self.open_batch(tx, tx_start));
                         (tx, tx_start) = rest;
                         Ok(value)
                     }
@@ -153,19 +156,19 @@ impl Batch {
             result => result,
         };
         if result.is_err() {
-            tx.roll_back(before);
+            tx.roll_back(savepoint);
         }
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
-        writer.open = Some(self.open(tx, tx_start));
+        writer.open = Some(self.open_batch(tx, tx_start));
         if full {
-            store.flush_open(writer, None);
+            store.flush_open_batch(writer, None);
         }
         result
     }
 
-    fn open(&self, tx: Tx, tx_start: TxStart) -> OpenBatch {
+    fn open_batch(&self, tx: Tx, tx_start: TxStart) -> OpenBatch {
         OpenBatch {
-            owner: self.shared.clone(),
+            owner: self.status.clone(),
             tx,
             tx_start,
         }
@@ -173,14 +176,21 @@ impl Batch {
 
     /// Moves the last call of an oversized transaction into a new one. Returns `None` if the call
     /// is too large by itself or touches an object that an earlier call changed.
-    fn split(&self, tx: &mut Tx, before: &Savepoint, tx_start: TxStart) -> Option<(Tx, TxStart)> {
-        let call_bytes = tx.request_bytes() - before.bytes + REQUEST_ID_BYTES;
+    fn split(
+        &self,
+        tx: &mut Tx,
+        savepoint: &Savepoint,
+        tx_start: TxStart,
+    ) -> Option<(Tx, TxStart)> {
+        let call_bytes = tx.request_bytes() - savepoint.bytes + REQUEST_ID_BYTES;
         if call_bytes > MAX_REQUEST_BYTES {
             return None;
         }
-        let rest = tx.split_off(before)?;
+        let rest = tx.split_off(savepoint)?;
         let tx_start = TxStart {
-            stamp: tx_start.stamp.map(|stamp| stamp + 1),
+            object_version: tx_start
+                .object_version
+                .map(|object_version| object_version + 1),
             ..tx_start
         };
         Some((rest, tx_start))
@@ -189,7 +199,7 @@ impl Batch {
     /// Commits the open part and waits for all parts. Dropping the batch discards the open part.
     pub async fn commit(mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
-        let flush = |writer: &mut Writer| store.flush_open(writer, None);
+        let flush = |writer: &mut Writer| store.flush_open_batch(writer, None);
         store.with_writer(flush).await?;
         self.wait_in_flight(0).await?;
         metrics::observe(&metrics::BATCHES, self.started_at.elapsed());
@@ -198,8 +208,8 @@ impl Batch {
 
     /// Waits until at most `in_flight` parts are unapplied. Returns the first error.
     async fn wait_in_flight(&mut self, in_flight: usize) -> Result<(), StoreError> {
-        self.in_flight.append(&mut self.shared.lock().proposed);
-        self.check()?;
+        self.in_flight.append(&mut self.status.lock().proposed);
+        self.check_error()?;
         while self.in_flight.len() > in_flight {
             let Some(oldest) = self.in_flight.front_mut() else {
                 break;
@@ -207,15 +217,15 @@ impl Batch {
             let outcome = oldest.ready().await;
             self.in_flight.pop_front();
             if let Err(error) = outcome {
-                self.shared.lock().failed = Some(error);
+                self.status.lock().error = Some(error);
                 break;
             }
         }
-        self.check()
+        self.check_error()
     }
 
-    fn check(&self) -> Result<(), StoreError> {
-        match &self.shared.lock().failed {
+    fn check_error(&self) -> Result<(), StoreError> {
+        match &self.status.lock().error {
             Some(error) => Err(error.clone()),
             None => Ok(()),
         }
@@ -224,11 +234,11 @@ impl Batch {
 
 impl Drop for Batch {
     fn drop(&mut self) {
-        self.shared.lock().dropped = true;
+        self.status.lock().dropped = true;
         // If another writer holds the lock, it has handled the open part or will discard it.
         if let Some(mut writer) = self.store.inner.writer.try_lock()
             && let Some(open) = &writer.open
-            && Arc::ptr_eq(&open.owner, &self.shared)
+            && Arc::ptr_eq(&open.owner, &self.status)
         {
             writer.open = None;
         }
@@ -238,26 +248,25 @@ impl Drop for Batch {
 impl Store {
     /// Proposes the open batch part unless it belongs to `except`. The outcome goes to its batch.
     /// The caller holds the writer lock.
-    pub(super) fn flush_open(&self, writer: &mut Writer, except: Option<&Arc<Mutex<Shared>>>) {
-        match &writer.open {
-            Some(open) if except.is_some_and(|own| Arc::ptr_eq(own, &open.owner)) => {}
-            Some(_) => {
-                if let Some(open) = writer.open.take() {
-                    self.propose_open(open);
-                }
-            }
-            None => {}
+    pub(super) fn flush_open_batch(
+        &self,
+        writer: &mut Writer,
+        except: Option<&Arc<Mutex<BatchStatus>>>,
+    ) {
+        let is_exempt = |open: &OpenBatch| except.is_some_and(|own| Arc::ptr_eq(own, &open.owner));
+        if let Some(open) = writer.open.take_if(|open| !is_exempt(open)) {
+            self.propose_open_batch(open);
         }
     }
 
-    fn propose_open(&self, open: OpenBatch) {
-        let mut shared = open.owner.lock();
-        if shared.dropped || shared.failed.is_some() {
+    fn propose_open_batch(&self, open: OpenBatch) {
+        let mut status = open.owner.lock();
+        if status.dropped || status.error.is_some() {
             return;
         }
         match self.submit(open.tx, open.tx_start, true) {
-            Ok(outcome) => shared.proposed.push_back(outcome),
-            Err(error) => shared.failed = Some(error),
+            Ok(outcome) => status.proposed.push_back(outcome),
+            Err(error) => status.error = Some(error),
         }
     }
 }

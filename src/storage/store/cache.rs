@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::storage::tables::keys::Key;
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Number of shards per half, to reduce lock contention.
+/// Number of shards for tasks, and again for other objects, to reduce lock contention.
 const SHARDS: usize = 16;
 /// Larger objects, typically secrets and configs, are not cached.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
@@ -19,7 +19,7 @@ const ENTRY_BYTES: usize = 256;
 
 struct Entry {
     object: AnyObject,
-    /// The entry that wrote it.
+    /// The index of the log entry that wrote the object.
     index: u64,
     bytes: usize,
 }
@@ -27,8 +27,8 @@ struct Entry {
 struct Shard {
     entries: LruCache<Key, Entry>,
     bytes: usize,
-    /// The newest entry that changed an object of this shard.
-    changed: u64,
+    /// The index of the newest log entry that changed an object of this shard.
+    last_change_index: u64,
 }
 
 /// An LRU cache of the latest version of each object, with a byte budget.
@@ -51,7 +51,7 @@ impl ObjectCache {
             Mutex::new(Shard {
                 entries: LruCache::unbounded(),
                 bytes: 0,
-                changed: 0,
+                last_change_index: 0,
             })
         };
         ObjectCache {
@@ -62,12 +62,12 @@ impl ObjectCache {
     }
 
     fn shard(&self, row: &[u8]) -> &Mutex<Shard> {
-        let half = match row.first() {
+        let first_shard = match row.first() {
             Some(&table) if table == Table::Task as u8 => 0,
             _ => SHARDS,
         };
-        let part = self.hasher.hash_one(row) as usize % SHARDS;
-        &self.shards[half + part]
+        let offset = self.hasher.hash_one(row) as usize % SHARDS;
+        &self.shards[first_shard + offset]
     }
 
     /// Returns the cached object if it is valid for a view at `applied`.
@@ -87,7 +87,7 @@ impl ObjectCache {
         applied: u64,
     ) {
         let mut shard = self.shard(row).lock();
-        if shard.changed <= applied {
+        if shard.last_change_index <= applied {
             self.insert(&mut shard, Key::from(row), object, payload_bytes, index);
         }
     }
@@ -95,7 +95,7 @@ impl ObjectCache {
     /// Applies a change from entry `index` before it is published. `None` removes the object.
     pub fn change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
         let mut shard = self.shard(row).lock();
-        shard.changed = index;
+        shard.last_change_index = index;
         match object {
             Some((object, payload_bytes)) => {
                 self.insert(&mut shard, row.clone(), object, payload_bytes, index);
@@ -154,13 +154,13 @@ fn evict(shard: &mut Shard, row: &[u8]) {
 }
 
 /// Words per block. Blocks are allocated lazily to keep an idle manager small.
-const WORDS: usize = 512;
+const BLOCK_WORDS: usize = 512;
 /// Number of blocks, 1 MiB in total: 1% false positives at 500,000 objects.
-const BLOCKS: usize = 256;
+const FILTER_BLOCKS: usize = 256;
 /// Bits set per object, all in one word.
-const BITS: u32 = 4;
+const BITS_PER_KEY: u32 = 4;
 
-type Block = Box<[AtomicU64; WORDS]>;
+type Block = Box<[AtomicU64; BLOCK_WORDS]>;
 
 /// A Bloom filter of row keys that lets a create skip the database lookup for a new ID, which would
 /// otherwise dominate its cost.
@@ -171,7 +171,7 @@ pub struct IdBloomFilter(Box<[OnceLock<Block>]>);
 
 impl Default for IdBloomFilter {
     fn default() -> IdBloomFilter {
-        IdBloomFilter((0..BLOCKS).map(|_| OnceLock::new()).collect())
+        IdBloomFilter((0..FILTER_BLOCKS).map(|_| OnceLock::new()).collect())
     }
 }
 
@@ -179,15 +179,16 @@ impl IdBloomFilter {
     /// Returns the block, word and bit mask for a row key.
     fn locate(row: &[u8]) -> (usize, usize, u64) {
         let hash = twox_hash::XxHash3_64::oneshot(row);
-        let bits = (0..BITS).fold(0, |bits, bit| bits | 1u64 << ((hash >> (6 * bit)) & 63));
+        let bits = (0..BITS_PER_KEY).fold(0, |bits, bit| bits | 1u64 << ((hash >> (6 * bit)) & 63));
         let word = (hash >> 32) as usize;
-        (word / WORDS % BLOCKS, word % WORDS, bits)
+        (word / BLOCK_WORDS % FILTER_BLOCKS, word % BLOCK_WORDS, bits)
     }
 
     /// Adds a row key. Must be called before the state that contains it is published.
     pub fn add(&self, row: &[u8]) {
         let (block, word, bits) = IdBloomFilter::locate(row);
-        let block = self.0[block].get_or_init(|| Box::new([const { AtomicU64::new(0) }; WORDS]));
+        let block =
+            self.0[block].get_or_init(|| Box::new([const { AtomicU64::new(0) }; BLOCK_WORDS]));
         block[word].fetch_or(bits, Ordering::Relaxed);
     }
 
@@ -253,11 +254,11 @@ mod tests {
 
     #[test]
     fn bloom_filter_has_no_false_negatives_and_few_false_positives() {
-        let known = IdBloomFilter::default();
+        let filter = IdBloomFilter::default();
         let row = |number: u32| format!("\u{2}{number:025}").into_bytes();
-        (0..100_000).for_each(|number| known.add(&row(number)));
-        assert!((0..100_000).all(|number| known.may_contain(&row(number))));
-        let false_positives = (100_000..200_000).filter(|number| known.may_contain(&row(*number)));
+        (0..100_000).for_each(|number| filter.add(&row(number)));
+        assert!((0..100_000).all(|number| filter.may_contain(&row(number))));
+        let false_positives = (100_000..200_000).filter(|number| filter.may_contain(&row(*number)));
         assert!(false_positives.count() < 200);
     }
 }

@@ -45,7 +45,7 @@ pub struct Resumption {
     /// Batches read from the log but not yet delivered.
     replayed: VecDeque<EventBatch>,
     /// Everything up to this entry has been read from the log.
-    reached: u64,
+    read_index: u64,
     phase: Phase,
 }
 
@@ -78,7 +78,7 @@ impl Store {
             store: self.clone(),
             interests: interests.to_vec(),
             replayed: VecDeque::new(),
-            reached: version,
+            read_index: version,
             phase: Phase::Behind,
         };
         resumption.advance_phase();
@@ -115,16 +115,16 @@ impl Resumption {
 
     fn advance_phase(&mut self) {
         if let Phase::Behind = self.phase
-            && self.store.applied().saturating_sub(self.reached) <= OVERLAP_ENTRIES
+            && self.store.applied().saturating_sub(self.read_index) <= OVERLAP_ENTRIES
         {
             let interests = &self.interests;
             let (until, mut live) = self.store.view_and_watch(interests, |tx| tx.applied());
             // The version may be one that is committed but not applied here yet.
-            live.skip_through(until.max(self.reached));
+            live.skip_through(until.max(self.read_index));
             self.phase = Phase::CatchingUp { until, live };
         }
         let caught_up = match &self.phase {
-            Phase::CatchingUp { until, .. } => self.reached >= *until,
+            Phase::CatchingUp { until, .. } => self.read_index >= *until,
             _ => false,
         };
         if caught_up
@@ -142,36 +142,36 @@ impl Resumption {
             Phase::CatchingUp { until, .. } => *until,
             Phase::Behind => self.store.applied(),
         };
-        let (from, to) = (self.reached, end.min(self.reached + CHUNK_ENTRIES));
+        let (from, to) = (self.read_index, end.min(self.read_index + CHUNK_ENTRIES));
         if from >= to {
             return Ok(());
         }
         let store = self.store.clone();
         let interests = self.interests.clone();
-        let batches = blocking(move || read(&store, from, to, &interests)).await?;
+        let batches = blocking(move || read_batches(&store, from, to, &interests)).await?;
         self.replayed.extend(batches);
-        self.reached = to;
+        self.read_index = to;
         self.advance_phase();
         Ok(())
     }
 }
 
 /// Reads the matching changes of the entries in `(from, to]`. Blocks on disk I/O.
-fn read(
+fn read_batches(
     store: &Store,
     from: u64,
     to: u64,
     interests: &[Interest],
 ) -> Result<Vec<EventBatch>, ResumeError> {
     let requests = store.history_source()?.changes_between(from, to)?;
-    let view = store.inner.state.load_full();
-    let discarded: HashSet<u64> = records::discarded(&view.view)?.0.into_iter().collect();
+    let state = store.inner.state.load_full();
+    let discarded: HashSet<u64> = records::discarded(&state.view)?.0.into_iter().collect();
     let mut batches = Vec::new();
     for (index, data) in requests {
         if discarded.contains(&index) {
             continue;
         }
-        let changes = changes_of(index, data)?;
+        let changes = decode_changes(index, data)?;
         let matching = |change: &Arc<Change>| change.matches(interests);
         let changes: Vec<_> = changes.into_iter().filter(matching).collect();
         if !changes.is_empty() {
@@ -181,18 +181,18 @@ fn read(
     Ok(batches)
 }
 
-fn changes_of(index: u64, data: Vec<u8>) -> Result<Vec<Arc<Change>>, HistoryError> {
-    let failed =
+fn decode_changes(index: u64, data: Vec<u8>) -> Result<Vec<Arc<Change>>, HistoryError> {
+    let entry_error =
         |reason: String| HistoryError::Log(format!("cannot read log entry {index}: {reason}"));
-    let request = proposal::decode(data.into()).map_err(|error| failed(error.to_string()))?;
+    let request = proposal::decode(data.into()).map_err(|error| entry_error(error.to_string()))?;
     let changes = request.actions.into_iter().map(|action| {
         let (Some(action), Some((table, payload))) = (action.action, action.target) else {
-            return Err(failed("unrecognized action type".into()));
+            return Err(entry_error("unrecognized action type".into()));
         };
         let object = AnyObject::decode(table, &payload);
         Ok(Arc::new(Change {
             action,
-            object: object.map_err(|error| failed(error.to_string()))?,
+            object: object.map_err(|error| entry_error(error.to_string()))?,
             old: None,
         }))
     });

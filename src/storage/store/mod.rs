@@ -17,6 +17,7 @@ pub(crate) mod summary;
 mod tx;
 
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -25,7 +26,8 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc};
 
-use super::db::Db;
+use super::crypto::seal::DekRing;
+use super::db::{ColumnFamily, Db, DbError, meta};
 use super::tables::keys::Id;
 use super::tables::{By, rows};
 
@@ -37,7 +39,7 @@ use super::{ProposeError, StoreError, metrics};
 use apply::ApplyErrors;
 use overlay::Overlay;
 use pipeline::{Outcome, Pipeline};
-use proposal::Proposer;
+use proposal::{Proposal, Proposer};
 use read::{Reader, State};
 
 pub(crate) use batch::Batch;
@@ -64,8 +66,8 @@ pub struct Store {
     pub(super) inner: Arc<Inner>,
 }
 
-/// The state at a consistency check marker.
-pub struct MarkedState(pub(super) Arc<State>);
+/// The state at a marker: an empty log entry at which all managers hash their objects.
+pub struct MarkerState(pub(super) Arc<State>);
 
 /// The state shared by all clones of a [`Store`].
 pub(super) struct Inner {
@@ -83,7 +85,7 @@ pub(super) struct Inner {
     pub proposer: RwLock<Option<Arc<dyn Proposer>>>,
     pub events: Arc<Registry>,
     /// Receives the state at each consistency check marker.
-    pub marks: Mutex<Option<mpsc::Sender<MarkedState>>>,
+    pub marker_states: Mutex<Option<mpsc::Sender<MarkerState>>>,
     /// Held while entries are applied.
     pub applier: Mutex<()>,
     pub apply_errors: ApplyErrors,
@@ -112,7 +114,7 @@ enum TxResult<R, E> {
 /// A consistent, immutable view.
 pub struct ReadTx {
     state: Arc<State>,
-    /// Empty: a view shows what is committed.
+    /// Always empty, because a view shows only applied changes.
     overlay: Overlay,
 }
 
@@ -205,7 +207,7 @@ impl Store {
                 cache_bytes: options.object_cache_bytes,
                 proposer: RwLock::new(None),
                 events: Registry::new(),
-                marks: Mutex::default(),
+                marker_states: Mutex::default(),
                 applier: Mutex::new(()),
                 apply_errors: ApplyErrors::default(),
                 membership: RwLock::new(membership),
@@ -232,11 +234,11 @@ impl Store {
         R: Send,
         E: From<StoreError> + Send,
     {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         match self.with_writer(|writer| self.run(writer, f)).await?? {
             TxResult::Proposed(value, outcome) => {
                 outcome.wait().await?;
-                metrics::observe(&metrics::TRANSACTIONS, begin.elapsed());
+                metrics::observe(&metrics::TRANSACTIONS, started_at.elapsed());
                 Ok(value)
             }
             TxResult::Unchanged(result, dependencies) => {
@@ -252,7 +254,7 @@ impl Store {
         writer: &mut Writer,
         f: impl FnOnce(&mut Tx) -> Result<R, E>,
     ) -> Result<TxResult<R, E>, StoreError> {
-        self.flush_open(writer, None);
+        self.flush_open_batch(writer, None);
         let (mut tx, tx_start) = self.begin();
         match f(&mut tx) {
             Ok(value) if !tx.changes().is_empty() => {
@@ -300,16 +302,39 @@ impl Store {
         self.inner.state.load().applied
     }
 
+    /// Returns the active database. Unlike a view, it does not keep deleted rows alive.
+    pub(crate) fn db(&self) -> Arc<Db> {
+        self.inner.state.load().view.db().clone()
+    }
+
+    /// Returns the database's current key ring.
+    pub(crate) fn data_keys(&self) -> DekRing {
+        self.db().sealer().keys()
+    }
+
+    /// Creates a checkpoint in the new directory `target`. It includes every applied entry.
+    pub fn checkpoint(&self, target: &Path) -> Result<(), DbError> {
+        let db = self.db();
+        db.sync_wal()?;
+        db.checkpoint(target)
+    }
+
+    /// Clears the snapshot install marker. Call it once the log has been durably reset.
+    pub fn finish_install(&self) -> Result<(), StoreError> {
+        let db = self.db();
+        let mut changes = db.changes();
+        changes.delete(ColumnFamily::Meta, meta::INSTALLING);
+        Ok(changes.commit_synced()?)
+    }
+
     /// Makes everything that was applied so far durable.
     pub fn sync(&self) -> Result<(), StoreError> {
-        Ok(self.inner.state.load_full().view.db().sync_wal()?)
+        Ok(self.db().sync_wal()?)
     }
 
     /// Frees the disk space of deleted objects; see [`Db::reclaim_space`]. Blocks.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
-        // A view would keep the deleted rows alive.
-        let db = self.inner.state.load().view.db().clone();
-        Ok(db.reclaim_space(cancelled)?)
+        Ok(self.db().reclaim_space(cancelled)?)
     }
 
     /// Returns the term of the last applied entry.
@@ -328,6 +353,26 @@ impl Store {
         self.inner.closed.store(true, Ordering::Release);
         self.end_term(ProposeError::Stopped);
         self.inner.events.close();
-        *self.inner.marks.lock() = None;
+        *self.inner.marker_states.lock() = None;
+    }
+
+    /// Proposes a marker entry at which every member hashes its state. Leader only.
+    pub(crate) fn propose_hash_marker(&self) -> Result<(), ProposeError> {
+        let proposer = self.inner.proposer.read().clone();
+        let proposer = proposer.ok_or(ProposeError::Stopped)?;
+        let term = self.inner.pipeline.lock().term;
+        proposer.propose(Proposal {
+            request_id: 0,
+            data: Vec::new(),
+            term: term.ok_or(ProposeError::NotLeader)?,
+        })
+    }
+
+    /// Subscribes to the state at each marker, replacing any previous subscriber. Markers are
+    /// skipped while one is queued.
+    pub(crate) fn marker_states(&self) -> mpsc::Receiver<MarkerState> {
+        let (sender, receiver) = mpsc::channel(1);
+        *self.inner.marker_states.lock() = Some(sender);
+        receiver
     }
 }

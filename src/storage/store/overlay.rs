@@ -1,8 +1,8 @@
 //! An in-memory layer of changes that are not yet in the database.
 //!
 //! The maps are persistent, so cloning an overlay for a transaction or savepoint is O(1). Each
-//! entry records its last writer, so an applied transaction's entries can be pruned without
-//! removing later overwrites.
+//! entry records the transaction that last wrote it, so an applied transaction's entries can be
+//! pruned without removing later overwrites.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use crate::storage::watch::events::Change;
 #[derive(Debug, Clone)]
 pub struct RowState {
     /// The writing transaction's sequence number or, during apply, the entry index.
-    pub writer: u64,
+    pub sequence: u64,
     pub stored: Option<AnyObject>,
 }
 
 /// An index entry in the overlay. One without an owner is a tombstone.
 #[derive(Debug, Clone)]
 pub struct IndexState {
-    pub writer: u64,
+    pub sequence: u64,
     pub owner: Option<Id>,
 }
 
@@ -63,38 +63,38 @@ impl Overlay {
         self.rows.is_empty() && self.index.is_empty()
     }
 
-    pub fn apply(&mut self, change: &TxChange, writer: u64) {
+    pub fn apply(&mut self, change: &TxChange, sequence: u64) {
         let stored = change.stored().cloned();
         self.rows
-            .insert(change.row.clone(), RowState { writer, stored });
+            .insert(change.row.clone(), RowState { sequence, stored });
         for (key, owner) in &change.index {
             let state = IndexState {
-                writer,
+                sequence,
                 owner: owner.clone(),
             };
             self.index.insert(key.plain.clone(), state);
         }
     }
 
-    pub(crate) fn apply_all(&mut self, changes: &[TxChange], writer: u64) {
+    pub(crate) fn apply_all(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
-            self.apply(change, writer);
+            self.apply(change, sequence);
         }
     }
 
-    /// Removes the entries whose last writer is `writer`.
-    pub fn prune(&mut self, changes: &[TxChange], writer: u64) {
+    /// Removes the entries that were last written by transaction `sequence`.
+    pub fn prune(&mut self, changes: &[TxChange], sequence: u64) {
         for change in changes {
             if self
                 .rows
                 .get(&change.row)
-                .is_some_and(|row| row.writer == writer)
+                .is_some_and(|row| row.sequence == sequence)
             {
                 self.rows.remove(&change.row);
             }
             for (key, _) in &change.index {
                 let last = self.index.get(&key.plain);
-                if last.is_some_and(|entry| entry.writer == writer) {
+                if last.is_some_and(|entry| entry.sequence == sequence) {
                     self.index.remove(&key.plain);
                 }
             }

@@ -22,7 +22,6 @@ use super::tx::{Mode, Tx};
 use super::{Store, Writer};
 use crate::api::time;
 use crate::storage::metrics;
-use crate::storage::tables::object::Action;
 use crate::storage::{ProposeError, StoreError};
 
 /// Maximum number of pending transactions. Reached only when the disk stalls.
@@ -48,18 +47,18 @@ pub(crate) struct Pipeline {
     /// because pruning while a clone is in use would force a copy.
     applied: Vec<(u64, Arc<[TxChange]>)>,
     /// In log order.
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingTx>,
     /// The number of leading `pending` entries that are committed and being applied.
     committed: usize,
     pending_bytes: usize,
-    next_writer: u64,
+    next_sequence: u64,
 }
 
 /// One pending transaction.
-struct Pending {
+struct PendingTx {
     /// The sequence number that identifies its overlay entries.
-    writer: u64,
-    stamp: u64,
+    sequence: u64,
+    object_version: u64,
     request_id: u64,
     term: u64,
     bytes: usize,
@@ -72,7 +71,7 @@ struct Pending {
     dependents: Vec<oneshot::Sender<Reply>>,
 }
 
-impl Pending {
+impl PendingTx {
     fn into_replies(self) -> impl Iterator<Item = oneshot::Sender<Reply>> {
         std::iter::once(self.reply).chain(self.dependents)
     }
@@ -83,7 +82,7 @@ impl Pending {
 pub(super) struct TxStart {
     pub term: Option<u64>,
     pub generation: u64,
-    pub stamp: Option<u64>,
+    pub object_version: Option<u64>,
 }
 
 /// A transaction's outcome, with further callers to wake when it is dropped.
@@ -138,7 +137,7 @@ impl Drop for WakeList {
 pub(super) struct Outcome(Option<oneshot::Receiver<Reply>>);
 
 impl Outcome {
-    fn settled() -> Outcome {
+    fn completed() -> Outcome {
         Outcome(None)
     }
 
@@ -193,7 +192,7 @@ impl Pipeline {
             pending: VecDeque::new(),
             committed: 0,
             pending_bytes: 0,
-            next_writer: 1,
+            next_sequence: 1,
         }
     }
 
@@ -202,20 +201,22 @@ impl Pipeline {
     }
 
     /// Appends a transaction and returns its sequence number.
-    fn push(&mut self, mut pending: Pending) -> u64 {
-        let writer = self.next_writer;
-        self.next_writer += 1;
-        pending.writer = writer;
-        self.overlay.apply_all(&pending.changes, writer);
+    fn push(&mut self, mut pending: PendingTx) -> u64 {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        pending.sequence = sequence;
+        self.overlay.apply_all(&pending.changes, sequence);
         self.pending_bytes += pending.bytes;
         self.pending.push_back(pending);
-        writer
+        sequence
     }
 
     /// Removes the newest transaction if it has this sequence number and is uncommitted.
-    fn withdraw(&mut self, writer: u64) {
+    fn withdraw(&mut self, sequence: u64) {
         if self.pending.len() > self.committed
-            && let Some(newest) = self.pending.pop_back_if(|newest| newest.writer == writer)
+            && let Some(newest) = self
+                .pending
+                .pop_back_if(|newest| newest.sequence == sequence)
         {
             self.pending_bytes -= newest.bytes;
             self.rebuild_overlay();
@@ -233,7 +234,7 @@ impl Pipeline {
         self.overlay = Overlay::default();
         self.applied.clear();
         for pending in &self.pending {
-            self.overlay.apply_all(&pending.changes, pending.writer);
+            self.overlay.apply_all(&pending.changes, pending.sequence);
         }
     }
 
@@ -249,7 +250,7 @@ impl Pipeline {
     }
 
     /// Returns true if any transaction is uncommitted.
-    pub fn is_waiting(&self) -> bool {
+    pub fn has_uncommitted(&self) -> bool {
         self.pending.len() > self.committed
     }
 
@@ -266,7 +267,8 @@ impl Pipeline {
         for pending in self.pending.drain(..self.committed) {
             metrics::observe(&metrics::PROPOSALS, pending.started_at.elapsed());
             self.pending_bytes -= pending.bytes;
-            self.applied.push((pending.writer, pending.changes.clone()));
+            self.applied
+                .push((pending.sequence, pending.changes.clone()));
             if pending.is_batch_part {
                 parts.push(pending.reply)
             } else {
@@ -283,15 +285,15 @@ impl Pipeline {
 
     /// Returns the changes that are not yet in the published state.
     fn overlay(&mut self) -> Overlay {
-        for (writer, changes) in self.applied.drain(..) {
-            self.overlay.prune(&changes, writer);
+        for (sequence, changes) in self.applied.drain(..) {
+            self.overlay.prune(&changes, sequence);
         }
         self.overlay.clone()
     }
 
     /// Removes the uncommitted transactions and returns their senders.
     fn abandon(&mut self) -> Vec<oneshot::Sender<Reply>> {
-        let failed: Vec<Pending> = self.pending.drain(self.committed..).collect();
+        let failed: Vec<PendingTx> = self.pending.drain(self.committed..).collect();
         if !failed.is_empty() {
             self.rebuild_overlay();
         }
@@ -354,22 +356,22 @@ impl Store {
         let state = self.inner.state.load_full();
         // Objects are versioned with the index preceding the entry's expected index. It must exceed
         // that of every pending transaction, and the log may also have grown by other entries.
-        let stamp = position.map(|position| match pipeline.pending.back() {
-            Some(newest) => position.last.max(newest.stamp + 1),
+        let object_version = position.map(|position| match pipeline.pending.back() {
+            Some(newest) => position.last.max(newest.object_version + 1),
             None => position.last.max(state.applied),
         });
         let tx_start = TxStart {
             term: pipeline.term,
             generation: pipeline.generation,
-            stamp,
+            object_version,
         };
-        let below = pipeline.overlay();
+        let overlay = pipeline.overlay();
         drop(pipeline);
         let mode = Mode::Propose {
-            stamp,
+            object_version,
             now: time::now(),
         };
-        let tx = Tx::new(state, below, mode);
+        let tx = Tx::new(state, overlay, mode);
         (tx, tx_start)
     }
 
@@ -382,17 +384,17 @@ impl Store {
         is_batch_part: bool,
     ) -> Result<Outcome, StoreError> {
         if tx.changes().is_empty() {
-            return Ok(Outcome::settled());
+            return Ok(Outcome::completed());
         }
         let Some(proposer) = self.inner.proposer.read().clone() else {
             self.apply_directly(tx.into_changes())?;
-            return Ok(Outcome::settled());
+            return Ok(Outcome::completed());
         };
         let bytes = tx.request_bytes();
         if bytes > MAX_REQUEST_BYTES {
             return Err(ProposeError::TooLarge(bytes).into());
         }
-        let Some(stamp) = tx_start.stamp else {
+        let Some(object_version) = tx_start.object_version else {
             return Err(ProposeError::Stopped.into());
         };
         let Some(term) = tx_start.term else {
@@ -403,14 +405,14 @@ impl Store {
         let changes = tx.into_changes();
         let data = encode(request_id, bytes, &changes);
         let (reply, outcome) = oneshot::channel();
-        let writer = {
+        let sequence = {
             let mut pipeline = self.inner.pipeline.lock();
             if pipeline.generation != tx_start.generation {
                 return Err(pipeline.rejection().into());
             }
-            pipeline.push(Pending {
-                writer: 0,
-                stamp,
+            pipeline.push(PendingTx {
+                sequence: 0,
+                object_version,
                 request_id,
                 term,
                 bytes,
@@ -428,7 +430,7 @@ impl Store {
         };
         // Registered first: the entry may be applied before this call returns.
         if let Err(error) = proposer.propose(proposal) {
-            self.inner.pipeline.lock().withdraw(writer);
+            self.inner.pipeline.lock().withdraw(sequence);
             return Err(not_proposed(error).into());
         }
         Ok(Outcome(Some(outcome)))
@@ -442,7 +444,7 @@ impl Store {
             return Err(pipeline.rejection().into());
         }
         let Some(newest) = pipeline.pending.back_mut() else {
-            return Ok(Outcome::settled());
+            return Ok(Outcome::completed());
         };
         let (dependent, outcome) = oneshot::channel();
         newest.dependents.push(dependent);
@@ -489,10 +491,9 @@ impl Store {
 }
 
 fn encode(request_id: u64, bytes: usize, changes: &[TxChange]) -> Vec<u8> {
-    let actions = changes.iter().map(|change| {
-        let action: Action = change.change.action;
-        (action, change.table(), &change.payload)
-    });
+    let actions = changes
+        .iter()
+        .map(|change| (change.change.action, change.table(), &change.payload));
     let data = proposal::encode(request_id, bytes, actions);
     debug_assert_eq!(data.len(), bytes);
     data

@@ -1,4 +1,5 @@
 //! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
+//! See [`keys`] for the `T I value` notation and the plain form of index keys.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -47,16 +48,21 @@ impl State {
             return Ok(Some(object));
         }
         match self.view.get(rows::family_of_row(key), key)? {
-            Some(sealed) => self.open(key, &sealed, true).map(Some),
+            Some(sealed) => self.decode_row(key, &sealed, true).map(Some),
             None => Ok(None),
         }
     }
 
-    /// Decrypts and decodes a row, and caches it if `fill` is set.
-    fn open(&self, key: &[u8], sealed: &[u8], fill: bool) -> Result<AnyObject, StoreError> {
+    /// Decrypts and decodes a row, and caches it if `fill_cache` is set.
+    fn decode_row(
+        &self,
+        key: &[u8],
+        sealed: &[u8],
+        fill_cache: bool,
+    ) -> Result<AnyObject, StoreError> {
         let row = rows::open(self.view.db(), key, sealed)?;
         let object = row.decode(key)?;
-        if fill {
+        if fill_cache {
             let bytes = row.payload.len();
             self.cache
                 .fill(key, &object, bytes, row.index, self.applied);
@@ -65,9 +71,9 @@ impl State {
     }
 
     /// Returns the suffixes of the index keys under a plain `T I value` prefix, in order.
-    fn suffixes(&self, plain_value: &[u8]) -> Result<Vec<Key>, StoreError> {
+    fn suffixes(&self, value_prefix: &[u8]) -> Result<Vec<Key>, StoreError> {
         let mut suffixes = Vec::new();
-        rows::each_suffix(&self.view, plain_value, |suffix| {
+        rows::each_suffix(&self.view, value_prefix, |suffix| {
             suffixes.push(Key::from(suffix));
             Ok(())
         })?;
@@ -85,7 +91,7 @@ pub struct Reader<'a> {
 impl Reader<'_> {
     pub fn get(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
         let key = keys::row(table, id);
-        match self.changed_row(&key) {
+        match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.clone()),
             None => self.state.get(&key),
         }
@@ -94,7 +100,7 @@ impl Reader<'_> {
     /// Returns true if an object with this ID exists.
     pub fn exists(&self, table: Table, id: &str) -> Result<bool, StoreError> {
         let key = keys::row(table, id);
-        match self.changed_row(&key) {
+        match self.overlay_row(&key) {
             Some(row) => Ok(row.stored.is_some()),
             None if !self.state.summary.may_contain(table, &key) => Ok(false),
             None => Ok(self.state.get(&key)?.is_some()),
@@ -110,12 +116,12 @@ impl Reader<'_> {
     }
 
     pub fn find<T: StoreObject>(&self, by: &By) -> Result<Vec<Arc<T>>, StoreError> {
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         self.each(T::TABLE, by, |object| {
-            found.extend(T::from_any(&object).cloned());
+            results.extend(T::from_any(&object).cloned());
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(found)
+        Ok(results)
     }
 
     /// Calls `f` with every matching object, in order.
@@ -132,7 +138,7 @@ impl Reader<'_> {
             _ => {
                 for ids in self.ids(table, by)?.chunks(MULTI_GET_ROWS) {
                     // Skip dangling index entries; `check` reports them as corruption.
-                    for object in self.get_each(table, ids)?.into_iter().flatten() {
+                    for object in self.multi_get(table, ids)?.into_iter().flatten() {
                         if f(object)?.is_break() {
                             return Ok(());
                         }
@@ -144,31 +150,31 @@ impl Reader<'_> {
     }
 
     /// Fetches objects in the order of `ids`, with one multi-get for all cache misses.
-    fn get_each(&self, table: Table, ids: &[Id]) -> Result<Vec<Option<AnyObject>>, StoreError> {
-        let mut found = vec![None; ids.len()];
-        let mut missing = Vec::new();
+    fn multi_get(&self, table: Table, ids: &[Id]) -> Result<Vec<Option<AnyObject>>, StoreError> {
+        let mut results = vec![None; ids.len()];
+        let mut cache_misses = Vec::new();
         for (position, id) in ids.iter().enumerate() {
             let key = keys::row(table, id);
-            if let Some(row) = self.changed_row(&key) {
-                found[position].clone_from(&row.stored);
+            if let Some(row) = self.overlay_row(&key) {
+                results[position].clone_from(&row.stored);
             } else if let Some(object) = self.state.cache.get(&key, self.state.applied) {
-                found[position] = Some(object);
+                results[position] = Some(object);
             } else {
-                missing.push((key, position));
+                cache_misses.push((key, position));
             }
         }
-        missing.sort_unstable();
-        let keys = missing.iter().map(|(key, _)| key.as_slice());
+        cache_misses.sort_unstable();
+        let keys = cache_misses.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
-        for ((key, position), sealed) in missing.iter().zip(stored) {
-            let object = sealed.map(|sealed| self.state.open(key, &sealed, true));
-            found[*position] = object.transpose()?;
+        for ((key, position), sealed) in cache_misses.iter().zip(stored) {
+            let object = sealed.map(|sealed| self.state.decode_row(key, &sealed, true));
+            results[*position] = object.transpose()?;
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// Returns the newest overlay entry for a row.
-    fn changed_row(&self, key: &[u8]) -> Option<&RowState> {
+    fn overlay_row(&self, key: &[u8]) -> Option<&RowState> {
         let overlays = self.overlays.iter().rev();
         overlays.flat_map(|overlay| overlay.rows.get(key)).next()
     }
@@ -186,20 +192,20 @@ impl Reader<'_> {
     /// have no digests.
     pub fn task_digests(&self, by: &By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
         check_selector(Table::Task, by)?;
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         if matches!(by, By::All) {
             records::each_digest(&self.state.view, |id, digest| {
-                found.push((Id::from(id), digest));
+                results.push((Id::from(id), digest));
                 Ok(())
             })?;
-            return Ok(found);
+            return Ok(results);
         }
         for id in self.ids(Table::Task, by)? {
             if let Some(digest) = records::digest(&self.state.view, &id)? {
-                found.push((id, digest));
+                results.push((id, digest));
             }
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// Returns the owner of a unique value, given as plain `T I value`.
@@ -219,75 +225,77 @@ impl Reader<'_> {
     /// Returns the matching IDs in order, without duplicates. The selector must be valid.
     pub fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
         let value = |index| ValueBuilder::new(table, index);
-        let exact = |index, text: &str| self.exact(value(index).text(text).bytes(), 0);
-        let number = |index, number| self.exact(value(index).number(number).bytes(), 0);
+        let ids_with_value =
+            |index, text: &str| self.ids_with_value(value(index).text(text).bytes(), 0);
+        let number = |index, number| self.ids_with_value(value(index).number(number).bytes(), 0);
         match by {
             By::All => self.row_ids(table, ""),
             By::IdPrefix(prefix) => self.row_ids(table, prefix),
-            By::Or(members) => {
+            By::Or(selectors) => {
                 let mut seen = HashSet::new();
-                let mut found = Vec::new();
-                for member in members {
-                    let ids = self.ids(table, member)?;
-                    found.extend(ids.into_iter().filter(|id| seen.insert(id.clone())));
+                let mut results = Vec::new();
+                for selector in selectors {
+                    let ids = self.ids(table, selector)?;
+                    results.extend(ids.into_iter().filter(|id| seen.insert(id.clone())));
                 }
-                Ok(found)
+                Ok(results)
             }
-            By::Name(name) => match tables::names(table) {
+            By::Name(name) => match tables::name_rule(table) {
                 NameRule::Unique => {
                     let value = value(Index::Name).text(&lower(name)).bytes();
                     Ok(self.unique_owner(&value)?.into_iter().collect())
                 }
-                NameRule::Shared => exact(Index::Name, &lower(name)),
+                NameRule::Shared => ids_with_value(Index::Name, &lower(name)),
             },
             By::NamePrefix(prefix) => {
                 let prefix = lower(prefix);
-                let scanned = value(Index::Name).text_prefix(&prefix);
+                let key_prefix = value(Index::Name).text_prefix(&prefix);
                 let derived = match table {
                     Table::Task => self.derived_names(&prefix)?,
                     _ => BTreeMap::new(),
                 };
-                Ok(self.prefix(&scanned, derived))
+                Ok(self.ids_with_prefix(&key_prefix, derived))
             }
             By::Custom { index, value: text } => {
                 let custom = value(Index::Custom).text(index).text(text);
-                self.exact(custom.bytes(), 0)
+                self.ids_with_value(custom.bytes(), 0)
             }
             By::CustomPrefix { index, value: text } => {
-                let scanned = value(Index::Custom).text(index).text_prefix(text);
-                Ok(unique_ids(self.prefix(&scanned, BTreeMap::new())))
+                let key_prefix = value(Index::Custom).text(index).text_prefix(text);
+                Ok(unique_ids(
+                    self.ids_with_prefix(&key_prefix, BTreeMap::new()),
+                ))
             }
             By::Role(role) => number(Index::Role, *role as i32),
             By::Membership(membership) => number(Index::Membership, *membership),
-            By::Kind(kind) => exact(Index::Kind, kind),
-            By::Runtime(runtime) => exact(Index::Runtime, &lower(runtime)),
-            By::ReferencedNetwork(id) => exact(Index::Network, id),
-            By::ReferencedSecret(id) => exact(Index::Secret, id),
-            By::ReferencedConfig(id) => exact(Index::Config, id),
+            By::Kind(kind) => ids_with_value(Index::Kind, kind),
+            By::Runtime(runtime) => ids_with_value(Index::Runtime, &lower(runtime)),
+            By::ReferencedNetwork(id) => ids_with_value(Index::Network, id),
+            By::ReferencedSecret(id) => ids_with_value(Index::Secret, id),
+            By::ReferencedConfig(id) => ids_with_value(Index::Config, id),
             By::ServiceId(id) => {
-                const SLOT_BYTES: usize = 8;
                 let service = value(Index::ServiceSlot).text(id).bytes();
-                let mut ids = self.exact(service, SLOT_BYTES)?;
+                let mut ids = self.ids_with_value(service, keys::SLOT_BYTES)?;
                 ids.sort_unstable();
                 Ok(ids)
             }
             By::Slot { service_id, slot } => {
                 let slot = value(Index::ServiceSlot).text(service_id).slot(*slot);
-                self.exact(slot.bytes(), 0)
+                self.ids_with_value(slot.bytes(), 0)
             }
-            By::NodeId(id) => exact(Index::Node, id),
+            By::NodeId(id) => ids_with_value(Index::Node, id),
             By::DesiredState(state) => number(Index::DesiredState, *state as i32),
             By::TaskState(state) => number(Index::TaskState, *state as i32),
-            By::VolumeAttachment(id) => exact(Index::Volume, id),
-            By::VolumeGroup(group) => exact(Index::VolumeGroup, group),
-            By::Driver(driver) => exact(Index::Driver, driver),
+            By::VolumeAttachment(id) => ids_with_value(Index::Volume, id),
+            By::VolumeGroup(group) => ids_with_value(Index::VolumeGroup, group),
+            By::Driver(driver) => ids_with_value(Index::Driver, driver),
         }
     }
 
     /// Returns the IDs under a plain `T I value`, ignoring `skip` bytes before each ID.
-    fn exact(&self, value: Vec<u8>, skip: usize) -> Result<Vec<Id>, StoreError> {
+    fn ids_with_value(&self, value: Vec<u8>, skip: usize) -> Result<Vec<Id>, StoreError> {
         let stored = self.state.suffixes(&value)?;
-        let mut changed = self.changed_index(&value).peekable();
+        let mut changed = self.overlay_index(&value).peekable();
         if changed.peek().is_none() {
             return stored
                 .iter()
@@ -310,11 +318,11 @@ impl Reader<'_> {
     }
 
     /// Returns the owners of the plain keys that start with `prefix`, merged with `entries`.
-    fn prefix(&self, prefix: &[u8], mut entries: BTreeMap<Key, Id>) -> Vec<Id> {
+    fn ids_with_prefix(&self, prefix: &[u8], mut entries: BTreeMap<Key, Id>) -> Vec<Id> {
         for (key, owner) in self.state.summary.prefix(prefix) {
             entries.insert(key.clone(), owner.clone());
         }
-        for (key, entry) in self.changed_index(prefix) {
+        for (key, entry) in self.overlay_index(prefix) {
             match &entry.owner {
                 Some(owner) => entries.insert(key.clone(), owner.clone()),
                 None => entries.remove(key),
@@ -324,23 +332,23 @@ impl Reader<'_> {
     }
 
     /// Iterates over the overlay index entries under `prefix`, older overlay first.
-    fn changed_index<'s>(
+    fn overlay_index<'s>(
         &'s self,
         prefix: &[u8],
     ) -> impl Iterator<Item = (&'s Key, &'s IndexState)> {
-        let [below, above] = self.overlays;
-        below
+        let [older, newer] = self.overlays;
+        older
             .index_with_prefix(prefix)
-            .chain(above.index_with_prefix(prefix))
+            .chain(newer.index_with_prefix(prefix))
     }
 
     /// Computes the name entries of stored tasks whose derived name starts with `prefix`.
     fn derived_names(&self, prefix: &str) -> Result<BTreeMap<Key, Id>, StoreError> {
         let mut entries = BTreeMap::new();
-        for service in self.state.summary.services_named(prefix) {
+        for service in self.state.summary.services_for_name_prefix(prefix) {
             let value = ValueBuilder::new(Table::Task, Index::ServiceSlot).text(&service);
             for suffix in self.state.suffixes(&value.bytes())? {
-                let id = suffix_id(&suffix, 8)?;
+                let id = suffix_id(&suffix, keys::SLOT_BYTES)?;
                 let Some(object) = self.state.get(&keys::row(Table::Task, &id))? else {
                     continue;
                 };
@@ -372,12 +380,12 @@ impl Reader<'_> {
         mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         // A full task scan must not evict the working set.
-        let fill = table != Table::Task;
+        let fill_cache = table != Table::Task;
         self.merge_rows(table, id_prefix, |key, row| match row {
-            Merged::Changed(object) => f(object.clone()),
-            Merged::Stored(sealed) => match self.state.cache.get(key, self.state.applied) {
+            MergedRow::Changed(object) => f(object.clone()),
+            MergedRow::Stored(sealed) => match self.state.cache.get(key, self.state.applied) {
                 Some(object) => f(object),
-                None => f(self.state.open(key, sealed, fill)?),
+                None => f(self.state.decode_row(key, sealed, fill_cache)?),
             },
         })
     }
@@ -387,10 +395,10 @@ impl Reader<'_> {
         &self,
         table: Table,
         id_prefix: &str,
-        mut f: impl FnMut(&[u8], Merged<'_>) -> Result<ControlFlow<()>, StoreError>,
+        mut f: impl FnMut(&[u8], MergedRow<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         let prefix = keys::row(table, id_prefix);
-        // Small: only the pending changes.
+        // Collecting is cheap, because overlays hold only the pending changes.
         let mut changed = BTreeMap::new();
         for overlay in self.overlays {
             changed.extend(overlay.rows_with_prefix(&prefix));
@@ -406,18 +414,18 @@ impl Reader<'_> {
             {
                 shadowed = changed_key.as_ref() == key;
                 if let Some(stored) = &row.stored
-                    && f(changed_key, Merged::Changed(stored))?.is_break()
+                    && f(changed_key, MergedRow::Changed(stored))?.is_break()
                 {
                     return Ok(());
                 }
             }
-            if !shadowed && f(key, Merged::Stored(sealed))?.is_break() {
+            if !shadowed && f(key, MergedRow::Stored(sealed))?.is_break() {
                 return Ok(());
             }
         }
         for (key, row) in changed {
             if let Some(stored) = &row.stored
-                && f(key, Merged::Changed(stored))?.is_break()
+                && f(key, MergedRow::Changed(stored))?.is_break()
             {
                 break;
             }
@@ -427,7 +435,7 @@ impl Reader<'_> {
 }
 
 /// A row produced by [`Reader::merge_rows`].
-enum Merged<'a> {
+enum MergedRow<'a> {
     Changed(&'a AnyObject),
     Stored(&'a [u8]),
 }

@@ -1,8 +1,9 @@
 //! The in-memory part of the store: counts, and ordered names for prefix lookups.
 //!
 //! On-disk index keys are hashed, so prefix lookups must be served from memory. The maps are
-//! persistent, which gives every published state its own consistent copy cheaply. For tasks, only
-//! explicit names and service names are kept; the reader filters candidates by their full name.
+//! persistent, which gives every published state its own consistent copy cheaply. Most task names
+//! are *derived* from the service name, slot and ID, so for tasks only explicit names and service
+//! names are kept; the reader filters candidates by their full name.
 //!
 //! The summary is stored in small records written atomically with the changes: one per named
 //! object, one per service with tasks and one for the table counts. Opening a store reads only
@@ -35,8 +36,8 @@ pub(crate) struct Summary {
     /// (lower-cased service name, service ID) for tasks with derived names. May contain stale
     /// entries.
     service_names: OrdSet<(Id, Id)>,
-    /// Services whose tasks may have any name.
-    any_name: OrdSet<Id>,
+    /// Services with too many names to track. Every prefix lookup must check their tasks.
+    names_overflowed: OrdSet<Id>,
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
     counts: TableCounts,
@@ -56,12 +57,12 @@ pub(crate) struct Dirty {
 impl Summary {
     /// Returns the number of objects in a table.
     pub fn count(&self, table: Table) -> u64 {
-        self.counts.0[table as usize - 1]
+        self.counts.of(table)
     }
 
     /// Returns false if the row is definitely absent.
     pub(crate) fn may_contain(&self, table: Table, row: &[u8]) -> bool {
-        tables::names(table) != NameRule::Unique || self.id_filter.may_contain(row)
+        tables::name_rule(table) != NameRule::Unique || self.id_filter.may_contain(row)
     }
 
     /// Returns the cluster's task counts by state.
@@ -92,7 +93,7 @@ impl Summary {
         }
         dirty.counts |= change.change.action != Action::Update;
         if change.change.action == Action::Create
-            && tables::names(change.table()) == NameRule::Unique
+            && tables::name_rule(change.table()) == NameRule::Unique
         {
             self.id_filter.add(&change.row);
         }
@@ -104,11 +105,11 @@ impl Summary {
 
     fn apply_names(&mut self, change: &TxChange, dirty: &mut Dirty) {
         let object = &change.change.object;
-        let own_name = has_own_name(object);
+        let has_explicit_name = has_own_name(object);
         let mut changed = false;
         for (key, owner) in &change.index {
             match owner {
-                Some(owner) if is_prefix_key(&key.plain, own_name) => {
+                Some(owner) if is_prefix_key(&key.plain, has_explicit_name) => {
                     self.prefixes.insert(key.plain.clone(), owner.clone());
                     changed = true;
                 }
@@ -130,7 +131,7 @@ impl Summary {
                 // A create lists all of the object's index entries.
                 Action::Create => {
                     let keys = change.index.iter().map(|(key, _)| &key.plain);
-                    keys.filter(|key| is_prefix_key(key, own_name))
+                    keys.filter(|key| is_prefix_key(key, has_explicit_name))
                         .cloned()
                         .collect()
                 }
@@ -188,16 +189,16 @@ impl Summary {
         let id = Id::from(service_id);
         let mut tasks = self.service_tasks.remove(&id).unwrap_or_default();
         let edited = Arc::make_mut(&mut tasks);
-        let names = edited.names.len();
+        let name_count = edited.names.len();
         edit(edited);
         if edited.counts.total() == 0 {
             for name in &edited.names {
                 self.service_names
                     .remove(&(Id::from(name.as_str()), id.clone()));
             }
-            self.any_name.remove(&id);
+            self.names_overflowed.remove(&id);
         } else {
-            if edited.names.len() != names || edited.any_name {
+            if edited.names.len() != name_count || edited.names_overflowed {
                 self.index_names(&id, edited);
             }
             self.service_tasks.insert(id.clone(), tasks);
@@ -210,8 +211,8 @@ impl Summary {
             self.service_names
                 .insert((Id::from(name.as_str()), id.clone()));
         }
-        if tasks.any_name {
-            self.any_name.insert(id.clone());
+        if tasks.names_overflowed {
+            self.names_overflowed.insert(id.clone());
         }
     }
 
@@ -227,28 +228,29 @@ impl Summary {
 
     /// Returns the services whose tasks may have a derived name starting with the lower-case
     /// `prefix`.
-    pub(crate) fn services_named(&self, prefix: &str) -> Vec<Id> {
-        let mut found: Vec<Id> = self.any_name.iter().cloned().collect();
+    pub(crate) fn services_for_name_prefix(&self, prefix: &str) -> Vec<Id> {
+        let mut service_ids: Vec<Id> = self.names_overflowed.iter().cloned().collect();
         // The service's name is at least as long as the prefix ...
         let from = |name: &str| Bound::Included((Id::from(name), Id::from("")));
-        let longer = self.service_names.range((from(prefix), Bound::Unbounded));
-        found.extend(
-            longer
+        let candidates = self.service_names.range((from(prefix), Bound::Unbounded));
+        service_ids.extend(
+            candidates
                 .take_while(|(name, _)| name.starts_with(prefix))
                 .map(|(_, service)| service.clone()),
         );
         // ... or ends at one of its dots.
         for (dot, _) in prefix.match_indices('.') {
             let name = &prefix[..dot];
-            let same = self.service_names.range((from(name), Bound::Unbounded));
-            found.extend(
-                same.take_while(|(other, _)| other.as_ref() == name)
+            let candidates = self.service_names.range((from(name), Bound::Unbounded));
+            service_ids.extend(
+                candidates
+                    .take_while(|(other, _)| other.as_ref() == name)
                     .map(|(_, service)| service.clone()),
             );
         }
-        found.sort_unstable();
-        found.dedup();
-        found
+        service_ids.sort_unstable();
+        service_ids.dedup();
+        service_ids
     }
 
     /// Loads the summary from its records.
@@ -258,8 +260,8 @@ impl Summary {
             ..Summary::default()
         };
         for table in Table::ALL {
-            records::each_names(view, table, |id, names| {
-                if tables::names(table) == NameRule::Unique {
+            records::each_name_record(view, table, |id, names| {
+                if tables::name_rule(table) == NameRule::Unique {
                     summary.id_filter.add(&keys::row(table, id));
                 }
                 let owner = Id::from(id);
@@ -326,13 +328,13 @@ pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
     let Some(name) = tables::service_name(task).map(lower) else {
         return;
     };
-    if tasks.any_name || tasks.names.contains(&name) {
+    if tasks.names_overflowed || tasks.names.contains(&name) {
         return;
     }
     if tasks.names.len() < SERVICE_NAMES_MAX && name.len() <= SERVICE_NAME_BYTES_MAX {
         tasks.names.push(name);
     } else {
-        tasks.any_name = true;
+        tasks.names_overflowed = true;
     }
 }
 
@@ -344,9 +346,9 @@ fn has_own_name(object: &AnyObject) -> bool {
     }
 }
 
-fn is_prefix_key(plain: &[u8], own_name: bool) -> bool {
+fn is_prefix_key(plain: &[u8], has_explicit_name: bool) -> bool {
     match plain.get(1) {
-        Some(&index) if index == Index::Name as u8 => own_name,
+        Some(&index) if index == Index::Name as u8 => has_explicit_name,
         Some(&index) => index == Index::Custom as u8,
         None => false,
     }
@@ -354,11 +356,11 @@ fn is_prefix_key(plain: &[u8], own_name: bool) -> bool {
 
 /// Returns the plain keys of an object that prefix lookups must find.
 pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
-    let own_name = has_own_name(object);
+    let has_explicit_name = has_own_name(object);
     // Objects that cannot be indexed cannot be stored.
     let keys = object.index_keys().unwrap_or_default();
     keys.iter()
-        .filter(|key| is_prefix_key(key.plain, own_name))
+        .filter(|key| is_prefix_key(key.plain, has_explicit_name))
         .map(|key| key.plain.into())
         .collect()
 }

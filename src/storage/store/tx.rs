@@ -29,13 +29,16 @@ use crate::storage::{By, StoreError};
 #[derive(Debug, Clone)]
 pub(crate) enum Mode {
     /// A new transaction, with the version and time to set on written objects.
-    Propose { stamp: Option<u64>, now: Timestamp },
+    Propose {
+        object_version: Option<u64>,
+        now: Timestamp,
+    },
     /// The replay of a committed entry.
     Apply,
 }
 
-/// The writer number in a transaction's private overlay.
-const OWN: u64 = 0;
+/// The sequence number in a transaction's private overlay.
+const OWN_SEQUENCE: u64 = 0;
 
 /// A write transaction. Reads see its own writes and those of all transactions before it.
 pub struct Tx {
@@ -46,7 +49,7 @@ pub struct Tx {
     base: Overlay,
     base_len: usize,
     /// An overlay of all of this transaction's changes, built lazily.
-    own: OnceCell<Overlay>,
+    own_overlay: OnceCell<Overlay>,
     mode: Mode,
     changes: Vec<TxChange>,
     /// Encoded size of the request so far.
@@ -68,7 +71,7 @@ impl Tx {
             pending,
             base: Overlay::default(),
             base_len: 0,
-            own: OnceCell::new(),
+            own_overlay: OnceCell::new(),
             mode,
             changes: Vec::new(),
             bytes: REQUEST_ID_BYTES,
@@ -93,13 +96,15 @@ impl Tx {
     pub fn create<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
         self.check_create(&ObjectInfo::of(&object))?;
         if let Mode::Propose {
-            stamp: Some(stamp),
+            object_version: Some(object_version),
             now,
         } = self.mode
         {
             // Keep a creation time supplied by the caller.
             let meta = object.meta_mut().get_or_insert_default();
-            meta.version = Some(Version { index: stamp });
+            meta.version = Some(Version {
+                index: object_version,
+            });
             meta.created_at = meta.created_at.or(Some(now));
             meta.updated_at = Some(now);
         }
@@ -113,7 +118,7 @@ impl Tx {
     pub fn update<T: StoreObject>(&mut self, mut object: T) -> Result<Arc<T>, StoreError> {
         let old = self.check_update(&ObjectInfo::of(&object))?;
         if let Mode::Propose {
-            stamp: Some(stamp),
+            object_version: Some(object_version),
             now,
         } = self.mode
         {
@@ -125,7 +130,9 @@ impl Tx {
             }
             let created_at = old_meta.and_then(|meta| meta.created_at);
             let meta = object.meta_mut().get_or_insert_default();
-            meta.version = Some(Version { index: stamp });
+            meta.version = Some(Version {
+                index: object_version,
+            });
             meta.updated_at = Some(now);
             meta.created_at = meta.created_at.or(created_at);
         }
@@ -176,7 +183,7 @@ impl Tx {
     /// Validates a create. The order of the checks determines which error is returned.
     fn check_create(&self, info: &ObjectInfo) -> Result<(), StoreError> {
         self.check_kind(info)?;
-        if tables::names(info.table) == NameRule::Unique
+        if tables::name_rule(info.table) == NameRule::Unique
             && self.name_owner(info.table, &info.name)?.is_some()
         {
             return Err(StoreError::NameConflict);
@@ -199,7 +206,7 @@ impl Tx {
         let names_checked = match info.table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
-            table => tables::names(table) == NameRule::Unique,
+            table => tables::name_rule(table) == NameRule::Unique,
         };
         if names_checked {
             let owner = self.name_owner(info.table, &info.name)?;
@@ -297,8 +304,8 @@ impl Tx {
             payload,
             index,
         };
-        if let Some(own) = self.own.take() {
-            self.base = own;
+        if let Some(own_overlay) = self.own_overlay.take() {
+            self.base = own_overlay;
             self.base_len = self.changes.len();
         }
         self.changes.push(change);
@@ -309,16 +316,16 @@ impl Tx {
     fn reader(&self) -> Reader<'_> {
         Reader {
             state: &self.state,
-            overlays: [&self.pending, self.own()],
+            overlays: [&self.pending, self.own_overlay()],
         }
     }
 
     /// Returns this transaction's overlay. It is built lazily, since most never read after writing.
-    fn own(&self) -> &Overlay {
-        self.own.get_or_init(|| {
-            let mut own = self.base.clone();
-            own.apply_all(&self.changes[self.base_len..], OWN);
-            own
+    fn own_overlay(&self) -> &Overlay {
+        self.own_overlay.get_or_init(|| {
+            let mut own_overlay = self.base.clone();
+            own_overlay.apply_all(&self.changes[self.base_len..], OWN_SEQUENCE);
+            own_overlay
         })
     }
 
@@ -331,11 +338,11 @@ impl Tx {
         }
     }
 
-    pub(super) fn roll_back(&mut self, to: Savepoint) {
-        (self.base, self.base_len) = (to.base, to.base_len);
-        self.own = OnceCell::new();
-        self.changes.truncate(to.changes);
-        self.bytes = to.bytes;
+    pub(super) fn roll_back(&mut self, savepoint: Savepoint) {
+        (self.base, self.base_len) = (savepoint.base, savepoint.base_len);
+        self.own_overlay = OnceCell::new();
+        self.changes.truncate(savepoint.changes);
+        self.bytes = savepoint.bytes;
     }
 
     pub(crate) fn changes(&self) -> &[TxChange] {
@@ -351,35 +358,36 @@ impl Tx {
         self.changes
     }
 
-    /// Moves the changes since `at` into a new transaction, whose later writes get the next
+    /// Moves the changes since `savepoint` into a new transaction, whose later writes get the next
     /// version. Returns `None` if both halves touch the same object, since they share a version.
-    pub(super) fn split_off(&mut self, at: &Savepoint) -> Option<Tx> {
-        let (first, second) = self.changes.split_at(at.changes);
+    pub(super) fn split_off(&mut self, savepoint: &Savepoint) -> Option<Tx> {
+        let (first, second) = self.changes.split_at(savepoint.changes);
         let touched: HashSet<&Key> = first.iter().map(|change| &change.row).collect();
         if second.iter().any(|change| touched.contains(&change.row)) {
             return None;
         }
         let mut mode = self.mode.clone();
         if let Mode::Propose {
-            stamp: Some(stamp), ..
+            object_version: Some(object_version),
+            ..
         } = &mut mode
         {
-            *stamp += 1;
+            *object_version += 1;
         }
-        let own = self.own().clone();
-        (self.base, self.base_len) = (at.base.clone(), at.base_len);
-        self.own = OnceCell::new();
+        let own_overlay = self.own_overlay().clone();
+        (self.base, self.base_len) = (savepoint.base.clone(), savepoint.base_len);
+        self.own_overlay = OnceCell::new();
         let rest = Tx {
             state: self.state.clone(),
             pending: self.pending.clone(),
-            base_len: self.changes.len() - at.changes,
-            base: own,
-            own: OnceCell::new(),
+            base_len: self.changes.len() - savepoint.changes,
+            base: own_overlay,
+            own_overlay: OnceCell::new(),
             mode,
-            changes: self.changes.split_off(at.changes),
-            bytes: self.bytes - at.bytes + REQUEST_ID_BYTES,
+            changes: self.changes.split_off(savepoint.changes),
+            bytes: self.bytes - savepoint.bytes + REQUEST_ID_BYTES,
         };
-        self.bytes = at.bytes;
+        self.bytes = savepoint.bytes;
         Some(rest)
     }
 }
@@ -397,7 +405,7 @@ pub(super) enum ReplayError {
 struct ObjectInfo<'a> {
     table: Table,
     id: &'a str,
-    /// Lower-cased.
+    /// The lower-cased name.
     name: String,
     exact_name: String,
     /// Set only for resources.
@@ -420,7 +428,7 @@ impl<'a> ObjectInfo<'a> {
         name: Option<Cow<'_, str>>,
     ) -> ObjectInfo<'a> {
         // Only unique names are validated; skip the long derived names of tasks.
-        let exact_name = match tables::names(table) {
+        let exact_name = match tables::name_rule(table) {
             NameRule::Unique => name.unwrap_or_default().into_owned(),
             NameRule::Shared => String::new(),
         };

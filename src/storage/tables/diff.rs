@@ -30,7 +30,7 @@ pub enum Difference {
     },
 }
 
-/// One of the two directories.
+/// One of the two compared databases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Side {
@@ -61,7 +61,7 @@ struct Cursor<'a> {
     db: &'a Arc<Db>,
     rows: Rows<'a>,
     /// Key and content of the next row.
-    next: Option<(Vec<u8>, Result<OpenRow, StoreError>)>,
+    next: KeyedRow,
 }
 
 impl Cursor<'_> {

@@ -84,17 +84,17 @@ impl TaskCounts {
     pub(crate) fn add(&mut self, task: &Task) {
         let (desired, observed) = states(task);
         match self.find(desired, observed) {
-            Ok(at) => self.cells[at].2 += 1,
-            Err(at) => self.cells.insert(at, (desired, observed, 1)),
+            Ok(position) => self.cells[position].2 += 1,
+            Err(position) => self.cells.insert(position, (desired, observed, 1)),
         }
     }
 
     pub(crate) fn remove(&mut self, task: &Task) {
         let (desired, observed) = states(task);
-        if let Ok(at) = self.find(desired, observed) {
-            self.cells[at].2 -= 1;
-            if self.cells[at].2 == 0 {
-                self.cells.remove(at);
+        if let Ok(position) = self.find(desired, observed) {
+            self.cells[position].2 -= 1;
+            if self.cells[position].2 == 0 {
+                self.cells.remove(position);
             }
         }
     }
@@ -102,8 +102,8 @@ impl TaskCounts {
     pub(crate) fn add_all(&mut self, other: &TaskCounts) {
         for &(desired, observed, count) in &other.cells {
             match self.find(desired, observed) {
-                Ok(at) => self.cells[at].2 += count,
-                Err(at) => self.cells.insert(at, (desired, observed, count)),
+                Ok(position) => self.cells[position].2 += count,
+                Err(position) => self.cells.insert(position, (desired, observed, count)),
             }
         }
     }
@@ -126,7 +126,7 @@ pub struct ServiceTasks {
     /// Lower-cased service names from which task names derive. May contain stale names.
     pub names: Vec<String>,
     /// True if `names` overflowed, so the tasks may have any name.
-    pub any_name: bool,
+    pub names_overflowed: bool,
 }
 
 impl Record for ServiceTasks {
@@ -166,7 +166,7 @@ impl Discarded {
     /// Each index takes at most 9 bytes, so the record stays within its limit.
     const MAX: usize = 1024;
 
-    pub fn note(&mut self, index: u64) {
+    pub fn record(&mut self, index: u64) {
         self.0.push(index);
         let excess = self.0.len().saturating_sub(Discarded::MAX);
         self.0.drain(..excess);
@@ -222,7 +222,7 @@ mod tests {
 
         let mut discarded = Discarded::default();
         for index in 0..5000 {
-            discarded.note(u64::MAX - 5000 + index);
+            discarded.record(u64::MAX - 5000 + index);
         }
         assert_eq!(discarded.0.len(), Discarded::MAX);
         assert_eq!(discarded.0.last(), Some(&(u64::MAX - 1)));

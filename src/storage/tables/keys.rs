@@ -6,7 +6,8 @@
 //!
 //! Index keys have two forms. The *plain* form is used in memory, by transaction overlays and for
 //! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
-//! cannot be read from the files; it supports only exact lookups.
+//! cannot be read from the files; it supports only exact lookups. Here and in other modules, `T`
+//! stands for the table byte and `I` for the index byte.
 //!
 //! ```text
 //!                   disk form                      plain form, if different
@@ -34,6 +35,9 @@ pub type Id = Arc<str>;
 
 /// Length of the table and index number that start an index key.
 pub const INDEX_HEAD_BYTES: usize = 2;
+
+/// Length of the slot number in a service and slot key.
+pub const SLOT_BYTES: usize = 8;
 
 const ESCAPE: u8 = 0x00;
 const ESCAPED_ZERO: u8 = 0xff;
@@ -186,7 +190,7 @@ impl KeyRef<'_> {
 #[derive(Debug, Default)]
 pub struct KeyList {
     bytes: Vec<u8>,
-    /// Start, end of the value, end.
+    /// For each key: its start in `bytes`, the length of its `T I value`, and its end.
     spans: Vec<(u32, u32, u32)>,
 }
 
@@ -232,8 +236,8 @@ impl KeyList {
 }
 
 /// Converts a plain `T I value` prefix to its disk form.
-pub fn disk_prefix(plain_value: &[u8], hasher: &IndexHasher) -> Vec<u8> {
-    let (head, value) = plain_value.split_at(INDEX_HEAD_BYTES.min(plain_value.len()));
+pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
+    let (head, value) = value_prefix.split_at(INDEX_HEAD_BYTES.min(value_prefix.len()));
     let form = head
         .get(1)
         .and_then(|number| Index::from_repr(*number))
@@ -342,20 +346,20 @@ pub fn unescape(value: &[u8]) -> Option<String> {
 /// Splits an escaped text off the front of `bytes`.
 pub fn take_text(bytes: &[u8]) -> Option<(String, &[u8])> {
     let mut text = Vec::with_capacity(bytes.len());
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        match (*bytes.get(at)?, bytes.get(at + 1)) {
+        match (*bytes.get(offset)?, bytes.get(offset + 1)) {
             (ESCAPE, Some(&END)) => {
-                return Some((String::from_utf8(text).ok()?, &bytes[at + 2..]));
+                return Some((String::from_utf8(text).ok()?, &bytes[offset + 2..]));
             }
             (ESCAPE, Some(&ESCAPED_ZERO)) => {
                 text.push(ESCAPE);
-                at += 2;
+                offset += 2;
             }
             (ESCAPE, _) => return None,
             (byte, _) => {
                 text.push(byte);
-                at += 1;
+                offset += 1;
             }
         }
     }
@@ -411,8 +415,8 @@ mod tests {
 
     #[test]
     fn equal_values_of_different_tables_hash_differently() {
-        let of = |table| key(table, Index::Name, "a", None).as_ref().disk(&hasher());
-        assert_ne!(of(Table::Secret)[2..], of(Table::Config)[2..]);
+        let disk_key = |table| key(table, Index::Name, "a", None).as_ref().disk(&hasher());
+        assert_ne!(disk_key(Table::Secret)[2..], disk_key(Table::Config)[2..]);
     }
 
     #[test]

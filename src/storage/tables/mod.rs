@@ -89,7 +89,7 @@ pub trait Schema {
     }
 
     /// Adds the entries of all indexes but name and custom.
-    fn own_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -123,7 +123,7 @@ fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
             keys::put_text(value, &entry.val);
         });
     }
-    object.own_keys(&mut sink)?;
+    object.add_table_keys(&mut sink)?;
     sink.keys.sort();
     Ok(sink.keys)
 }
@@ -156,7 +156,7 @@ impl KeySink<'_> {
     }
 
     /// Indexes the runtime, secrets and configs of a task spec.
-    fn template(&mut self, spec: &TaskSpec) {
+    fn task_spec_references(&mut self, spec: &TaskSpec) {
         match &spec.runtime {
             Some(Runtime::Attachment(_)) => self.text(Index::Runtime, "attachment"),
             Some(Runtime::Container(container)) => {
@@ -282,7 +282,7 @@ impl AnyObject {
 }
 
 /// Returns a table's name uniqueness rule.
-pub fn names(table: Table) -> NameRule {
+pub fn name_rule(table: Table) -> NameRule {
     with_table!(table, Kind => Kind::NAMES)
 }
 

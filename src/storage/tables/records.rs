@@ -1,12 +1,12 @@
 //! Auxiliary records in `idx` and `meta`: task digests, names and counts.
 //!
 //! Their second key byte is not used by any index, so index scans skip them. Records that contain
-//! user-supplied strings are sealed.
+//! user-supplied strings are sealed. Below, `T` is the table byte and numbers are hexadecimal.
 //!
 //! ```text
-//! task digest    9 80 id             -> TaskDigest
+//! task digest    T 80 id             -> TaskDigest
 //! names          T 81 created_at id  -> sealed plain keys of the name and custom indexes
-//! service tasks  9 82 service_id     -> sealed ServiceTasks
+//! service tasks  T 82 service_id     -> sealed ServiceTasks
 //! ```
 //!
 //! Name records are read only at startup. Keying them by creation time makes inserts sequential,
@@ -40,7 +40,7 @@ pub fn is_record(key: &[u8]) -> bool {
     key.get(1).is_some_and(|kind| *kind >= DIGEST)
 }
 
-pub fn is_names(key: &[u8]) -> bool {
+pub fn is_name_record(key: &[u8]) -> bool {
     key.get(1) == Some(&NAMES)
 }
 
@@ -72,18 +72,18 @@ fn key(table: u8, kind: u8, id: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the offset of the ID in a record key.
-pub fn id_at(kind: u8) -> usize {
+pub fn id_offset(kind: u8) -> usize {
     match kind {
         NAMES => 2 + CREATED_AT_BYTES,
         _ => 2,
     }
 }
 
-fn record_error(attempt: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
-    let at = id_at(key.get(1).copied().unwrap_or_default());
-    let id = String::from_utf8_lossy(key.get(at..).unwrap_or_default());
+fn record_error(operation: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
+    let offset = id_offset(key.get(1).copied().unwrap_or_default());
+    let id = String::from_utf8_lossy(key.get(offset..).unwrap_or_default());
     StoreError::Disk(format!(
-        "cannot {attempt} the record {kind} of {id}: {}; {ADVICE}",
+        "cannot {operation} the record {kind} of {id}: {}; {ADVICE}",
         error.to_string()
     ))
 }
@@ -180,7 +180,7 @@ pub fn each_digest(
     view: &View,
     mut f: impl FnMut(&str, TaskDigest) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    each(view, Table::Task, DIGEST, |id, key, bytes| {
+    each_record(view, Table::Task, DIGEST, |id, key, bytes| {
         f(id, decode(key, bytes)?)
     })
 }
@@ -225,12 +225,12 @@ fn decode_names(bytes: &[u8]) -> Option<Vec<Key>> {
 }
 
 /// Calls `f` with the ID and the plain keys of every object of a table that has any.
-pub fn each_names(
+pub fn each_name_record(
     view: &View,
     table: Table,
     mut f: impl FnMut(&str, Vec<Key>) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    each(view, table, NAMES, |id, key, sealed| {
+    each_record(view, table, NAMES, |id, key, sealed| {
         f(id, open_names(view.db(), key, sealed)?)
     })
 }
@@ -283,12 +283,12 @@ pub fn each_service_tasks(
     view: &View,
     mut f: impl FnMut(&str, ServiceTasks) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    each(view, Table::Task, SERVICE_TASKS, |id, key, sealed| {
+    each_record(view, Table::Task, SERVICE_TASKS, |id, key, sealed| {
         f(id, open_service_tasks(view.db(), key, sealed)?)
     })
 }
 
-fn each(
+fn each_record(
     view: &View,
     table: Table,
     kind: u8,
@@ -298,7 +298,7 @@ fn each(
     let mut records = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
     while let Some((key, value)) = records.next_row()? {
         f(
-            id_of(key.get(id_at(kind)..).unwrap_or_default())?,
+            id_of(key.get(id_offset(kind)..).unwrap_or_default())?,
             key,
             value,
         )?;

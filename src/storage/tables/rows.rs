@@ -19,7 +19,7 @@ pub const HEADER_BYTES: usize = 12;
 
 /// A decrypted row.
 pub struct OpenRow {
-    /// The entry that wrote it.
+    /// The index of the log entry that wrote the row.
     pub index: u64,
     /// The object's protobuf bytes.
     pub payload: Vec<u8>,
@@ -28,14 +28,14 @@ pub struct OpenRow {
 impl OpenRow {
     /// Decodes the object of the row with this key.
     pub fn decode(&self, key: &[u8]) -> Result<AnyObject, StoreError> {
-        let undecodable = |reason: String| {
+        let decode_error = |reason: String| {
             StoreError::Disk(format!(
                 "cannot decode {}: {reason}; {ADVICE}",
                 describe(key)
             ))
         };
-        let table = table_of(key).ok_or_else(|| undecodable("unknown table".into()))?;
-        AnyObject::decode(table, &self.payload).map_err(|error| undecodable(error.to_string()))
+        let table = table_of(key).ok_or_else(|| decode_error("unknown table".into()))?;
+        AnyObject::decode(table, &self.payload).map_err(|error| decode_error(error.to_string()))
     }
 }
 
@@ -122,10 +122,10 @@ pub fn plain_bytes(sealed: &[u8]) -> Option<u64> {
 /// Calls `f`, in order, with the suffix of each index key under a plain `T I value` prefix.
 pub fn each_suffix(
     view: &View,
-    plain_value: &[u8],
+    value_prefix: &[u8],
     mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let prefix = keys::disk_prefix(plain_value, view.db().hasher());
+    let prefix = keys::disk_prefix(value_prefix, view.db().hasher());
     let mut rows = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
     while let Some((key, _)) = rows.next_row()? {
         f(&key[prefix.len()..])?;
@@ -134,8 +134,8 @@ pub fn each_suffix(
 }
 
 /// Looks up the owner of a unique value.
-pub fn unique_owner(view: &View, plain_value: &[u8]) -> Result<Option<String>, StoreError> {
-    let key = keys::disk_prefix(plain_value, view.db().hasher());
+pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<String>, StoreError> {
+    let key = keys::disk_prefix(value_prefix, view.db().hasher());
     let Some(id) = view.get(ColumnFamily::Uniq, &key)? else {
         return Ok(None);
     };
@@ -182,7 +182,8 @@ pub fn put_membership(
     db: &Db,
     membership: &Membership,
 ) -> Result<(), StoreError> {
-    let failed = |error: String| StoreError::Disk(format!("cannot store the membership: {error}"));
+    let disk_error =
+        |error: String| StoreError::Disk(format!("cannot store the membership: {error}"));
     let record = MembershipRecord {
         conf_state: prost::Message::encode_to_vec(&membership.conf_state),
         members: membership
@@ -192,18 +193,18 @@ pub fn put_membership(
             .collect(),
         removed: membership.removed.clone(),
     };
-    let bytes = codec::encode(&record).map_err(|error| failed(error.to_string()))?;
+    let bytes = codec::encode(&record).map_err(|error| disk_error(error.to_string()))?;
     let sealed = db
         .sealer()
         .seal(&MEMBERSHIP_CONTEXT, &[], &bytes)
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| disk_error(error.to_string()))?;
     changes.put(ColumnFamily::Meta, meta::MEMBERSHIP, &sealed);
     Ok(())
 }
 
 /// Reads the membership, which is empty in a new database.
 pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
-    let failed = |error: String| {
+    let disk_error = |error: String| {
         StoreError::Disk(format!(
             "cannot read the membership in {}: {error}; {ADVICE}",
             view.db().path().display()
@@ -216,17 +217,17 @@ pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
         .db()
         .sealer()
         .open(&MEMBERSHIP_CONTEXT, 0, &sealed)
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| disk_error(error.to_string()))?;
     let record: MembershipRecord =
-        codec::decode(&opened.body).map_err(|error| failed(error.to_string()))?;
-    let decoded = |error: prost::DecodeError| failed(error.to_string());
+        codec::decode(&opened.body).map_err(|error| disk_error(error.to_string()))?;
+    let decode_error = |error: prost::DecodeError| disk_error(error.to_string());
     let mut membership = Membership {
-        conf_state: prost::Message::decode(record.conf_state.as_slice()).map_err(decoded)?,
+        conf_state: prost::Message::decode(record.conf_state.as_slice()).map_err(decode_error)?,
         members: Vec::with_capacity(record.members.len()),
         removed: record.removed,
     };
     for member in &record.members {
-        let member = prost::Message::decode(member.as_slice()).map_err(decoded)?;
+        let member = prost::Message::decode(member.as_slice()).map_err(decode_error)?;
         membership.members.push(member);
     }
     Ok(membership)

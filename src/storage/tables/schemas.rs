@@ -47,7 +47,7 @@ impl Schema for Node {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         // Index the effective role, not the desired one.
         keys.number(Index::Role, self.role);
 
@@ -70,7 +70,7 @@ impl Schema for Resource {
         Some(&self.kind)
     }
 
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.text(Index::Kind, &self.kind);
         Ok(())
     }
@@ -91,7 +91,7 @@ impl Schema for Service {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         let spec = self.spec();
         // The deprecated service-level list applies only if the task's is empty.
         let networks = match spec.task().networks.as_slice() {
@@ -101,7 +101,7 @@ impl Schema for Service {
         for network in networks {
             keys.text(Index::Network, &network.target);
         }
-        keys.template(spec.task());
+        keys.task_spec_references(spec.task());
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl Schema for Task {
         self.annotations.as_ref()
     }
 
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.service_slot(&self.service_id, self.slot);
         keys.text(Index::Node, &self.node_id);
         keys.number(Index::DesiredState, self.desired_state);
@@ -135,7 +135,7 @@ impl Schema for Task {
         for network in &self.spec().networks {
             keys.text(Index::Network, &network.target);
         }
-        keys.template(self.spec());
+        keys.task_spec_references(self.spec());
         for volume in &self.volumes {
             keys.text(Index::Volume, &volume.id);
         }
@@ -172,7 +172,7 @@ impl Schema for Volume {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn own_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.text(Index::VolumeGroup, &self.spec().group);
         let driver = self.spec().driver.as_ref();
         let driver = driver.ok_or(StoreError::Rule("a volume needs a driver"))?;

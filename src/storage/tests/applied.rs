@@ -49,10 +49,10 @@ async fn objects_are_unversioned_without_a_proposer() {
 #[tokio::test]
 async fn entry_committed_after_leadership_loss_is_applied_once() {
     let store = TestStore::new();
-    let waiting = held_create(&store, service("a", "web")).await;
+    let pending_create = start_uncommitted_create(&store, service("a", "web")).await;
     let lost = store.lose_leadership();
     assert!(matches!(
-        waiting.await.unwrap(),
+        pending_create.await.unwrap(),
         Err(StoreError::Propose(ProposeError::LostLeadership))
     ));
     assert_eq!(store.len(Table::Service), 0);
@@ -71,11 +71,11 @@ async fn entry_committed_after_leadership_loss_is_applied_once() {
 #[tokio::test]
 async fn foreign_entry_fails_pending_transactions() {
     let store = TestStore::new();
-    let waiting = held_create(&store, service("a", "web")).await;
+    let pending_create = start_uncommitted_create(&store, service("a", "web")).await;
     let foreign = Target::Service(service("b", "Web"));
     store.apply(vec![entry(3, [(CREATE, foreign)])]).unwrap();
     assert!(matches!(
-        waiting.await.unwrap(),
+        pending_create.await.unwrap(),
         Err(StoreError::Propose(ProposeError::LostLeadership))
     ));
     // The late entry now has a name conflict and is discarded.
@@ -93,7 +93,7 @@ async fn invalid_entry_is_discarded_atomically() {
     let store = TestStore::new();
     create(&store, service("b", "taken")).await;
     let mut events = store.watch(&[Interest::All]);
-    let clash = entry(
+    let conflicting = entry(
         4,
         [
             (CREATE, Target::Node(node("a", "host"))),
@@ -111,7 +111,7 @@ async fn invalid_entry_is_discarded_atomically() {
     let mut unknown = entry(5, []);
     unknown.payload = Payload::Request(request.encode_to_vec().into());
     let good = entry(6, [(CREATE, Target::Node(node("d", "host")))]);
-    store.apply(vec![clash, unknown, good]).unwrap();
+    store.apply(vec![conflicting, unknown, good]).unwrap();
     assert_eq!(store.applied(), 6);
     assert_eq!(ids::<Node>(&store, By::All), ["d"]);
     assert_eq!(ids::<Node>(&store, By::Name("host".into())), ["d"]);
@@ -141,9 +141,9 @@ async fn replicas_are_byte_identical() {
     let update = leader.update::<_, StoreError>(|tx| tx.update((*stored).clone()));
     let stored = update.await.unwrap();
     for (index, data) in leader.proposer().history() {
-        let mut shipped = entry(index, []);
-        shipped.payload = Payload::Request(data.into());
-        follower.apply(vec![shipped]).unwrap();
+        let mut replicated = entry(index, []);
+        replicated.payload = Payload::Request(data.into());
+        follower.apply(vec![replicated]).unwrap();
     }
     let copy = follower.view(|tx| tx.get::<Service>("a")).unwrap().unwrap();
     assert_eq!(copy, stored);
@@ -165,7 +165,8 @@ async fn replicas_are_byte_identical() {
     assert_eq!(payload(&follower, Table::Service, "a"), unknown_field);
 }
 
-/// Builds an update entry from raw object bytes.
+/// Builds an update entry from raw object bytes. `field` is the object's field number in
+/// `StoreAction`, such as 3 for a service.
 fn raw_entry(index: u64, id: u64, field: u32, object: &[u8]) -> crate::storage::CommittedEntry {
     use prost::encoding::{bytes, uint64};
     let mut action = Vec::new();
@@ -174,7 +175,7 @@ fn raw_entry(index: u64, id: u64, field: u32, object: &[u8]) -> crate::storage::
     let mut request = Vec::new();
     uint64::encode(1, &id, &mut request);
     bytes::encode(2, &action, &mut request);
-    let mut made = entry(index, []);
-    made.payload = Payload::Request(request.into());
-    made
+    let mut committed_entry = entry(index, []);
+    committed_entry.payload = Payload::Request(request.into());
+    committed_entry
 }

@@ -12,7 +12,7 @@ use crate::storage::{
 };
 
 /// Builds a service whose encoding is slightly larger than `padding`.
-fn padded(id: &str, padding: usize) -> Service {
+fn padded_service(id: &str, padding: usize) -> Service {
     let mut service = service(id, id);
     let labels = [("padding".to_owned(), "x".repeat(padding))];
     let annotations = service.spec.as_mut().unwrap().annotations.as_mut();
@@ -21,7 +21,7 @@ fn padded(id: &str, padding: usize) -> Service {
 }
 
 /// Drains the queued event batches and returns each one's index and size.
-fn groups(events: &mut Subscription) -> Vec<(u64, usize)> {
+fn drain_events(events: &mut Subscription) -> Vec<(u64, usize)> {
     std::iter::from_fn(|| events.try_recv().unwrap())
         .map(|batch| (batch.index, batch.changes.len()))
         .collect()
@@ -39,7 +39,7 @@ async fn many_creations_become_few_entries() {
     }
     batch.commit().await.unwrap();
     // There is one event batch per entry.
-    assert_eq!(groups(&mut events), [(3, 200), (6, 200), (9, 5)]);
+    assert_eq!(drain_events(&mut events), [(3, 200), (6, 200), (9, 5)]);
     assert_eq!(store.proposer().history().len(), 3);
     assert_eq!(store.len(Table::Task), 405);
 }
@@ -49,7 +49,7 @@ async fn large_changes_are_split_below_the_limit() {
     let store = TestStore::new();
     let mut batch = store.batch();
     for number in 0..100 {
-        let object = padded(&format!("s{number:03}"), 100 << 10);
+        let object = padded_service(&format!("s{number:03}"), 100 << 10);
         let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
         created.unwrap();
     }
@@ -62,16 +62,17 @@ async fn large_changes_are_split_below_the_limit() {
     assert_eq!(store.len(Table::Service), 100);
 }
 
-/// Otherwise a writer that read the object between the entries could overwrite the second.
+/// If two entries shared a version, a writer that read the object between the entries could
+/// overwrite the second.
 #[tokio::test]
 async fn each_batch_entry_gets_a_new_version() {
     let store = TestStore::new();
     let mut batch = store.batch();
-    let created = batch.update::<_, StoreError>(|tx| tx.create(padded("a", 0)));
+    let created = batch.update::<_, StoreError>(|tx| tx.create(padded_service("a", 0)));
     let created = created.await.unwrap();
     // Together these exceed one entry, so the second starts a new one.
     for (id, padding) in [("b", 1000 << 10), ("c", 700 << 10)] {
-        let large = batch.update::<_, StoreError>(|tx| tx.create(padded(id, padding)));
+        let large = batch.update::<_, StoreError>(|tx| tx.create(padded_service(id, padding)));
         large.await.unwrap();
     }
     assert_eq!(store.proposer().history().len(), 1);
@@ -88,40 +89,44 @@ async fn each_batch_entry_gets_a_new_version() {
 #[tokio::test]
 async fn request_size_limit_is_enforced() {
     let store = TestStore::new();
-    let update =
-        |padding| store.update::<_, StoreError>(move |tx| tx.create(padded("large", padding)));
+    let update = |padding| {
+        store.update::<_, StoreError>(move |tx| tx.create(padded_service("large", padding)))
+    };
     // Measure the encoding overhead.
     let small = update(1 << 20).await.unwrap();
     let (_, data) = store.proposer().history().pop().unwrap();
-    let rest = data.len() - (1 << 20);
+    let overhead = data.len() - (1 << 20);
     let deleted: Result<(), StoreError> = store.update(|tx| tx.delete::<Service>("large")).await;
     deleted.unwrap();
     assert!(small.meta.is_some());
 
     let mut events = store.watch(&[Interest::All]);
     // Timestamps vary in encoded length, so probe a range around the limit.
-    let (mut passed, mut refused) = (0, 0);
-    for padding in MAX_REQUEST_BYTES - rest - 16..MAX_REQUEST_BYTES - rest + 17 {
+    let (mut largest_accepted, mut rejections) = (0, 0);
+    for padding in MAX_REQUEST_BYTES - overhead - 16..MAX_REQUEST_BYTES - overhead + 17 {
         match update(padding).await {
             Ok(_) => {
                 let (_, data) = store.proposer().history().pop().unwrap();
                 assert!(data.len() <= MAX_REQUEST_BYTES);
-                passed = passed.max(data.len());
+                largest_accepted = largest_accepted.max(data.len());
                 let deleted: Result<(), StoreError> =
                     store.update(|tx| tx.delete::<Service>("large")).await;
                 deleted.unwrap();
-                assert_eq!(groups(&mut events).len(), 2);
+                assert_eq!(drain_events(&mut events).len(), 2);
             }
             Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
-                refused += 1;
+                rejections += 1;
                 assert_eq!(store.len(Table::Service), 0);
                 assert!(events.try_recv().unwrap().is_none());
             }
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(passed >= MAX_REQUEST_BYTES - 2, "{passed} bytes passed");
-    assert!(refused >= 8, "{refused} were refused");
+    assert!(
+        largest_accepted >= MAX_REQUEST_BYTES - 2,
+        "{largest_accepted} bytes passed"
+    );
+    assert!(rejections >= 8, "{rejections} were refused");
 }
 
 #[test]
@@ -157,11 +162,11 @@ async fn committed_parts_survive_a_later_failure() {
     }
     drop(batch);
     assert_eq!(store.len(Table::Task), 200);
-    assert_eq!(groups(&mut events), [(3, 200)]);
+    assert_eq!(drain_events(&mut events), [(3, 200)]);
     // The writer lock is free and the dropped part is never written.
     create(&store, task("after", "s", 1)).await;
     assert_eq!(store.len(Table::Task), 201);
-    assert_eq!(groups(&mut events), [(6, 1)]);
+    assert_eq!(drain_events(&mut events), [(6, 1)]);
 }
 
 #[tokio::test]
@@ -175,10 +180,9 @@ async fn failed_batch_call_is_rolled_back() {
     let failed = batch
         .update::<(), StoreError>(|tx| {
             tx.create(service("b", "b"))?;
-            let renamed = Arc::unwrap_or_clone(tx.create(service("c", "c"))?);
+            tx.create(service("c", "c"))?;
             assert!(tx.get::<Service>("b")?.is_some());
             tx.delete::<Service>("a")?;
-            drop(renamed);
             Err(StoreError::NoKind)
         })
         .await;
@@ -251,7 +255,7 @@ async fn idle_batch_does_not_delay_other_writers() {
 #[tokio::test]
 async fn batch_fails_with_the_transactions_it_depends_on() {
     let store = TestStore::new();
-    let pending = held_create(&store, service("a", "web")).await;
+    let pending = start_uncommitted_create(&store, service("a", "web")).await;
     let mut batch = store.batch();
     let changed = batch.update::<_, StoreError>(|tx| {
         let service = tx.get::<Service>("a")?.ok_or(StoreError::NotExist)?;

@@ -77,11 +77,11 @@ async fn any_modified_byte_is_detected() {
         create(&store, service("a", "name-a")).await;
         row(&store, "a").len()
     };
-    for at in (0..bytes).step_by((bytes / scaled(100) as usize).max(1)) {
+    for offset in (0..bytes).step_by((bytes / scaled(100) as usize).max(1)) {
         let store = corrupted_store(|store| {
             let mut sealed = row(store, "a");
-            let at = at.min(sealed.len() - 1);
-            sealed[at] ^= 0x10;
+            let offset = offset.min(sealed.len() - 1);
+            sealed[offset] ^= 0x10;
             put_row(store, "a", &sealed);
         })
         .await;
@@ -90,9 +90,9 @@ async fn any_modified_byte_is_detected() {
 }
 
 /// A key file in memory.
-struct Keys(DekRing);
+struct MemoryKeys(DekRing);
 
-impl KeyHolder for Keys {
+impl KeyHolder for MemoryKeys {
     fn begin(&self) -> Result<DekRing, RotationError> {
         Ok(self.0.clone())
     }
@@ -121,12 +121,15 @@ async fn key_rotation_reports_and_skips_corrupt_rows() {
     .await;
     let new = Dek::generate().unwrap();
     let both = DekRing::new(new, vec![ring().current().clone()]);
-    let done = rotate(&Keys(both), &store, &NoLog, &mut |_| {
+    let progress = rotate(&MemoryKeys(both), &store, &NoLog, &mut |_| {
         ControlFlow::Continue(())
     });
-    let done = done.unwrap();
-    assert_eq!(done.corrupt, 1);
-    assert!(done.corrupt_objects[0].contains("service b"), "{done:?}");
+    let progress = progress.unwrap();
+    assert_eq!(progress.corrupt, 1);
+    assert!(
+        progress.corrupt_objects[0].contains("service b"),
+        "{progress:?}"
+    );
     for id in ["a", "c"] {
         assert!(store.view(|tx| tx.get::<Service>(id)).unwrap().is_some());
     }

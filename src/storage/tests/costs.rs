@@ -9,7 +9,7 @@ use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Table};
 
 /// Returns the size of the database's WAL files.
-fn written_bytes(database: &Path) -> u64 {
+fn wal_bytes(database: &Path) -> u64 {
     let files = std::fs::read_dir(database).unwrap().flatten();
     let logs = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
     logs.map(|file| file.metadata().unwrap().len()).sum()
@@ -35,10 +35,7 @@ async fn status_change_is_small() {
     for number in 0..TASKS {
         create(&store, small_task(number)).await;
     }
-    let (before, proposed) = (
-        written_bytes(store.path()),
-        store.proposer().history().len(),
-    );
+    let (before, proposed) = (wal_bytes(store.path()), store.proposer().history().len());
     for change in 0..CHANGES {
         for number in 0..TASKS {
             let id = small_task(number).id;
@@ -56,15 +53,18 @@ async fn status_change_is_small() {
         }
     }
     let changes = TASKS * CHANGES;
-    let tables = (written_bytes(store.path()) - before) / changes;
+    let db_bytes = (wal_bytes(store.path()) - before) / changes;
     let history = store.proposer().history();
     let sealed = history[proposed..].iter().map(|(_, data)| {
         let sealed = store.db().sealer().seal(&[b"entry"], b"", data);
         sealed.unwrap().len() as u64
     });
-    let log = sealed.sum::<u64>() / changes;
-    println!("{tables} bytes to the tables and {log} to the log for each change");
-    assert!(tables < 1024 && log < 1024, "{tables}, {log}");
+    let log_bytes = sealed.sum::<u64>() / changes;
+    println!("{db_bytes} bytes to the tables and {log_bytes} to the log for each change");
+    assert!(
+        db_bytes < 1024 && log_bytes < 1024,
+        "{db_bytes}, {log_bytes}"
+    );
 }
 
 /// Deleted objects leave no row, index entry, record or cache entry.
@@ -78,8 +78,8 @@ async fn deleted_objects_use_no_space() {
             let name = format!("service-{cycle}-{number}");
             let mut labelled = service(&id, &name);
             let spec = labelled.spec.get_or_insert_default();
-            let described = spec.annotations.get_or_insert_default();
-            described.indices = vec![IndexEntry {
+            let service_annotations = spec.annotations.get_or_insert_default();
+            service_annotations.indices = vec![IndexEntry {
                 key: "team".into(),
                 val: name.clone(),
             }];
@@ -134,8 +134,12 @@ async fn deleted_objects_use_no_space() {
             ColumnFamily::Uniq,
             ColumnFamily::Idx,
         ] {
-            let left = view.all_rows(family).unwrap().next_row().unwrap().is_some();
-            assert!(!left, "{} holds something in cycle {cycle}", family.name());
+            let has_rows = view.all_rows(family).unwrap().next_row().unwrap().is_some();
+            assert!(
+                !has_rows,
+                "{} holds something in cycle {cycle}",
+                family.name()
+            );
         }
     }
 }

@@ -38,15 +38,15 @@ impl Model {
             panic!("another table");
         };
         let name = Model::name(&service);
-        let taken = self
+        let name_taken = self
             .0
             .values()
             .any(|other| other.id != service.id && Model::name(other) == name);
-        let known = self.0.contains_key(&service.id);
+        let exists = self.0.contains_key(&service.id);
         match kind {
-            StoreActionKind::StoreActionCreate if known || taken => return false,
-            StoreActionKind::StoreActionUpdate if !known || taken => return false,
-            StoreActionKind::StoreActionRemove if !known => return false,
+            StoreActionKind::StoreActionCreate if exists || name_taken => return false,
+            StoreActionKind::StoreActionUpdate if !exists || name_taken => return false,
+            StoreActionKind::StoreActionRemove if !exists => return false,
             StoreActionKind::StoreActionRemove => drop(self.0.remove(&service.id)),
             _ => drop(self.0.insert(service.id.clone(), service)),
         }
@@ -97,12 +97,12 @@ fn transaction(
                     version: Some(Version { index: u64::MAX }),
                     ..stored.meta.unwrap_or_default()
                 });
-                let refused = tx.update(object);
-                let wrong = [
-                    matches!(refused, Err(StoreError::SequenceConflict { .. })),
-                    matches!(refused, Err(StoreError::NameConflict)),
+                let result = tx.update(object);
+                let expected_errors = [
+                    matches!(result, Err(StoreError::SequenceConflict { .. })),
+                    matches!(result, Err(StoreError::NameConflict)),
                 ];
-                assert!(wrong.contains(&true));
+                assert!(expected_errors.contains(&true));
                 Ok(())
             }
             (7, _) => {
@@ -147,9 +147,12 @@ async fn writer(store: Store, seed: u64, number: u64, transactions: u64) -> Outc
             let outcome = batch.update(|tx| transaction(tx, &mut random, &tag)).await;
             parts.push((tag, outcome));
         }
-        let end = batch.commit().await;
+        let commit_result = batch.commit().await;
         for (tag, outcome) in parts {
-            outcomes.push((tag, outcome.and_then(|wrote| end.clone().map(|()| wrote))));
+            outcomes.push((
+                tag,
+                outcome.and_then(|wrote| commit_result.clone().map(|()| wrote)),
+            ));
         }
     }
     outcomes
@@ -183,8 +186,8 @@ async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
         _ => {
             let lost = store.lose_leadership();
             // The next leader has some prefix of what was lost, and may add an entry of its own.
-            let kept = random.random_range(0..=lost.len());
-            let mut entries: Vec<CommittedEntry> = lost.into_iter().take(kept).collect();
+            let surviving_count = random.random_range(0..=lost.len());
+            let mut entries: Vec<CommittedEntry> = lost.into_iter().take(surviving_count).collect();
             let next = store
                 .applied()
                 .max(entries.last().map_or(0, |last| last.index))
@@ -205,7 +208,7 @@ async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
     }
 }
 
-async fn round(seed: u64, transactions: u64) {
+async fn run_seed(seed: u64, transactions: u64) {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let mut random = StdRng::seed_from_u64(seed);
@@ -224,19 +227,24 @@ async fn round(seed: u64, transactions: u64) {
 
     // The log is the serial order.
     let mut model = Model::default();
-    let mut effective = Vec::new();
-    let mut written = HashSet::new();
-    let mut stamps: BTreeMap<String, u64> = BTreeMap::new();
+    let mut applied_indexes = Vec::new();
+    let mut written_tags = HashSet::new();
+    let mut versions: BTreeMap<String, u64> = BTreeMap::new();
     for (index, data) in store.proposer().history() {
         if model.apply(&data) {
-            effective.push(index);
-            written.extend(tags(&data));
+            applied_indexes.push(index);
+            written_tags.extend(tags(&data));
             for object in model.0.values() {
-                let stamp = object.meta().version().index;
-                assert!(stamp < index, "seed {seed}: version exceeds entry index");
-                let before = stamps.insert(object.id.clone(), stamp).unwrap_or(0);
+                let object_version = object.meta().version().index;
                 assert!(
-                    before <= stamp || stamp == 0,
+                    object_version < index,
+                    "seed {seed}: version exceeds entry index"
+                );
+                let before = versions
+                    .insert(object.id.clone(), object_version)
+                    .unwrap_or(0);
+                assert!(
+                    before <= object_version || object_version == 0,
                     "seed {seed}: version decreased"
                 );
             }
@@ -256,13 +264,16 @@ async fn round(seed: u64, transactions: u64) {
     while let Some(batch) = events.try_recv().unwrap() {
         delivered.push(batch.index);
     }
-    assert_eq!(delivered, effective, "seed {seed}");
+    assert_eq!(delivered, applied_indexes, "seed {seed}");
     for (tag, outcome) in outcomes {
         match outcome {
             // After leadership loss the outcome is unknown; any other error must leave no trace.
             Err(StoreError::Propose(ProposeError::LostLeadership)) | Ok(false) => {}
-            Ok(true) => assert!(written.contains(&tag), "seed {seed}: {tag} is lost"),
-            Err(_) => assert!(!written.contains(&tag), "seed {seed}: {tag} was refused"),
+            Ok(true) => assert!(written_tags.contains(&tag), "seed {seed}: {tag} is lost"),
+            Err(_) => assert!(
+                !written_tags.contains(&tag),
+                "seed {seed}: {tag} was refused"
+            ),
         }
     }
 }
@@ -270,6 +281,6 @@ async fn round(seed: u64, transactions: u64) {
 #[tokio::test]
 async fn random_transactions_agree_with_a_plain_map() {
     for seed in 0..scaled(200) {
-        round(seed, 40).await;
+        run_seed(seed, 40).await;
     }
 }

@@ -10,7 +10,7 @@ fn name(name: &str) -> By {
     By::Name(name.into())
 }
 
-fn attach(network: &str) -> Vec<NetworkAttachmentConfig> {
+fn attachments(network: &str) -> Vec<NetworkAttachmentConfig> {
     vec![NetworkAttachmentConfig {
         target: network.into(),
         ..Default::default()
@@ -55,19 +55,19 @@ async fn selectors_of_other_tables_are_rejected() {
 async fn service_networks_are_indexed_only_without_task_networks() {
     let store = TestStore::new();
     let mut web = service("s", "web");
-    web.spec.as_mut().unwrap().networks = attach("N");
+    web.spec.as_mut().unwrap().networks = attachments("N");
     let stored = create(&store, web).await;
-    let using = |network: &str| ids::<Service>(&store, By::ReferencedNetwork(network.into()));
-    assert_eq!(using("N"), ["s"]);
+    let by_network = |network: &str| ids::<Service>(&store, By::ReferencedNetwork(network.into()));
+    assert_eq!(by_network("N"), ["s"]);
     let mut moved = (*stored).clone();
     moved.spec.as_mut().unwrap().task = Some(TaskSpec {
-        networks: attach("M"),
+        networks: attachments("M"),
         ..Default::default()
     });
     let moved = store.update::<_, StoreError>(|tx| tx.update(moved)).await;
     moved.unwrap();
-    assert_eq!(using("N"), [""; 0]);
-    assert_eq!(using("M"), ["s"]);
+    assert_eq!(by_network("N"), [""; 0]);
+    assert_eq!(by_network("M"), ["s"]);
 }
 
 #[tokio::test]
@@ -114,13 +114,13 @@ async fn slot_and_service_selectors_match_exactly() {
         let service_id = service.to_owned();
         ids::<Task>(&store, By::Slot { service_id, slot })
     };
-    let of = |service: &str| ids::<Task>(&store, By::ServiceId(service.into()));
+    let by_service = |service: &str| ids::<Task>(&store, By::ServiceId(service.into()));
     assert_eq!(slot("svc", 1), ["1"]);
     assert_eq!(slot("svc", 10), ["2"]);
     assert_eq!(slot("svc", 0), ["3"]);
-    assert_eq!(of("a"), ["4"]);
-    assert_eq!(of("ab"), ["5"]);
-    assert_eq!(of("svc"), ["1", "2", "3"]);
+    assert_eq!(by_service("a"), ["4"]);
+    assert_eq!(by_service("ab"), ["5"]);
+    assert_eq!(by_service("svc"), ["1", "2", "3"]);
     assert_eq!(ids::<Task>(&store, By::NodeId(String::new())).len(), 5);
 }
 

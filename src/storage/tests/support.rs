@@ -95,7 +95,7 @@ pub fn entry(
 }
 
 /// Holds the proposer and starts creating a service. Returns once it is proposed.
-pub async fn held_create(
+pub async fn start_uncommitted_create(
     store: &TestStore,
     new: Service,
 ) -> JoinHandle<Result<Arc<Service>, StoreError>> {

@@ -36,31 +36,31 @@ async fn stale_version_is_rejected() {
 #[tokio::test]
 async fn supplied_creation_time_is_kept() {
     let store = TestStore::new();
-    let since = prost_types::Timestamp {
+    let old_time = prost_types::Timestamp {
         seconds: 1_000_000_000,
         nanos: 7,
     };
-    let given = Service {
+    let input = Service {
         meta: Some(Meta {
             version: Some(Version { index: 99 }),
-            created_at: Some(since),
-            updated_at: Some(since),
+            created_at: Some(old_time),
+            updated_at: Some(old_time),
         }),
         ..service("a", "web")
     };
-    let created = create(&store, given).await;
+    let created = create(&store, input).await;
     let first = created.meta.unwrap();
-    assert_eq!(first.created_at, Some(since));
-    assert!(first.updated_at.unwrap().seconds > since.seconds);
+    assert_eq!(first.created_at, Some(old_time));
+    assert!(first.updated_at.unwrap().seconds > old_time.seconds);
     assert_ne!(first.version, Some(Version { index: 99 }));
     // An update without a creation time keeps the stored one.
     let mut cleared = (*created).clone();
     let meta = cleared.meta.as_mut().unwrap();
-    (meta.created_at, meta.updated_at) = (None, Some(since));
+    (meta.created_at, meta.updated_at) = (None, Some(old_time));
     let update = store.update::<_, StoreError>(|tx| tx.update(cleared));
     let second = update.await.unwrap().meta.unwrap();
-    assert_eq!(second.created_at, Some(since));
-    assert!(second.updated_at.unwrap().seconds > since.seconds);
+    assert_eq!(second.created_at, Some(old_time));
+    assert!(second.updated_at.unwrap().seconds > old_time.seconds);
     assert!(second.version.unwrap().index > first.version.unwrap().index);
 }
 
@@ -83,7 +83,7 @@ async fn failing_closure_leaves_nothing() {
 #[tokio::test]
 async fn transaction_sees_uncommitted_predecessor() {
     let store = TestStore::new();
-    let create = held_create(&store, service("a", "web")).await;
+    let create = start_uncommitted_create(&store, service("a", "web")).await;
     let change = tokio::spawn({
         let store = store.store();
         async move {
@@ -113,39 +113,46 @@ async fn read_only_results_wait_for_pending_transactions() {
     async fn conflict_and_read(
         store: &TestStore,
     ) -> (Result<(), StoreError>, Result<bool, StoreError>) {
-        let again = store.update::<_, StoreError>(|tx| tx.create(service("a", "web")).map(drop));
+        let duplicate =
+            store.update::<_, StoreError>(|tx| tx.create(service("a", "web")).map(drop));
         let read = store.update::<_, StoreError>(|tx| Ok(tx.get::<Service>("a")?.is_some()));
-        tokio::join!(again, read)
+        tokio::join!(duplicate, read)
     }
     let store = TestStore::new();
-    let create = held_create(&store, service("a", "web")).await;
-    let released = async {
+    let create = start_uncommitted_create(&store, service("a", "web")).await;
+    let release = async {
         assert_eq!(store.len(Table::Service), 0);
         store.release();
     };
     // Poll the transactions before releasing.
-    let ((again, read), ()) = tokio::join!(biased; conflict_and_read(&store), released);
+    let ((duplicate, read), ()) = tokio::join!(biased; conflict_and_read(&store), release);
     create.await.unwrap().unwrap();
-    assert!(matches!(again, Err(StoreError::NameConflict)), "{again:?}");
+    assert!(
+        matches!(duplicate, Err(StoreError::NameConflict)),
+        "{duplicate:?}"
+    );
     assert!(read.unwrap());
     assert_eq!(store.len(Table::Service), 1);
 
-    let create = held_create(&store, service("b", "db")).await;
-    let again = async {
-        let again = store.update::<_, StoreError>(|tx| tx.create(service("b", "db")).map(drop));
-        again.await
+    let create = start_uncommitted_create(&store, service("b", "db")).await;
+    let duplicate = async {
+        let duplicate = store.update::<_, StoreError>(|tx| tx.create(service("b", "db")).map(drop));
+        duplicate.await
     };
-    let lost = async {
+    let lose_leadership = async {
         store.lose_leadership();
     };
-    let (again, ()) = tokio::join!(biased; again, lost);
+    let (duplicate, ()) = tokio::join!(biased; duplicate, lose_leadership);
     let propose_error = |error: &StoreError| match error {
         StoreError::Propose(error) => error.clone(),
         error => panic!("{error}"),
     };
     let created = create.await.unwrap().unwrap_err();
     assert_eq!(propose_error(&created), ProposeError::LostLeadership);
-    assert_eq!(propose_error(&again.unwrap_err()), ProposeError::NotLeader);
+    assert_eq!(
+        propose_error(&duplicate.unwrap_err()),
+        ProposeError::NotLeader
+    );
 }
 
 #[tokio::test]
@@ -167,24 +174,24 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     drop(db);
     let store = store.reopen();
 
-    let waiting = held_create(&store, service("a", "web")).await;
+    let pending_create = start_uncommitted_create(&store, service("a", "web")).await;
     let mut entries = store.proposer().take_waiting();
-    let own = entries[0].clone();
+    let local_entry = entries[0].clone();
     let corrupt = Target::Service(service("corrupt", "corrupt"));
-    entries.push(entry(own.index + 1, [(REMOVE, corrupt)]));
+    entries.push(entry(local_entry.index + 1, [(REMOVE, corrupt)]));
     assert!(matches!(store.apply(entries), Err(StoreError::Disk(_))));
     assert_eq!(store.pending().0, 1);
     store.end_term(ProposeError::DiskFull("full".into()));
     assert!(matches!(
-        waiting.await.unwrap(),
+        pending_create.await.unwrap(),
         Err(StoreError::Propose(ProposeError::DiskFull(_)))
     ));
     assert_eq!(store.view(|tx| tx.get::<Service>("a")).unwrap(), None);
 
-    store.apply(vec![own]).unwrap();
+    store.apply(vec![local_entry]).unwrap();
     store.release();
     store.lead(3);
-    let renamed = store
+    let updated = store
         .update::<_, StoreError>(|tx| {
             let stored = tx.get::<Service>("a")?.ok_or(StoreError::NotExist)?;
             tx.update((*stored).clone())
@@ -193,7 +200,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
         .unwrap();
     assert_eq!(
         store.view(|tx| tx.get::<Service>("a")).unwrap(),
-        Some(renamed)
+        Some(updated)
     );
     assert_eq!(store.pending().0, 0);
 }

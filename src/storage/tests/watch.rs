@@ -1,4 +1,4 @@
-//! Live, resumed and lagging subscriptions.
+//! Live, resumed and lagging subscriptions. The test store advances its index by 3 per transaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,8 +77,8 @@ async fn view_plus_events_equals_final_state() {
         .into_iter()
         .map(|task| (task.id.clone(), task))
         .collect();
-    for ((viewed, mut state), mut events) in subscribers {
-        let mut last = viewed;
+    for ((view_index, mut state), mut events) in subscribers {
+        let mut last = view_index;
         while let Some(batch) = events.try_recv().unwrap() {
             assert!(batch.index > last, "{} after {last}", batch.index);
             last = batch.index;
@@ -108,31 +108,31 @@ async fn resumed_watch_replays_then_goes_live() {
     }
     let nodes = [Interest::Table(Table::Node)];
     let services = [Interest::Table(Table::Service)];
-    let mut late_nodes = store.watch_from(10, &nodes).await.unwrap();
-    let mut late_services = store.watch_from(13, &services).await.unwrap();
+    let mut node_events = store.watch_from(10, &nodes).await.unwrap();
+    let mut service_events = store.watch_from(13, &services).await.unwrap();
     let ids = |id: &str| vec![id.to_owned()];
-    let mut next = summarize(&late_nodes.recv().await.unwrap());
+    let mut next = summarize(&node_events.recv().await.unwrap());
     assert_eq!(next, (12, ids("id3")));
-    next = summarize(&late_nodes.recv().await.unwrap());
+    next = summarize(&node_events.recv().await.unwrap());
     assert_eq!(next, (15, ids("id4")));
-    next = summarize(&late_services.recv().await.unwrap());
+    next = summarize(&service_events.recv().await.unwrap());
     assert_eq!(next, (15, ids("id4")));
 
     create_pair(&store, 5).await;
-    next = summarize(&late_nodes.recv().await.unwrap());
+    next = summarize(&node_events.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
-    assert!(late_nodes.is_live());
-    next = summarize(&late_services.recv().await.unwrap());
+    assert!(node_events.is_live());
+    next = summarize(&service_events.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
 
     // The current version is valid even if the log is fully compacted.
     store.proposer().compact(18);
-    let mut now = store.watch_from(18, &nodes).await.unwrap();
+    let mut current_events = store.watch_from(18, &nodes).await.unwrap();
     create_pair(&store, 6).await;
-    next = summarize(&now.recv().await.unwrap());
+    next = summarize(&current_events.recv().await.unwrap());
     assert_eq!(next, (21, ids("id6")));
 
-    let failure = |version| {
+    let resume_error = |version| {
         let store = store.store();
         async move {
             match store.watch_from(version, &[Interest::All]).await {
@@ -142,11 +142,14 @@ async fn resumed_watch_replays_then_goes_live() {
             }
         }
     };
-    assert!(matches!(failure(5000).await, HistoryError::OutOfBounds));
-    assert!(matches!(failure(17).await, HistoryError::Compacted));
-    let alone = TestStore::without_proposer();
     assert!(matches!(
-        alone.watch_from(0, &[Interest::All]).await,
+        resume_error(5000).await,
+        HistoryError::OutOfBounds
+    ));
+    assert!(matches!(resume_error(17).await, HistoryError::Compacted));
+    let unversioned = TestStore::without_proposer();
+    assert!(matches!(
+        unversioned.watch_from(0, &[Interest::All]).await,
         Err(ResumeError::History(HistoryError::NoVersioning))
     ));
 }
@@ -163,12 +166,12 @@ async fn replay_contains_only_effective_changes() {
         .unwrap();
     let removed: Result<(), StoreError> = store.update(|tx| tx.delete::<Service>("a")).await;
     removed.unwrap();
-    let clash = held_create(&store, service("b", "two")).await;
+    let pending_create = start_uncommitted_create(&store, service("b", "two")).await;
     let mut late = store.lose_leadership();
-    assert!(clash.await.unwrap().is_err());
+    assert!(pending_create.await.unwrap().is_err());
     // Another service takes the name before the entry commits.
-    let taken = store_action::Target::Service(service("c", "TWO"));
-    store.apply(vec![entry(10, [(CREATE, taken)])]).unwrap();
+    let same_name = store_action::Target::Service(service("c", "TWO"));
+    store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
     late[0].index = 12;
     store.proposer().record(late.clone());
     store.apply(late).unwrap();
@@ -212,9 +215,9 @@ async fn long_history_is_replayed_without_gap() {
 #[tokio::test]
 async fn only_the_slow_subscriber_lags() {
     let store = TestStore::new();
-    let mut idle = store.watch(&[Interest::All]);
-    let mut other = store.watch(&[Interest::Table(Table::Task)]);
-    let mut elsewhere = store.watch(&[Interest::Table(Table::Node)]);
+    let mut never_read = store.watch(&[Interest::All]);
+    let mut task_events = store.watch(&[Interest::Table(Table::Task)]);
+    let mut node_events = store.watch(&[Interest::Table(Table::Node)]);
     let transactions = QUEUE_CHANGES_MAX / 100 + 1;
     for number in 0..transactions {
         let written: Result<(), StoreError> = store
@@ -226,13 +229,19 @@ async fn only_the_slow_subscriber_lags() {
             })
             .await;
         written.unwrap();
-        assert_eq!(other.recv().await.unwrap().changes.len(), 100);
+        assert_eq!(task_events.recv().await.unwrap().changes.len(), 100);
     }
     let overflow = transactions as u64 * 3;
-    assert_eq!(idle.recv().await.unwrap_err(), RecvError::Lagged(overflow));
-    assert_eq!(idle.recv().await.unwrap_err(), RecvError::Lagged(overflow));
-    assert!(elsewhere.try_recv().unwrap().is_none());
-    let arrived = create(&store, node("n", "host")).await;
-    let batch = elsewhere.recv().await.unwrap();
-    assert_eq!(batch.changes[0].get::<Node>(), Some(&Arc::clone(&arrived)));
+    assert_eq!(
+        never_read.recv().await.unwrap_err(),
+        RecvError::Lagged(overflow)
+    );
+    assert_eq!(
+        never_read.recv().await.unwrap_err(),
+        RecvError::Lagged(overflow)
+    );
+    assert!(node_events.try_recv().unwrap().is_none());
+    let new_node = create(&store, node("n", "host")).await;
+    let batch = node_events.recv().await.unwrap();
+    assert_eq!(batch.changes[0].get::<Node>(), Some(&Arc::clone(&new_node)));
 }

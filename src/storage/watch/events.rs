@@ -42,15 +42,17 @@ impl Change {
 
     /// Returns true if the change matches any of `interests`.
     pub fn matches(&self, interests: &[Interest]) -> bool {
-        let own = Interest::of_change(self);
-        own.iter().any(|interest| interests.contains(interest))
+        let matched_interests = Interest::of_change(self);
+        matched_interests
+            .iter()
+            .any(|interest| interests.contains(interest))
     }
 }
 
 /// The matching changes of one committed entry, in transaction order.
 #[derive(Debug, Clone)]
 pub struct EventBatch {
-    /// Index of the log entry (of the snapshot after a restore).
+    /// The index of the log entry, or of the installed snapshot.
     pub index: u64,
     pub changes: Vec<Arc<Change>>,
 }
@@ -103,16 +105,16 @@ struct Queue {
     changes: usize,
     /// Batches up to this index are dropped, because the subscriber's view includes them.
     skip_through: u64,
-    end: Option<RecvError>,
+    close_reason: Option<RecvError>,
     waker: Option<Waker>,
 }
 
 impl Queue {
     /// Ends the subscription and discards queued batches.
-    fn end(&mut self, reason: RecvError) {
+    fn close(&mut self, reason: RecvError) {
         self.batches = VecDeque::new();
         self.changes = 0;
-        self.end = Some(reason);
+        self.close_reason = Some(reason);
         self.wake();
     }
 
@@ -127,7 +129,7 @@ type SharedQueue = Arc<Mutex<Queue>>;
 
 /// All subscriptions of a store.
 pub(crate) struct Registry {
-    next: AtomicU64,
+    next_subscriber_id: AtomicU64,
     subscribers: Mutex<Subscribers>,
 }
 
@@ -216,19 +218,19 @@ fn remove<K: Eq + Hash>(map: &mut HashMap<K, SubscriberIds>, key: &K, subscriber
 impl Registry {
     pub fn new() -> Arc<Registry> {
         Arc::new(Registry {
-            next: AtomicU64::new(0),
+            next_subscriber_id: AtomicU64::new(0),
             subscribers: Mutex::default(),
         })
     }
 
     /// Subscribes to changes published from now on.
     pub fn subscribe(self: &Arc<Self>, interests: &[Interest]) -> Subscription {
-        let subscriber_id = self.next.fetch_add(1, Ordering::Relaxed);
+        let subscriber_id = self.next_subscriber_id.fetch_add(1, Ordering::Relaxed);
         let queue = SharedQueue::default();
         let interests = interests.to_vec();
         let mut subscribers = self.subscribers.lock();
         if subscribers.closed {
-            queue.lock().end(RecvError::Closed);
+            queue.lock().close(RecvError::Closed);
         } else {
             subscribers.queues.insert(subscriber_id, queue.clone());
             for interest in &interests {
@@ -273,7 +275,7 @@ impl Registry {
             }
             // A single entry always fits, since proposals are bounded in size.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
-                queue.end(RecvError::Lagged(index));
+                queue.close(RecvError::Lagged(index));
                 subscribers.queues.remove(&subscriber_id);
                 continue;
             }
@@ -284,9 +286,9 @@ impl Registry {
     }
 
     /// Ends all subscriptions as lagged, forcing them to resynchronize.
-    pub fn lose_track(&self, index: u64) {
+    pub fn force_resync(&self, index: u64) {
         for (_, queue) in self.subscribers.lock().queues.drain() {
-            queue.lock().end(RecvError::Lagged(index));
+            queue.lock().close(RecvError::Lagged(index));
         }
     }
 
@@ -296,7 +298,7 @@ impl Registry {
         subscribers.closed = true;
         subscribers.by_interest = ByInterest::default();
         for (_, queue) in subscribers.queues.drain() {
-            queue.lock().end(RecvError::Closed);
+            queue.lock().close(RecvError::Closed);
         }
     }
 
@@ -322,7 +324,7 @@ impl Subscription {
     pub async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         poll_fn(|context| {
             let mut queue = self.queue.lock();
-            match take(&mut queue) {
+            match pop_batch(&mut queue) {
                 Ok(Some(batch)) => Poll::Ready(Ok(batch)),
                 Err(error) => Poll::Ready(Err(error)),
                 Ok(None) => {
@@ -336,7 +338,7 @@ impl Subscription {
 
     /// Returns the next batch if one is queued.
     pub fn try_recv(&mut self) -> Result<Option<EventBatch>, RecvError> {
-        take(&mut self.queue.lock())
+        pop_batch(&mut self.queue.lock())
     }
 
     /// Discards current and future batches up to and including `index`.
@@ -359,12 +361,12 @@ impl Drop for Subscription {
     }
 }
 
-fn take(queue: &mut Queue) -> Result<Option<EventBatch>, RecvError> {
+fn pop_batch(queue: &mut Queue) -> Result<Option<EventBatch>, RecvError> {
     match queue.batches.pop_front() {
         Some(batch) => {
             queue.changes -= batch.changes.len();
             Ok(Some(batch))
         }
-        None => queue.end.map_or(Ok(None), Err),
+        None => queue.close_reason.map_or(Ok(None), Err),
     }
 }

@@ -378,7 +378,7 @@ impl Shared {
     ) -> Result<CompletedBackup, BackupError> {
         let parts = &self.parts;
         let failed = |error| BackupError::Io {
-            attempt: "remove",
+            operation: "remove",
             path: staging.to_owned(),
             error,
         };

@@ -18,7 +18,7 @@ use crate::storage::backup::{
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
-use crate::storage::recovery::{RaftStoreOptions, ReadOnlyEngines};
+use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, files};
 
@@ -50,8 +50,8 @@ pub fn back_up_stopped(
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
     require_outside(dir, plan.directory)?;
-    let engines = ReadOnlyEngines::open(dir, ring, &RaftStoreOptions::default())
-        .map_err(BackupError::Open)?;
+    let engines =
+        ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default()).map_err(BackupError::Open)?;
     if let (Err(error), false) = (&engines.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
@@ -67,7 +67,7 @@ pub fn back_up_stopped(
     let removed = files::remove_directory(&staging);
     let done = result?;
     removed.map_err(|error| BackupError::Io {
-        attempt: "remove",
+        operation: "remove",
         path: staging,
         error,
     })?;
@@ -77,7 +77,7 @@ pub fn back_up_stopped(
 fn write_from(
     staging: &Path,
     dir: &StateDir,
-    engines: &ReadOnlyEngines,
+    engines: &ReadOnlyStores,
     ring: &DekRing,
     facts: &SourceInfo,
     plan: &StoppedPlan<'_>,
@@ -116,7 +116,7 @@ fn unusable(error: impl ToString) -> BackupFailure {
 
 fn source_info(
     dir: &StateDir,
-    engines: &ReadOnlyEngines,
+    engines: &ReadOnlyStores,
     plan: &StoppedPlan<'_>,
 ) -> Result<SourceInfo, BackupFailure> {
     if let Ok(log) = &engines.log
@@ -163,10 +163,10 @@ fn source_info(
 
 /// Copies the files of a database into a new directory.
 fn copy_files(source: &Path, target: &Path) -> Result<(), BackupError> {
-    let failed = |attempt, path: &Path| {
+    let failed = |operation, path: &Path| {
         let path = path.to_owned();
         move |error| BackupError::Io {
-            attempt,
+            operation,
             path,
             error,
         }

@@ -20,7 +20,6 @@ use super::Inspection;
 use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
 use crate::storage::log::{WatermarkFile, scan};
 use crate::storage::state_dir::StateDirError;
-use crate::storage::tables::object::Table;
 use crate::storage::tables::{records, rows};
 use crate::storage::{OpenError, StoreError, recovery};
 use table_file::CorruptRegion;
@@ -119,7 +118,7 @@ impl Verification {
         self.fault_count == 0
     }
 
-    fn fault(&mut self, part: Part, file: &Path, offset: Option<u64>, reason: impl ToString) {
+    fn add_fault(&mut self, part: Part, file: &Path, offset: Option<u64>, reason: impl ToString) {
         self.fault_count += 1;
         if self.faults.len() < LISTED_FAULTS_MAX {
             self.faults.push(Fault {
@@ -131,12 +130,12 @@ impl Verification {
         }
     }
 
-    fn corruption(&mut self, part: Part, file: &Path, corrupt: CorruptRegion) {
+    fn add_corruption(&mut self, part: Part, file: &Path, corrupt: CorruptRegion) {
         self.reported.insert((file.to_owned(), corrupt.offset));
-        self.fault(part, file, Some(corrupt.offset), corrupt.reason);
+        self.add_fault(part, file, Some(corrupt.offset), corrupt.reason);
     }
 
-    fn part(&mut self, part: Part, verified: u64, bytes: u64) {
+    fn add_part(&mut self, part: Part, verified: u64, bytes: u64) {
         self.parts.push(PartSummary {
             part,
             verified,
@@ -149,8 +148,8 @@ impl Inspection {
     /// Verifies everything below `raft/`. An error means that the directory itself cannot be read.
     pub fn verify(&self, on_progress: ProgressFn<'_>) -> Result<Verification, OpenError> {
         let mut report = Verification::default();
-        match recovery::without_log(self.dir()) {
-            Some(what) => report.notes.push(what.to_owned()),
+        match recovery::missing_log_reason(self.dir()) {
+            Some(reason) => report.notes.push(reason.to_owned()),
             None => self.verify_log(&mut report, on_progress)?,
         }
         let active = self.active_database()?;
@@ -162,13 +161,13 @@ impl Inspection {
         }
         match (db, self.database()) {
             (Some(db), _) => {
-                report.part(Part::Database, 1, 0);
+                report.add_part(Part::Database, 1, 0);
                 verify_rows(db, &mut report, on_progress);
             }
             (None, Err(error)) => {
-                report.part(Part::Database, 0, 0);
+                report.add_part(Part::Database, 0, 0);
                 let path = active.unwrap_or_else(|| self.dir().raft_db());
-                report.fault(Part::Database, &path, None, error);
+                report.add_fault(Part::Database, &path, None, error);
             }
             (None, Ok(())) => {}
         }
@@ -176,7 +175,7 @@ impl Inspection {
         if let Some(error) = self.startup_error()
             && report.is_clean()
         {
-            report.fault(Part::LogFiles, &self.dir().raft(), None, error);
+            report.add_fault(Part::LogFiles, &self.dir().raft(), None, error);
         }
         Ok(report)
     }
@@ -197,17 +196,17 @@ impl Inspection {
         };
         let walk = scan::walk(&dir, |done| progress(Part::LogFiles, done))
             .map_err(|error| StateDirError::read(&dir, error))?;
-        report.part(Part::LogFiles, walk.batches, walk.bytes);
+        report.add_part(Part::LogFiles, walk.batches, walk.bytes);
         for corruption in walk.corruptions {
             let location = corruption.location;
-            report.fault(
+            report.add_fault(
                 Part::LogFiles,
                 &location.file,
                 Some(location.offset),
                 corruption.reason,
             );
         }
-        for corruption in walk.unfinished {
+        for corruption in walk.torn_tails {
             report.notes.push(format!(
                 "{}, offset {}: {}; nothing readable follows, so this is a torn write",
                 corruption.location.file.display(),
@@ -224,29 +223,29 @@ impl Inspection {
                     bytes += entry.data.len() as u64;
                     progress(Part::LogEntries, bytes);
                 }
-                Err(error) => report.fault(Part::LogEntries, &dir, None, error),
+                Err(error) => report.add_fault(Part::LogEntries, &dir, None, error),
             }
             ControlFlow::Continue(())
         });
         if let Err(error) = read {
-            report.fault(Part::LogEntries, &dir, None, error);
+            report.add_fault(Part::LogEntries, &dir, None, error);
         }
-        report.part(Part::LogEntries, entries, bytes);
+        report.add_part(Part::LogEntries, entries, bytes);
         Ok(())
     }
 
     fn verify_watermark(&self, report: &mut Verification) {
         let path = self.dir().raft_mark();
         // An unclaimed log has no watermark. In other cases the startup check reports its absence.
-        match WatermarkFile::broken_slots(&path) {
+        match WatermarkFile::corrupt_slots(&path) {
             Ok(0) => {}
             Ok(1) => report.notes.push(format!(
                 "{}: one slot is corrupt; the other is valid",
                 path.display()
             )),
-            Ok(_) => report.fault(Part::LogFiles, &path, Some(0), "both slots are corrupt"),
+            Ok(_) => report.add_fault(Part::LogFiles, &path, Some(0), "both slots are corrupt"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => report.fault(Part::LogFiles, &path, None, error),
+            Err(error) => report.add_fault(Part::LogFiles, &path, None, error),
         }
     }
 
@@ -274,7 +273,7 @@ fn verify_database_files(
     verify_manifest(path, report)?;
     let (mut blocks, mut bytes) = (0, 0);
     let total_bytes = file_bytes(path, |name| name.ends_with(".sst"));
-    for file in files_of(path, "sst")? {
+    for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
             report.notes.push(format!(
                 "{}: a table file that is no longer in use",
@@ -283,13 +282,13 @@ fn verify_database_files(
             continue;
         }
         match table_file::verify(&file) {
-            Ok((verified, corrupt)) => {
-                blocks += verified;
-                for corrupt in corrupt {
-                    report.corruption(Part::TableFiles, &file, corrupt);
+            Ok(result) => {
+                blocks += result.intact_blocks;
+                for corrupt in result.corruptions {
+                    report.add_corruption(Part::TableFiles, &file, corrupt);
                 }
             }
-            Err(error) => report.fault(Part::TableFiles, &file, None, error),
+            Err(error) => report.add_fault(Part::TableFiles, &file, None, error),
         }
         bytes += fs::metadata(&file)?.len();
         on_progress(Progress {
@@ -298,7 +297,7 @@ fn verify_database_files(
             total_bytes,
         });
     }
-    report.part(Part::TableFiles, blocks, bytes);
+    report.add_part(Part::TableFiles, blocks, bytes);
     Ok(())
 }
 
@@ -307,18 +306,18 @@ fn verify_wals(
     report: &mut Verification,
     on_progress: ProgressFn<'_>,
 ) -> io::Result<()> {
-    let files = files_of(path, "log")?;
+    let files = files_with_extension(path, "log")?;
     let (mut records, mut bytes) = (0, 0);
     let total_bytes = file_bytes(path, |name| name.ends_with(".log"));
     for (position, file) in files.iter().enumerate() {
         let walk = record_file::walk(file)?;
         (records, bytes) = (records + walk.records, bytes + walk.bytes);
         for corrupt in walk.corruptions {
-            report.corruption(Part::WriteAheadLogs, file, corrupt);
+            report.add_corruption(Part::WriteAheadLogs, file, corrupt);
         }
-        match walk.end {
+        match walk.torn_tail {
             Some(corrupt) if position + 1 < files.len() => {
-                report.corruption(Part::WriteAheadLogs, file, corrupt);
+                report.add_corruption(Part::WriteAheadLogs, file, corrupt);
             }
             Some(corrupt) => report.notes.push(format!(
                 "{}, offset {}: {}; nothing readable follows, so this is a torn write that \
@@ -335,7 +334,7 @@ fn verify_wals(
             total_bytes,
         });
     }
-    report.part(Part::WriteAheadLogs, records, bytes);
+    report.add_part(Part::WriteAheadLogs, records, bytes);
     Ok(())
 }
 
@@ -345,7 +344,7 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
     let name = match fs::read_to_string(&current) {
         Ok(name) => name,
         Err(error) => {
-            report.fault(Part::Manifest, &current, None, error);
+            report.add_fault(Part::Manifest, &current, None, error);
             return Ok(());
         }
     };
@@ -354,18 +353,18 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     });
     if !is_name {
-        report.fault(Part::Manifest, &current, Some(0), "invalid manifest name");
+        report.add_fault(Part::Manifest, &current, Some(0), "invalid manifest name");
         return Ok(());
     }
     let manifest = path.join(name);
     match record_file::walk(&manifest) {
         Ok(walk) => {
-            report.part(Part::Manifest, walk.records, walk.bytes);
-            for corrupt in walk.corruptions.into_iter().chain(walk.end) {
-                report.corruption(Part::Manifest, &manifest, corrupt);
+            report.add_part(Part::Manifest, walk.records, walk.bytes);
+            for corrupt in walk.corruptions.into_iter().chain(walk.torn_tail) {
+                report.add_corruption(Part::Manifest, &manifest, corrupt);
             }
         }
-        Err(error) => report.fault(Part::Manifest, &manifest, None, error),
+        Err(error) => report.add_fault(Part::Manifest, &manifest, None, error),
     }
     Ok(())
 }
@@ -387,33 +386,39 @@ fn verify_rows(db: &Arc<Db>, report: &mut Verification, on_progress: ProgressFn<
             .filter(|file| families.contains(&file.family))
             .map(|file| file.bytes)
             .sum();
-        let mut reader = Reader {
+        let mut verifier = RowVerifier {
             part,
             verified: 0,
             corrupt: 0,
             bytes: 0,
             total_bytes,
-            seen: HashSet::new(),
+            reported_errors: HashSet::new(),
         };
         for family in families {
-            let starts = files
+            let file_start_keys = files
                 .iter()
                 .filter(|file| file.family == *family)
                 .map(|file| file.first_key.clone());
-            reader.family(&view, *family, starts.collect(), report, on_progress);
+            verifier.verify_family(
+                &view,
+                *family,
+                file_start_keys.collect(),
+                report,
+                on_progress,
+            );
         }
         if part == Part::Rows {
-            reader.count(&view, report);
+            verifier.check_row_count(&view, report);
         }
-        report.part(part, reader.verified, reader.bytes);
+        report.add_part(part, verifier.verified, verifier.bytes);
     }
-    if let Err(error) = local_records(&view) {
-        report.fault(Part::LocalRecords, db.path(), None, error);
+    if let Err(error) = verify_local_records(&view) {
+        report.add_fault(Part::LocalRecords, db.path(), None, error);
     }
 }
 
 /// A verifier for the rows of one part.
-struct Reader {
+struct RowVerifier {
     part: Part,
     verified: u64,
     /// Number of rows that were read but failed verification.
@@ -421,34 +426,34 @@ struct Reader {
     bytes: u64,
     total_bytes: u64,
     /// Errors already reported, since one corrupt block can be hit repeatedly.
-    seen: HashSet<String>,
+    reported_errors: HashSet<String>,
 }
 
-impl Reader {
+impl RowVerifier {
     /// Verifies a column family. After a corrupt block, resumes at the next block or, failing that,
-    /// at the next file's first key from `starts`.
-    fn family(
+    /// at the next file's first key from `file_start_keys`.
+    fn verify_family(
         &mut self,
         view: &View,
         family: ColumnFamily,
-        mut starts: Vec<Vec<u8>>,
+        mut file_start_keys: Vec<Vec<u8>>,
         report: &mut Verification,
         on_progress: ProgressFn<'_>,
     ) {
-        starts.sort_unstable();
-        starts.dedup();
+        file_start_keys.sort_unstable();
+        file_start_keys.dedup();
         let path = view.db().path();
-        let mut stored = match view.all_rows(family) {
-            Ok(stored) => stored,
-            Err(error) => return report.fault(self.part, path, None, error),
+        let mut cursor = match view.all_rows(family) {
+            Ok(cursor) => cursor,
+            Err(error) => return report.add_fault(self.part, path, None, error),
         };
-        let mut last = Vec::new();
+        let mut last_key = Vec::new();
         loop {
-            match stored.next_row() {
+            match cursor.next_row() {
                 Ok(Some((key, value))) => {
-                    last.clear();
-                    last.extend_from_slice(key);
-                    self.row(view, family, key, value, report, on_progress);
+                    last_key.clear();
+                    last_key.extend_from_slice(key);
+                    self.check_row(view, family, key, value, report, on_progress);
                 }
                 Ok(None) => return,
                 Err(error) => {
@@ -459,19 +464,24 @@ impl Reader {
                         _ => None,
                     };
                     let location = file.clone().zip(offset);
-                    let is_known =
+                    let is_reported =
                         location.is_some_and(|location| report.reported.contains(&location));
-                    if self.seen.insert(text.clone()) && !is_known {
+                    if self.reported_errors.insert(text.clone()) && !is_reported {
                         let file = file.unwrap_or_else(|| path.to_owned());
-                        report.fault(self.part, &file, offset, text);
+                        report.add_fault(self.part, &file, offset, text);
                     }
-                    let resume_key = resume_key.filter(|resume_key| *resume_key > last);
-                    let next_file = || starts.iter().find(|start| **start > last).cloned();
+                    let resume_key = resume_key.filter(|resume_key| *resume_key > last_key);
+                    let next_file = || {
+                        file_start_keys
+                            .iter()
+                            .find(|start| **start > last_key)
+                            .cloned()
+                    };
                     let Some(next) = resume_key.or_else(next_file) else {
                         return;
                     };
-                    stored.seek(&next);
-                    last = next;
+                    cursor.seek(&next);
+                    last_key = next;
                 }
             }
         }
@@ -479,7 +489,7 @@ impl Reader {
 
     /// Checks the row count against the recorded one. A corrupt block can hide neighbouring rows,
     /// even in other files.
-    fn count(&self, view: &View, report: &mut Verification) {
+    fn check_row_count(&self, view: &View, report: &mut Verification) {
         // An unreadable count is reported with the local records.
         let Ok(counts) = records::table_counts(view) else {
             return;
@@ -488,11 +498,11 @@ impl Reader {
         let read = self.verified + self.corrupt;
         if read != recorded {
             let reason = format!("found {read} rows, expected {recorded}");
-            report.fault(self.part, view.db().path(), None, reason);
+            report.add_fault(self.part, view.db().path(), None, reason);
         }
     }
 
-    fn row(
+    fn check_row(
         &mut self,
         view: &View,
         family: ColumnFamily,
@@ -505,7 +515,7 @@ impl Reader {
             Ok(()) => self.verified += 1,
             Err(error) => {
                 self.corrupt += 1;
-                report.fault(self.part, view.db().path(), None, error);
+                report.add_fault(self.part, view.db().path(), None, error);
             }
         }
         self.bytes += (key.len() + value.len()) as u64;
@@ -529,11 +539,9 @@ fn verify_row(
     match family {
         ColumnFamily::Obj | ColumnFamily::Task => {
             let object = rows::open(view.db(), key, value)?.decode(key)?;
-            let is_own = Table::ALL
-                .into_iter()
-                .any(|table| table == object.table() && rows::family_of(table) == family)
+            let matches_key = rows::family_of(object.table()) == family
                 && key.get(1..) == Some(object.id().as_bytes());
-            if is_own {
+            if matches_key {
                 Ok(())
             } else {
                 Err(StoreError::Disk(format!(
@@ -546,12 +554,12 @@ fn verify_row(
         }
         ColumnFamily::Uniq => rows::id_of(value).map(drop),
         ColumnFamily::Idx => records::verify(view.db(), key, value),
-        // Verified by `local_records`.
+        // Verified by `verify_local_records`.
         ColumnFamily::Meta => Ok(()),
     }
 }
 
-fn local_records(view: &View) -> Result<(), StoreError> {
+fn verify_local_records(view: &View) -> Result<(), StoreError> {
     view.db().applied()?;
     rows::read_membership(view)?;
     records::table_counts(view)?;
@@ -574,11 +582,11 @@ fn parse_location(text: &str) -> (Option<PathBuf>, Option<u64>) {
 }
 
 /// Lists the files with an extension, sorted by name.
-fn files_of(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+fn files_with_extension(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let file = entry?.path();
-        if file.extension().is_some_and(|report| report == extension) {
+        if file.extension().is_some_and(|actual| actual == extension) {
             files.push(file);
         }
     }

@@ -14,11 +14,11 @@ const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const LOG_NUMBER_BYTES: usize = 4;
 /// Record types: full, first, middle and last.
-const PLAIN: std::ops::RangeInclusive<u8> = 1..=4;
+const REGULAR_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
 /// The same types in recycled files.
-const RECYCLED: std::ops::RangeInclusive<u8> = 5..=8;
+const RECYCLED_TYPES: std::ops::RangeInclusive<u8> = 5..=8;
 /// The record type that sets the compression of later records.
-const COMPRESSION: u8 = 9;
+const SET_COMPRESSION_TYPE: u8 = 9;
 /// Maximum number of errors recorded per file.
 const ERRORS_MAX: usize = 100;
 
@@ -31,13 +31,13 @@ pub struct Walk {
     /// Errors followed by readable records.
     pub corruptions: Vec<CorruptRegion>,
     /// An error with nothing readable after it.
-    pub end: Option<CorruptRegion>,
+    pub torn_tail: Option<CorruptRegion>,
 }
 
 /// Verifies a file one block at a time.
 pub fn walk(path: &Path) -> io::Result<Walk> {
     let mut file = File::open(path)?;
-    let mut found = Walk::default();
+    let mut result = Walk::default();
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     loop {
         block.clear();
@@ -45,48 +45,52 @@ pub fn walk(path: &Path) -> io::Result<Walk> {
             .take(BLOCK_BYTES as u64)
             .read_to_end(&mut block)?;
         if block.is_empty() {
-            return Ok(found);
+            return Ok(result);
         }
-        found.block(&block);
-        found.bytes += block.len() as u64;
+        result.verify_block(&block);
+        result.bytes += block.len() as u64;
     }
 }
 
 impl Walk {
-    fn block(&mut self, block: &[u8]) {
-        let mut at = 0;
-        while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) {
+    fn verify_block(&mut self, block: &[u8]) {
+        let mut offset = 0;
+        while let Some(rest) = block
+            .get(offset..)
+            .filter(|rest| rest.len() >= HEADER_BYTES)
+        {
             if let Some(bytes) = record_bytes(rest) {
                 // The previous error was not a torn tail.
-                if let Some(corrupt) = self.end.take() {
-                    self.corruption(corrupt);
+                if let Some(region) = self.torn_tail.take() {
+                    self.add_corruption(region);
                 }
                 self.records += 1;
-                at += bytes;
+                offset += bytes;
                 continue;
             }
             // Preallocated space or block padding.
             if rest.iter().all(|byte| *byte == 0) {
                 return;
             }
-            let corrupt = CorruptRegion {
-                offset: self.bytes + at as u64,
+            let region = CorruptRegion {
+                offset: self.bytes + offset as u64,
                 reason: "a record does not match its checksum".into(),
             };
-            if self.end.is_none() {
-                self.end = Some(corrupt);
+            if self.torn_tail.is_none() {
+                self.torn_tail = Some(region);
             }
-            let next = (at + 1..block.len()).find(|next| record_bytes(&block[*next..]).is_some());
+            let next =
+                (offset + 1..block.len()).find(|next| record_bytes(&block[*next..]).is_some());
             match next {
-                Some(next) => at = next,
+                Some(next) => offset = next,
                 None => return,
             }
         }
     }
 
-    fn corruption(&mut self, corrupt: CorruptRegion) {
+    fn add_corruption(&mut self, region: CorruptRegion) {
         if self.corruptions.len() < ERRORS_MAX {
-            self.corruptions.push(corrupt);
+            self.corruptions.push(region);
         }
     }
 }
@@ -96,8 +100,8 @@ fn record_bytes(bytes: &[u8]) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [c0, c1, c2, c3, low, high, kind] = *header;
     let number_bytes = match kind {
-        kind if PLAIN.contains(&kind) || kind == COMPRESSION => 0,
-        kind if RECYCLED.contains(&kind) => LOG_NUMBER_BYTES,
+        kind if REGULAR_TYPES.contains(&kind) || kind == SET_COMPRESSION_TYPE => 0,
+        kind if RECYCLED_TYPES.contains(&kind) => LOG_NUMBER_BYTES,
         _ => return None,
     };
     let length = usize::from(u16::from_le_bytes([low, high])) + number_bytes;

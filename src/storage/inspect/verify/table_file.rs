@@ -34,13 +34,20 @@ pub struct CorruptRegion {
     pub reason: String,
 }
 
-/// Verifies an SST file. Returns the number of intact blocks and the errors.
-pub fn verify(path: &Path) -> io::Result<(u64, Vec<CorruptRegion>)> {
+/// The result of verifying an SST file.
+#[derive(Default)]
+pub struct BlockReport {
+    pub intact_blocks: u64,
+    pub corruptions: Vec<CorruptRegion>,
+}
+
+/// Verifies an SST file.
+pub fn verify(path: &Path) -> io::Result<BlockReport> {
     let file = File::open(path)?;
     let size = file.metadata()?.len();
-    let mut result = (0, Vec::new());
+    let mut result = BlockReport::default();
     if let Err(corrupt) = walk(&file, size, &mut result)? {
-        result.1.push(corrupt);
+        result.corruptions.push(corrupt);
     }
     Ok(result)
 }
@@ -48,15 +55,17 @@ pub fn verify(path: &Path) -> io::Result<(u64, Vec<CorruptRegion>)> {
 /// Returns a key that separates the block at `offset` from the next, if the index is readable.
 pub fn end_of_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let file = File::open(path).ok()?;
-    let start = file
+    let footer_offset = file
         .metadata()
         .ok()?
         .len()
         .checked_sub(FOOTER_BYTES as u64)?;
     let mut footer = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut footer, start).ok()?;
-    let (checksum, _, index) = parse_footer(&footer)?;
-    let entries = read_index(&file, start, index, checksum).ok()?.ok()?;
+    file.read_exact_at(&mut footer, footer_offset).ok()?;
+    let (checksum_type, _, index) = parse_footer(&footer)?;
+    let entries = read_index(&file, footer_offset, index, checksum_type)
+        .ok()?
+        .ok()?;
     let (mut key, _) = entries
         .into_iter()
         .find(|(_, handle)| handle.offset == offset)?;
@@ -65,17 +74,17 @@ pub fn end_of_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
 }
 
 /// Decompresses a block, up to [`BLOCK_BYTES_MAX`].
-fn decompress(kind: u8, block: Vec<u8>) -> Option<Vec<u8>> {
-    if kind == COMPRESSION_NONE {
+fn decompress(compression: u8, block: Vec<u8>) -> Option<Vec<u8>> {
+    if compression == COMPRESSION_NONE {
         return Some(block);
     }
-    let mut packed = block.as_slice();
-    let bytes = usize::try_from(take_varint(&mut packed)?.min(BLOCK_BYTES_MAX)).ok()?;
-    match kind {
-        COMPRESSION_LZ4 => lz4_flex::block::decompress(packed, bytes).ok(),
+    let mut compressed = block.as_slice();
+    let bytes = usize::try_from(take_varint(&mut compressed)?.min(BLOCK_BYTES_MAX)).ok()?;
+    match compression {
+        COMPRESSION_LZ4 => lz4_flex::block::decompress(compressed, bytes).ok(),
         COMPRESSION_ZSTD => {
             let mut content = Vec::new();
-            let decoder = ruzstd::decoding::StreamingDecoder::new(packed).ok()?;
+            let decoder = ruzstd::decoding::StreamingDecoder::new(compressed).ok()?;
             decoder.take(bytes as u64).read_to_end(&mut content).ok()?;
             (content.len() == bytes).then_some(content)
         }
@@ -91,39 +100,35 @@ struct Handle {
 }
 
 /// Verifies all blocks. The inner error is corruption that prevents further parsing.
-fn walk(
-    file: &File,
-    size: u64,
-    result: &mut (u64, Vec<CorruptRegion>),
-) -> io::Result<Result<(), CorruptRegion>> {
-    let Some(start) = size.checked_sub(FOOTER_BYTES as u64) else {
+fn walk(file: &File, size: u64, result: &mut BlockReport) -> io::Result<Result<(), CorruptRegion>> {
+    let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
         return Ok(corrupt(0, "file is too short"));
     };
     let mut footer = [0; FOOTER_BYTES];
-    file.read_exact_at(&mut footer, start)?;
-    let Some((checksum, metaindex, index)) = parse_footer(&footer) else {
-        return Ok(corrupt(start, "corrupt footer"));
+    file.read_exact_at(&mut footer, footer_offset)?;
+    let Some((checksum_type, metaindex, index)) = parse_footer(&footer) else {
+        return Ok(corrupt(footer_offset, "corrupt footer"));
     };
-    let metaindex_bytes = match read_block(file, start, metaindex, checksum)? {
+    let metaindex_bytes = match read_block(file, footer_offset, metaindex, checksum_type)? {
         Ok(bytes) => bytes,
         Err(error) => return Ok(Err(error)),
     };
-    result.0 += 1;
+    result.intact_blocks += 1;
     let Some(meta_blocks) = handles_in(&metaindex_bytes) else {
         return Ok(corrupt(metaindex.offset, "corrupt metaindex block"));
     };
-    let blocks = match read_index(file, start, index, checksum)? {
+    let blocks = match read_index(file, footer_offset, index, checksum_type)? {
         Ok(entries) => entries.into_iter().map(|(_, handle)| handle).collect(),
         Err(error) => {
-            result.1.push(error);
+            result.corruptions.push(error);
             Vec::new()
         }
     };
-    result.0 += u64::from(!blocks.is_empty());
+    result.intact_blocks += u64::from(!blocks.is_empty());
     for handle in meta_blocks.into_iter().chain(blocks) {
-        match read_block(file, start, handle, checksum)? {
-            Ok(_) => result.0 += 1,
-            Err(error) => result.1.push(error),
+        match read_block(file, footer_offset, handle, checksum_type)? {
+            Ok(_) => result.intact_blocks += 1,
+            Err(error) => result.corruptions.push(error),
         }
     }
     Ok(Ok(()))
@@ -134,17 +139,17 @@ type Index = Vec<(Vec<u8>, Handle)>;
 
 fn read_index(
     file: &File,
-    end: u64,
+    footer_offset: u64,
     index: Handle,
-    checksum: u8,
+    checksum_type: u8,
 ) -> io::Result<Result<Index, CorruptRegion>> {
-    let block = match read_block(file, end, index, checksum)? {
+    let block = match read_block(file, footer_offset, index, checksum_type)? {
         Ok(block) => block,
         Err(error) => return Ok(Err(error)),
     };
-    let mut kind = [0];
-    file.read_exact_at(&mut kind, index.offset + index.bytes)?;
-    let entries = decompress(kind[0], block).and_then(|block| index_entries(&block));
+    let mut compression = [0];
+    file.read_exact_at(&mut compression, index.offset + index.bytes)?;
+    let entries = decompress(compression[0], block).and_then(|block| index_entries(&block));
     Ok(entries.ok_or_else(|| CorruptRegion {
         offset: index.offset,
         reason: "corrupt index block".to_owned(),
@@ -182,27 +187,34 @@ fn parse_footer(footer: &[u8; FOOTER_BYTES]) -> Option<(u8, Handle, Handle)> {
     if u64::from_le_bytes(*magic) != MAGIC || !(1..=5).contains(&u32::from_le_bytes(*version)) {
         return None;
     }
-    let (checksum, mut handles) = body.split_first()?;
+    let (checksum_type, mut handles) = body.split_first()?;
     debug_assert_eq!(handles.len(), HANDLES_BYTES);
     let metaindex = take_handle(&mut handles)?;
     let index = take_handle(&mut handles)?;
-    let known = matches!(*checksum, CHECKSUM_NONE | CHECKSUM_CRC32C | CHECKSUM_XXH3);
+    let is_supported = matches!(
+        *checksum_type,
+        CHECKSUM_NONE | CHECKSUM_CRC32C | CHECKSUM_XXH3
+    );
     // The remainder must be zero padding.
-    (known && handles.iter().all(|byte| *byte == 0)).then_some((*checksum, metaindex, index))
+    (is_supported && handles.iter().all(|byte| *byte == 0)).then_some((
+        *checksum_type,
+        metaindex,
+        index,
+    ))
 }
 
 /// Reads a block and verifies its checksum.
 fn read_block(
     file: &File,
-    end: u64,
+    footer_offset: u64,
     handle: Handle,
-    checksum: u8,
+    checksum_type: u8,
 ) -> io::Result<Result<Vec<u8>, CorruptRegion>> {
     let Handle { offset, bytes } = handle;
     let block_end = offset
         .saturating_add(bytes)
         .saturating_add(TRAILER_BYTES as u64);
-    if block_end > end || bytes > BLOCK_BYTES_MAX {
+    if block_end > footer_offset || bytes > BLOCK_BYTES_MAX {
         return Ok(corrupt(
             offset,
             "a block reaches beyond the end of the file",
@@ -214,7 +226,7 @@ fn read_block(
         return Ok(corrupt(offset, "a block has no checksum"));
     };
     let stored = u32::from_le_bytes(*stored);
-    let matches = match checksum {
+    let matches = match checksum_type {
         CHECKSUM_CRC32C => stored == masked(crc32c::crc32c(body)),
         CHECKSUM_XXH3 => stored == xxh3(body),
         _ => true,

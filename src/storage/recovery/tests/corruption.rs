@@ -1,18 +1,19 @@
 //! Corrupt and missing files are either rejected by name or, on request, discarded with a report.
 
 use super::*;
+use crate::storage::tests::support::scaled;
 
 #[test]
 fn corrupt_entry_error_names_file_and_index() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 5);
+    let mut stores = create_member(temp.path(), 5);
     for index in 6..=12 {
-        append(&mut engines, index);
+        append(&mut stores, index);
     }
-    engines.log.update_watermark().unwrap();
-    let location = scan::locate(engines.log.dir(), 8).unwrap();
-    drop(engines);
-    flip(&location.file, location.offset as usize + 30, 1);
+    stores.log.update_watermark().unwrap();
+    let location = scan::locate(stores.log.dir(), 8).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + 30, 1);
 
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     let name = location.file.file_name().unwrap().to_str().unwrap();
@@ -20,49 +21,49 @@ fn corrupt_entry_error_names_file_and_index() {
     assert!(error.contains("entry 8 cannot be read"), "{error}");
     assert!(error.contains("--rejoin"), "{error}");
 
-    let engines = open(temp.path(), &accepting()).unwrap();
-    let loss = engines.loss.as_ref().unwrap();
+    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    let loss = stores.loss.as_ref().unwrap();
     assert_eq!(loss.entries, Some((8, 12)));
     assert!(
         loss.to_string()
             .starts_with("5 log entries are lost (8 to 12)")
     );
     assert_eq!(
-        engines.log.entries(6, 8, u64::MAX).unwrap(),
+        stores.log.entries(6, 8, u64::MAX).unwrap(),
         [entry(6), entry(7)]
     );
-    assert_eq!(engines.log.last_index(), 8);
-    drop(engines);
-    let engines = open(temp.path(), &options()).unwrap();
-    assert_eq!(engines.loss, None);
+    assert_eq!(stores.log.last_index(), 8);
+    drop(stores);
+    let stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.loss, None);
 }
 
 /// A clean shutdown writes a record after the last entry, so this cannot be a torn write.
 #[test]
 fn corrupt_last_entry_is_discarded_on_request() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 9);
+    let mut stores = create_member(temp.path(), 9);
     let committed = HardState {
         commit: 9,
-        ..engines.log.hard_state()
+        ..stores.log.hard_state()
     };
-    engines.log.append(&[], Some(&committed)).unwrap();
-    engines.log.close().unwrap();
-    let location = scan::locate(engines.log.dir(), 9).unwrap();
-    drop(engines);
-    flip(&location.file, location.offset as usize + 30, 1);
+    stores.log.append(&[], Some(&committed)).unwrap();
+    stores.log.close().unwrap();
+    let location = scan::locate(stores.log.dir(), 9).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + 30, 1);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("entry 9 cannot be read"), "{error}");
     assert!(error.contains("--accept-log-loss"), "{error}");
 
-    let engines = open(temp.path(), &accepting()).unwrap();
-    assert_eq!(engines.applied.index, 9);
-    check_log(&engines, 9);
-    check_rows(&engines);
-    let loss = engines.loss.as_ref().unwrap();
+    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    assert_eq!(stores.applied.index, 9);
+    check_log(&stores, 9);
+    check_rows(&stores);
+    let loss = stores.loss.as_ref().unwrap();
     assert_eq!(loss.entries, None);
     assert!(loss.kept_in.is_some());
-    drop(engines);
+    drop(stores);
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
@@ -70,53 +71,53 @@ fn corrupt_last_entry_is_discarded_on_request() {
 #[test]
 fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 5);
-    let together = [entry(6), entry(7), entry(8)];
-    engines.log.append(&together, None).unwrap();
-    apply(&engines, 6);
-    append(&mut engines, 9);
-    engines.log.update_watermark().unwrap();
-    let location = scan::locate(engines.log.dir(), 7).unwrap();
-    drop(engines);
-    flip(&location.file, location.offset as usize + 30, 1);
+    let mut stores = create_member(temp.path(), 5);
+    let batch = [entry(6), entry(7), entry(8)];
+    stores.log.append(&batch, None).unwrap();
+    apply(&stores, 6);
+    append(&mut stores, 9);
+    stores.log.update_watermark().unwrap();
+    let location = scan::locate(stores.log.dir(), 7).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + 30, 1);
     assert!(open(temp.path(), &options()).is_err());
 
-    let engines = open(temp.path(), &accepting()).unwrap();
-    assert_eq!(engines.loss.as_ref().unwrap().entries, Some((7, 9)));
-    check_log(&engines, 6);
-    check_rows(&engines);
-    drop(engines);
+    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    assert_eq!(stores.loss.as_ref().unwrap().entries, Some((7, 9)));
+    check_log(&stores, 6);
+    check_rows(&stores);
+    drop(stores);
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
 
 #[test]
 fn corrupt_applied_entry_at_the_watermark_is_tolerated() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 5);
-    engines.log.update_watermark().unwrap();
-    append(&mut engines, 6);
-    apply(&engines, 6);
-    let location = scan::locate(engines.log.dir(), 5).unwrap();
-    drop(engines);
-    flip(&location.file, location.offset as usize + 30, 1);
+    let mut stores = create_member(temp.path(), 5);
+    stores.log.update_watermark().unwrap();
+    append(&mut stores, 6);
+    apply(&stores, 6);
+    let location = scan::locate(stores.log.dir(), 5).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + 30, 1);
 
-    let engines = open(temp.path(), &options()).unwrap();
-    assert!(engines.log.term(5).is_err());
-    assert_eq!(engines.applied.index, 6);
+    let stores = open(temp.path(), &options()).unwrap();
+    assert!(stores.log.term(5).is_err());
+    assert_eq!(stores.applied.index, 6);
 }
 
 #[test]
 fn corrupt_footer_hiding_later_entries_is_rejected() {
     let temp = TempDir::new().unwrap();
-    let engines = member(temp.path(), 30);
+    let stores = create_member(temp.path(), 30);
     let (first, second) = (
-        scan::locate(engines.log.dir(), 20).unwrap(),
-        scan::locate(engines.log.dir(), 21).unwrap(),
+        scan::locate(stores.log.dir(), 20).unwrap(),
+        scan::locate(stores.log.dir(), 21).unwrap(),
     );
-    drop(engines);
+    drop(stores);
     // The last byte of a batch belongs to the checksum of its items.
     assert_eq!(first.file, second.file);
-    flip(&first.file, second.offset as usize - 1, 0x40);
+    flip_bits(&first.file, second.offset as usize - 1, 0x40);
 
     let error = open(temp.path(), &options()).err().unwrap();
     let OpenError::Refused {
@@ -130,11 +131,11 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
     assert!(error.to_string().contains("--accept-log-loss"), "{error}");
     let before = files_below(&temp.path().join("raft"));
 
-    let engines = open(temp.path(), &accepting()).unwrap();
-    assert_eq!(engines.applied.index, 30);
-    check_log(&engines, 30);
-    check_rows(&engines);
-    let loss = engines.loss.clone().unwrap();
+    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    assert_eq!(stores.applied.index, 30);
+    check_log(&stores, 30);
+    check_rows(&stores);
+    let loss = stores.loss.clone().unwrap();
     // All of them are applied: the log lost them, the state did not.
     assert_eq!(loss.entries, None);
     let kept = loss.kept_in.unwrap();
@@ -144,15 +145,15 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
             assert_eq!(fs::read(copy).unwrap(), content);
         }
     }
-    drop(engines);
+    drop(stores);
     check_log(&open(temp.path(), &options()).unwrap(), 30);
 }
 
 #[test]
 fn accept_log_loss_requires_single_voter() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 30);
-    append(&mut engines, 31);
+    let mut stores = create_member(temp.path(), 30);
+    append(&mut stores, 31);
     let membership = Membership {
         conf_state: ConfState {
             voters: vec![11, 12, 13],
@@ -160,12 +161,12 @@ fn accept_log_loss_requires_single_voter() {
         },
         ..Membership::default()
     };
-    let mut changes = engines.db.changes();
-    rows::put_membership(&mut changes, &engines.db, &membership).unwrap();
+    let mut changes = stores.db.changes();
+    rows::put_membership(&mut changes, &stores.db, &membership).unwrap();
     changes.commit().unwrap();
-    let location = scan::locate(engines.log.dir(), 21).unwrap();
-    let unapplied = scan::locate(engines.log.dir(), 31).unwrap();
-    drop(engines);
+    let location = scan::locate(stores.log.dir(), 21).unwrap();
+    let unapplied = scan::locate(stores.log.dir(), 31).unwrap();
+    drop(stores);
     for location in [location, unapplied] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
@@ -179,9 +180,9 @@ fn accept_log_loss_requires_single_voter() {
             .set_len(location.offset)
             .unwrap();
         let before = files_below(&copy.path().join("raft/log"));
-        match open(copy.path(), &accepting()) {
+        match open(copy.path(), &options_accepting_loss()) {
             // This loss is undetectable: the entry was neither applied nor below the watermark.
-            Ok(engines) => check_log(&engines, 30),
+            Ok(stores) => check_log(&stores, 30),
             Err(error) => {
                 assert!(
                     matches!(
@@ -204,32 +205,32 @@ fn accept_log_loss_requires_single_voter() {
 #[test]
 fn corrupt_older_file_is_truncated_on_request() {
     let temp = TempDir::new().unwrap();
-    let engines = member(temp.path(), 200);
-    let location = scan::locate(engines.log.dir(), 50).unwrap();
-    drop(engines);
+    let stores = create_member(temp.path(), 200);
+    let location = scan::locate(stores.log.dir(), 50).unwrap();
+    drop(stores);
     assert!(location.file < *log_files(temp.path()).last().unwrap());
-    flip(&location.file, location.offset as usize + 2, 0x80);
+    flip_bits(&location.file, location.offset as usize + 2, 0x80);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains(location.file.to_str().unwrap()), "{error}");
     assert!(
         error.contains(&format!("offset {}", location.offset)),
         "{error}"
     );
-    let mut engines = open(temp.path(), &accepting()).unwrap();
-    assert_eq!(engines.applied.index, 200);
-    assert_eq!(engines.log.first_index(), 201);
-    check_rows(&engines);
-    append(&mut engines, 201);
-    drop(engines);
-    let engines = open(temp.path(), &options()).unwrap();
-    assert_eq!(engines.loss, None);
-    check_log(&engines, 201);
+    let mut stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    assert_eq!(stores.applied.index, 200);
+    assert_eq!(stores.log.first_index(), 201);
+    check_rows(&stores);
+    append(&mut stores, 201);
+    drop(stores);
+    let stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.loss, None);
+    check_log(&stores, 201);
 }
 
 #[test]
 fn missing_log_file_is_rejected() {
     let temp = TempDir::new().unwrap();
-    drop(member(temp.path(), 200));
+    drop(create_member(temp.path(), 200));
     let files = log_files(temp.path());
     assert!(files.len() >= 4, "{}", files.len());
     for lost in [&files[0], &files[1], &files[files.len() - 1]] {
@@ -264,12 +265,8 @@ fn missing_log_file_is_rejected() {
 /// After any single bit flip, opening either recovers all acknowledged data or fails cleanly.
 #[test]
 fn random_flips_lose_nothing_silently() {
-    let scale: f64 = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse().ok())
-        .unwrap_or(0.1);
     let template = TempDir::new().unwrap();
-    let last = killed_member(template.path());
+    let last = create_crash_image(template.path());
     let root = template.path().join("raft");
     let files = files_below(&root).into_iter();
     let files = files.filter(|(_, content)| !content.is_empty());
@@ -281,31 +278,31 @@ fn random_flips_lose_nothing_silently() {
         .partition(|(path, _)| path.starts_with("raft/db/1"));
     let mut random = StdRng::seed_from_u64(20_240_229);
     let (mut opened, mut refused) = (0, 0);
-    for trial in 0..(1000.0 * scale) as usize {
+    for trial in 0..scaled(1000) as usize {
         // Half of the flips hit the database. Every file is hit equally often, however small it is.
         let files = [&database, &others][trial % 2];
         let (file, bytes) = &files[trial / 2 % files.len()];
         let (offset, bit) = (random.random_range(0..*bytes), random.random_range(0..8));
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());
-        flip(&copy.path().join(file), offset, 1 << bit);
-        let location = format!("{} offset {offset} bit {bit}", file.display());
+        flip_bits(&copy.path().join(file), offset, 1 << bit);
+        let case = format!("{} offset {offset} bit {bit}", file.display());
         let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {location}"));
+            .unwrap_or_else(|_| panic!("opening panicked: {case}"));
         match outcome {
-            Ok(engines) => {
+            Ok(stores) => {
                 opened += 1;
-                check_rows(&engines);
-                assert!(engines.log.identity() == Some(&identity()), "{location}");
-                assert!(engines.log.hard_state().term == 1, "{location}");
-                check_log(&engines, last);
+                check_rows(&stores);
+                assert!(stores.log.identity() == Some(&identity()), "{case}");
+                assert!(stores.log.hard_state().term == 1, "{case}");
+                check_log(&stores, last);
             }
             Err(error) => {
                 refused += 1;
                 let text = error.to_string();
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
-                    "{location}: {text}"
+                    "{case}: {text}"
                 );
             }
         }
@@ -318,41 +315,37 @@ fn random_flips_lose_nothing_silently() {
 
 #[test]
 fn missing_truncated_or_foreign_file_never_loses_data_silently() {
-    let scale: f64 = std::env::var("SWARM_TEST_SCALE")
-        .ok()
-        .and_then(|scale| scale.parse().ok())
-        .unwrap_or(0.1);
     let template = TempDir::new().unwrap();
-    let last = killed_member(template.path());
+    let last = create_crash_image(template.path());
     let foreign = TempDir::new().unwrap();
-    let mut engines = member(foreign.path(), 140);
-    engines.db.flush().unwrap();
-    engines.log.update_watermark().unwrap();
-    drop(engines);
-    let opens_after = |location: &str, corruption: &dyn Fn(&Path)| {
+    let mut stores = create_member(foreign.path(), 140);
+    stores.db.flush().unwrap();
+    stores.log.update_watermark().unwrap();
+    drop(stores);
+    let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());
         corruption(copy.path());
         let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())))
-            .unwrap_or_else(|_| panic!("opening panicked: {location}"));
+            .unwrap_or_else(|_| panic!("opening panicked: {case}"));
         match outcome {
-            Ok(engines) => {
-                check_rows(&engines);
-                assert!(engines.log.identity() == Some(&identity()), "{location}");
-                assert_eq!(engines.log.last_index(), last, "{location}");
-                check_log(&engines, last);
+            Ok(stores) => {
+                check_rows(&stores);
+                assert!(stores.log.identity() == Some(&identity()), "{case}");
+                assert_eq!(stores.log.last_index(), last, "{case}");
+                check_log(&stores, last);
                 true
             }
             Err(error) => {
                 let text = error.to_string();
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
-                    "{location}: {text}"
+                    "{case}: {text}"
                 );
-                let advised = ["backup", "rejoin", "disk", "release", "single manager"];
+                let advice_words = ["backup", "rejoin", "disk", "release", "single manager"];
                 assert!(
-                    advised.iter().any(|word| text.contains(word)),
-                    "{location}: {text}"
+                    advice_words.iter().any(|word| text.contains(word)),
+                    "{case}: {text}"
                 );
                 false
             }
@@ -362,7 +355,7 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     let mut random = StdRng::seed_from_u64(SEED);
     let (mut opened, mut refused) = (0, 0);
     let mut count = |did_open: bool| if did_open { opened += 1 } else { refused += 1 };
-    let cuts = (50.0 * scale).max(1.0) as usize;
+    let cuts = scaled(50) as usize;
     for (path, content) in files_below(&template.path().join("raft")) {
         let file = path.strip_prefix(template.path()).unwrap();
         let name = file.display();
@@ -371,8 +364,8 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
         }));
         for _ in 0..cuts.min(content.len()) {
             let keep = random.random_range(0..content.len());
-            let location = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
-            count(opens_after(&location, &|copy| {
+            let case = format!("{name} cut to {keep} of {} (seed {SEED})", content.len());
+            count(opens_after(&case, &|copy| {
                 let cut = fs::OpenOptions::new().write(true).open(copy.join(file));
                 cut.unwrap().set_len(keep as u64).unwrap();
             }));

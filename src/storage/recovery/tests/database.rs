@@ -13,32 +13,32 @@ fn database_files(template: &Path) -> Vec<PathBuf> {
 
 /// Opens a corrupted copy of `template` and returns true if it opened. Asserts that either nothing
 /// is lost or the error names a path and a remedy.
-fn opens_after(template: &Path, last: u64, location: &str, corruption: impl FnOnce(&Path)) -> bool {
+fn opens_after(template: &Path, last: u64, case: &str, corrupt: impl FnOnce(&Path)) -> bool {
     let copy = TempDir::new().unwrap();
     copy_dir(template, copy.path());
-    corruption(copy.path());
+    corrupt(copy.path());
     let outcome = catch_unwind(AssertUnwindSafe(|| open(copy.path(), &options())));
-    match outcome.unwrap_or_else(|_| panic!("opening panicked: {location}")) {
-        Ok(engines) => {
-            println!("opened at {}: {location}", engines.applied.index);
+    match outcome.unwrap_or_else(|_| panic!("opening panicked: {case}")) {
+        Ok(stores) => {
+            println!("opened at {}: {case}", stores.applied.index);
             assert!(
-                engines.applied.index >= engines.log.truncated().index,
-                "{location}"
+                stores.applied.index >= stores.log.truncated().index,
+                "{case}"
             );
-            check_rows(&engines);
-            check_log(&engines, last);
+            check_rows(&stores);
+            check_log(&stores, last);
             true
         }
         Err(error) => {
             let text = error.to_string();
             assert!(
                 text.contains("raft/db") || text.contains("/raft "),
-                "{location}: {text}"
+                "{case}: {text}"
             );
-            let advised = ["backup", "rejoin", "disk", "release"];
+            let advice_words = ["backup", "rejoin", "disk", "release"];
             assert!(
-                advised.iter().any(|word| text.contains(word)),
-                "{location}: {text}"
+                advice_words.iter().any(|word| text.contains(word)),
+                "{case}: {text}"
             );
             false
         }
@@ -48,18 +48,18 @@ fn opens_after(template: &Path, last: u64, location: &str, corruption: impl FnOn
 #[test]
 fn missing_file_is_detected() {
     let template = TempDir::new().unwrap();
-    let last = killed_member(template.path());
+    let last = create_crash_image(template.path());
     let mut refused = 0;
     for file in database_files(template.path()) {
-        let location = format!("{} is missing", file.display());
-        let opened = opens_after(template.path(), last, &location, |copy| {
+        let case = format!("{} is missing", file.display());
+        let opened = opens_after(template.path(), last, &case, |copy| {
             fs::remove_file(copy.join(&file)).unwrap();
         });
         refused += u32::from(!opened);
         let extension = file.extension().unwrap_or_default();
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
         if extension == "sst" || name == "CURRENT" || name.starts_with("MANIFEST") {
-            assert!(!opened, "{location}");
+            assert!(!opened, "{case}");
         }
     }
     assert!(refused >= 3, "{refused}");
@@ -69,12 +69,12 @@ fn missing_file_is_detected() {
 #[test]
 fn truncated_file_is_detected_or_replayed() {
     let template = TempDir::new().unwrap();
-    let last = killed_member(template.path());
+    let last = create_crash_image(template.path());
     for file in database_files(template.path()) {
         let bytes = fs::metadata(template.path().join(&file)).unwrap().len();
         for keep in [bytes / 2, bytes.saturating_sub(1)] {
-            let location = format!("{} cut to {keep} of {bytes}", file.display());
-            opens_after(template.path(), last, &location, |copy| {
+            let case = format!("{} cut to {keep} of {bytes}", file.display());
+            opens_after(template.path(), last, &case, |copy| {
                 let cut = fs::OpenOptions::new().write(true).open(copy.join(&file));
                 cut.unwrap().set_len(keep).unwrap();
             });
@@ -85,7 +85,7 @@ fn truncated_file_is_detected_or_replayed() {
 #[test]
 fn swapped_files_are_detected() {
     let template = TempDir::new().unwrap();
-    let last = killed_member(template.path());
+    let last = create_crash_image(template.path());
     let mut files = database_files(template.path());
     files.retain(|file| {
         matches!(
@@ -95,8 +95,8 @@ fn swapped_files_are_detected() {
     });
     assert!(files.len() >= 3, "{files:?}");
     for pair in files.windows(2) {
-        let location = format!("{} and {} exchanged", pair[0].display(), pair[1].display());
-        opens_after(template.path(), last, &location, |copy| {
+        let case = format!("{} and {} exchanged", pair[0].display(), pair[1].display());
+        opens_after(template.path(), last, &case, |copy| {
             let [one, other] = [copy.join(&pair[0]), copy.join(&pair[1])];
             let aside = copy.join("aside");
             fs::rename(&one, &aside).unwrap();
@@ -109,9 +109,9 @@ fn swapped_files_are_detected() {
 #[test]
 fn foreign_database_is_rejected() {
     let template = TempDir::new().unwrap();
-    killed_member(template.path());
+    create_crash_image(template.path());
     let foreign = TempDir::new().unwrap();
-    drop(member(foreign.path(), 20));
+    drop(create_member(foreign.path(), 20));
     let copy = TempDir::new().unwrap();
     copy_dir(template.path(), copy.path());
     fs::remove_dir_all(copy.path().join("raft/db/1")).unwrap();
@@ -132,7 +132,7 @@ fn foreign_database_is_rejected() {
 #[test]
 fn database_is_preserved_when_log_and_active_file_are_missing() {
     let temp = TempDir::new().unwrap();
-    drop(member(temp.path(), 5));
+    drop(create_member(temp.path(), 5));
     fs::remove_file(temp.path().join("raft/db/ACTIVE")).unwrap();
     fs::remove_dir_all(temp.path().join("raft/log")).unwrap();
     let error = open(temp.path(), &options()).err().unwrap().to_string();
@@ -149,7 +149,7 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
 #[test]
 fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
-    drop(member(temp.path(), 5));
+    drop(create_member(temp.path(), 5));
     for version in [1, 3] {
         let path = temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();

@@ -1,3 +1,5 @@
+//! Tests of startup recovery, and helpers that build and corrupt state directories.
+
 mod corruption;
 mod database;
 mod power;
@@ -41,7 +43,7 @@ fn options() -> RaftStoreOptions {
     }
 }
 
-fn accepting() -> RaftStoreOptions {
+fn options_accepting_loss() -> RaftStoreOptions {
     RaftStoreOptions {
         accept_log_loss: true,
         ..options()
@@ -66,21 +68,21 @@ fn key(index: u64) -> Vec<u8> {
 }
 
 /// Appends one entry.
-fn append(engines: &mut RaftStores, index: u64) {
+fn append(stores: &mut RaftStores, index: u64) {
     let state = HardState {
         term: 1,
         vote: 11,
         commit: index - 1,
         ..HardState::default()
     };
-    engines.log.append(&[entry(index)], Some(&state)).unwrap();
+    stores.log.append(&[entry(index)], Some(&state)).unwrap();
 }
 
 /// Writes the row of one entry and the applied index, as an applier does.
-fn apply(engines: &RaftStores, index: u64) {
+fn apply(stores: &RaftStores, index: u64) {
     let key = key(index);
-    let sealed = engines.db.sealer().seal(&[b"obj", &key], b"", &data(index));
-    let mut changes = engines.db.changes();
+    let sealed = stores.db.sealer().seal(&[b"obj", &key], b"", &data(index));
+    let mut changes = stores.db.changes();
     changes.put(ColumnFamily::Obj, &key, &sealed.unwrap());
     let applied = Applied { index, term: 1 };
     changes.put_record(meta::APPLIED, &applied).unwrap();
@@ -92,17 +94,17 @@ fn open(path: &Path, options: &RaftStoreOptions) -> Result<RaftStores, OpenError
 }
 
 /// Creates a member with `last` entries, all applied.
-fn member(path: &Path, last: u64) -> RaftStores {
-    let mut engines = open(path, &options()).unwrap();
-    engines
+fn create_member(path: &Path, last: u64) -> RaftStores {
+    let mut stores = open(path, &options()).unwrap();
+    stores
         .log
         .claim(identity(), &HardState::default(), &[])
         .unwrap();
     for index in 1..=last {
-        append(&mut engines, index);
-        apply(&engines, index);
+        append(&mut stores, index);
+        apply(&stores, index);
     }
-    engines
+    stores
 }
 
 /// Copies a directory, retrying until RocksDB's background work did not change it meanwhile.
@@ -165,29 +167,29 @@ fn log_files(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Asserts that each row is either correct or fails to read.
-fn check_rows(engines: &RaftStores) {
-    for index in 1..=engines.applied.index {
+fn check_rows(stores: &RaftStores) {
+    for index in 1..=stores.applied.index {
         let key = key(index);
-        let Ok(value) = engines.db.get(ColumnFamily::Obj, &key) else {
+        let Ok(value) = stores.db.get(ColumnFamily::Obj, &key) else {
             continue;
         };
         let value = value.unwrap_or_else(|| panic!("row {index} is gone"));
-        if let Ok(opened) = engines.db.sealer().open(&[b"obj", &key], 0, &value) {
+        if let Ok(opened) = stores.db.sealer().open(&[b"obj", &key], 0, &value) {
             assert_eq!(opened.body, data(index), "row {index}");
         }
     }
 }
 
 /// Asserts that the log holds all entries after the applied index, up to `last`.
-fn check_log(engines: &RaftStores, last: u64) {
-    assert_eq!(engines.log.last_index(), last);
-    for index in engines.applied.index + 1..=last {
-        let entries = engines.log.entries(index, index + 1, 0).unwrap();
+fn check_log(stores: &RaftStores, last: u64) {
+    assert_eq!(stores.log.last_index(), last);
+    for index in stores.applied.index + 1..=last {
+        let entries = stores.log.entries(index, index + 1, 0).unwrap();
         assert_eq!(entries, [entry(index)]);
     }
 }
 
-fn flip(path: &Path, offset: usize, mask: u8) {
+fn flip_bits(path: &Path, offset: usize, mask: u8) {
     let mut content = fs::read(path).unwrap();
     content[offset] ^= mask;
     fs::write(path, content).unwrap();
@@ -196,29 +198,29 @@ fn flip(path: &Path, offset: usize, mask: u8) {
 #[test]
 fn new_directory_is_initialized_and_reopens() {
     let temp = TempDir::new().unwrap();
-    let engines = member(temp.path(), 3);
+    let stores = create_member(temp.path(), 3);
     for name in ["FORMAT", "MARK", "log", "db/ACTIVE", "db/1/CURRENT"] {
         assert!(temp.path().join("raft").join(name).exists(), "{name}");
     }
-    drop(engines);
-    let engines = open(temp.path(), &options()).unwrap();
-    assert_eq!(engines.applied, Applied { index: 3, term: 1 });
-    assert_eq!(engines.loss, None);
+    drop(stores);
+    let stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.applied, Applied { index: 3, term: 1 });
+    assert_eq!(stores.loss, None);
     // A lagging commit index is raised to the applied one.
-    assert_eq!(engines.log.hard_state().commit, 3);
-    check_log(&engines, 3);
+    assert_eq!(stores.log.hard_state().commit, 3);
+    check_log(&stores, 3);
 }
 
 #[test]
 fn purge_of_many_files_leaves_no_gap() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 2000);
-    engines.db.sync_wal().unwrap();
-    engines.log.compact(1990).unwrap();
-    engines.log.purge().unwrap();
+    let mut stores = create_member(temp.path(), 2000);
+    stores.db.sync_wal().unwrap();
+    stores.log.compact(1990).unwrap();
+    stores.log.purge().unwrap();
     let image = TempDir::new().unwrap();
     copy_dir(temp.path(), image.path());
-    drop(engines);
+    drop(stores);
     assert!(log_files(image.path()).len() < 4);
     check_log(&open(image.path(), &options()).unwrap(), 2000);
 }
@@ -228,29 +230,29 @@ fn purge_of_many_files_leaves_no_gap() {
 fn interrupted_first_start_is_repeated() {
     let temp = TempDir::new().unwrap();
     drop(open(temp.path(), &options()).unwrap());
-    for lost in ["db/ACTIVE", "FORMAT"] {
-        let path = temp.path().join("raft").join(lost);
+    for missing_file in ["db/ACTIVE", "FORMAT"] {
+        let path = temp.path().join("raft").join(missing_file);
         fs::remove_file(&path).unwrap();
-        if lost == "FORMAT" {
+        if missing_file == "FORMAT" {
             fs::remove_dir_all(temp.path().join("raft/log")).unwrap();
             fs::remove_dir_all(temp.path().join("raft/db")).unwrap();
         }
         drop(open(temp.path(), &options()).unwrap());
         assert!(path.exists());
     }
-    let engines = member(temp.path(), 1);
-    check_log(&engines, 1);
+    let stores = create_member(temp.path(), 1);
+    check_log(&stores, 1);
 }
 
 /// A torn write was never acknowledged.
 #[test]
 fn torn_last_write_is_dropped() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 9);
-    engines.log.update_watermark().unwrap();
-    append(&mut engines, 10);
-    let location = scan::locate(engines.log.dir(), 10).unwrap();
-    drop(engines);
+    let mut stores = create_member(temp.path(), 9);
+    stores.log.update_watermark().unwrap();
+    append(&mut stores, 10);
+    let location = scan::locate(stores.log.dir(), 10).unwrap();
+    drop(stores);
     let full_len = fs::metadata(&location.file).unwrap().len();
     for cut in [location.offset + 1, location.offset + 20, full_len - 1] {
         let copy = TempDir::new().unwrap();
@@ -270,11 +272,11 @@ fn torn_last_write_is_dropped() {
 #[test]
 fn watermark_detects_lost_unapplied_tail() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 5);
-    append(&mut engines, 6);
-    engines.log.update_watermark().unwrap();
-    let location = scan::locate(engines.log.dir(), 6).unwrap();
-    drop(engines);
+    let mut stores = create_member(temp.path(), 5);
+    append(&mut stores, 6);
+    stores.log.update_watermark().unwrap();
+    let location = scan::locate(stores.log.dir(), 6).unwrap();
+    drop(stores);
     let file = fs::OpenOptions::new()
         .write(true)
         .open(&location.file)
@@ -295,16 +297,16 @@ fn watermark_detects_lost_unapplied_tail() {
         ),
         "{error}"
     );
-    let engines = open(temp.path(), &accepting()).unwrap();
-    assert_eq!(engines.loss.as_ref().unwrap().entries, Some((6, 6)));
-    drop(engines);
+    let stores = open(temp.path(), &options_accepting_loss()).unwrap();
+    assert_eq!(stores.loss.as_ref().unwrap().entries, Some((6, 6)));
+    drop(stores);
     open(temp.path(), &options()).unwrap();
 }
 
 #[test]
 fn data_of_another_cluster_or_format_is_rejected() {
     let temp = TempDir::new().unwrap();
-    drop(member(temp.path(), 2));
+    drop(create_member(temp.path(), 2));
     let other = RaftStoreOptions {
         cluster_id: Some("another".into()),
         ..options()
@@ -324,7 +326,7 @@ fn data_of_another_cluster_or_format_is_rejected() {
                 &error,
                 OpenError::Refused {
                     rejection: ValidationError::Format(_)
-                        | ValidationError::OtherVersion { found: 2, .. },
+                        | ValidationError::UnsupportedVersion { found: 2, .. },
                     ..
                 }
             ),
@@ -336,8 +338,8 @@ fn data_of_another_cluster_or_format_is_rejected() {
 /// Simulates a member with 9 entries that crashed after installing a snapshot in the database but
 /// before resetting the log.
 fn interrupted_installation(path: &Path, snapshot: Applied) {
-    let engines = member(path, 9);
-    let mut changes = engines.db.changes();
+    let stores = create_member(path, 9);
+    let mut changes = stores.db.changes();
     changes.put_record(meta::APPLIED, &snapshot).unwrap();
     changes.put_record(meta::INSTALLING, &snapshot).unwrap();
     changes.commit_synced().unwrap();
@@ -347,13 +349,10 @@ fn interrupted_installation(path: &Path, snapshot: Applied) {
 fn interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();
     interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
-    let mut engines = open(temp.path(), &options()).unwrap();
-    assert_eq!(engines.log.truncated(), LogPosition { index: 40, term: 3 });
-    assert_eq!(
-        engines.db.record::<Applied>(meta::INSTALLING).unwrap(),
-        None
-    );
-    engines
+    let mut stores = open(temp.path(), &options()).unwrap();
+    assert_eq!(stores.log.truncated(), LogPosition { index: 40, term: 3 });
+    assert_eq!(stores.db.record::<Applied>(meta::INSTALLING).unwrap(), None);
+    stores
         .log
         .append(
             &[Entry {
@@ -363,7 +362,7 @@ fn interrupted_snapshot_installation_is_finished() {
             None,
         )
         .unwrap();
-    drop(engines);
+    drop(stores);
     assert_eq!(open(temp.path(), &options()).unwrap().log.last_index(), 41);
 }
 
@@ -374,9 +373,9 @@ fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
         let temp = TempDir::new().unwrap();
         interrupted_installation(temp.path(), Applied { index, term: 3 });
         let dir = StateDir::open_shared(temp.path()).unwrap();
-        let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-        assert_eq!(engines.status.as_ref().unwrap().index, index);
-        let log = engines.log.as_ref().unwrap();
+        let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
+        assert_eq!(stores.status.as_ref().unwrap().index, index);
+        let log = stores.log.as_ref().unwrap();
         assert_eq!(log.last(), LogPosition { index, term: 3 });
         assert_eq!(
             (log.first_index(), log.hard_state().commit),
@@ -387,27 +386,27 @@ fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
 
 /// Creates a crash image with several log files, a compaction, rows in both SST files and the WAL,
 /// and unapplied entries. Returns the last index.
-fn killed_member(path: &Path) -> u64 {
-    let mut engines = member(path, 150);
-    engines.db.flush().unwrap();
+fn create_crash_image(path: &Path) -> u64 {
+    let mut stores = create_member(path, 150);
+    stores.db.flush().unwrap();
     for index in 151..=220 {
-        append(&mut engines, index);
-        apply(&engines, index);
+        append(&mut stores, index);
+        apply(&stores, index);
     }
-    engines.db.sync_wal().unwrap();
-    engines.log.compact(100).unwrap();
-    engines.log.purge().unwrap();
+    stores.db.sync_wal().unwrap();
+    stores.log.compact(100).unwrap();
+    stores.log.purge().unwrap();
     for index in 221..=300 {
-        append(&mut engines, index);
-        apply(&engines, index);
+        append(&mut stores, index);
+        apply(&stores, index);
     }
     for index in 301..=310 {
-        append(&mut engines, index);
+        append(&mut stores, index);
     }
-    engines.log.update_watermark().unwrap();
+    stores.log.update_watermark().unwrap();
     let image = TempDir::new().unwrap();
     copy_dir(path, image.path());
-    drop(engines);
+    drop(stores);
     fs::remove_dir_all(path.join("raft")).unwrap();
     copy_dir(&image.path().join("raft"), &path.join("raft"));
     310
@@ -416,16 +415,16 @@ fn killed_member(path: &Path) -> u64 {
 #[test]
 fn read_only_open_modifies_no_file() {
     let temp = TempDir::new().unwrap();
-    let last = killed_member(temp.path());
+    let last = create_crash_image(temp.path());
     let before = files_below(temp.path());
     let dir = StateDir::open_shared(temp.path()).unwrap();
-    let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-    assert_eq!(engines.status.as_ref().unwrap().index, 300);
-    let log = engines.log.as_ref().unwrap();
+    let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
+    assert_eq!(stores.status.as_ref().unwrap().index, 300);
+    let log = stores.log.as_ref().unwrap();
     assert_eq!((log.truncated().index, log.last_index()), (100, last));
     assert_eq!(log.entries(301, 302, 0).unwrap(), [entry(301)]);
     assert!(
-        engines
+        stores
             .db
             .as_ref()
             .unwrap()
@@ -433,7 +432,7 @@ fn read_only_open_modifies_no_file() {
             .unwrap()
             .is_some()
     );
-    drop(engines);
+    drop(stores);
     drop(dir);
     assert!(files_below(temp.path()) == before);
 }
@@ -441,16 +440,19 @@ fn read_only_open_modifies_no_file() {
 #[test]
 fn read_only_open_reports_the_startup_error() {
     let temp = TempDir::new().unwrap();
-    let engines = member(temp.path(), 30);
-    let location = scan::locate(engines.log.dir(), 21).unwrap();
-    drop(engines);
-    flip(&location.file, location.offset as usize + 3, 1);
-    let started = open(temp.path(), &options()).err().unwrap().to_string();
+    let stores = create_member(temp.path(), 30);
+    let location = scan::locate(stores.log.dir(), 21).unwrap();
+    drop(stores);
+    flip_bits(&location.file, location.offset as usize + 3, 1);
+    let startup_error = open(temp.path(), &options()).err().unwrap().to_string();
     let before = files_below(temp.path());
     let dir = StateDir::open_shared(temp.path()).unwrap();
-    let engines = ReadOnlyEngines::open(&dir, &ring(), &options()).unwrap();
-    assert_eq!(engines.status.as_ref().unwrap_err().to_string(), started);
-    assert!(engines.db.is_ok());
-    drop(engines);
+    let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
+    assert_eq!(
+        stores.status.as_ref().unwrap_err().to_string(),
+        startup_error
+    );
+    assert!(stores.db.is_ok());
+    drop(stores);
     assert!(files_below(temp.path()) == before);
 }

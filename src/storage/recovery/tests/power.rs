@@ -24,7 +24,7 @@ fn newest_wal(path: &Path) -> (PathBuf, u64) {
 #[test]
 fn power_loss_never_requires_repair() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 20);
+    let mut stores = create_member(temp.path(), 20);
     let mut random = StdRng::seed_from_u64(500);
     let mut last = 20;
     let mut synced = (PathBuf::new(), 0);
@@ -32,47 +32,53 @@ fn power_loss_never_requires_repair() {
     for round in 0..scaled(500) {
         for _ in 0..random.random_range(1..50) {
             last += 1;
-            append(&mut engines, last);
-            apply(&engines, last);
+            append(&mut stores, last);
+            apply(&stores, last);
         }
         match random.random_range(0..4) {
-            0 => engines.db.flush().unwrap(),
+            0 => stores.db.flush().unwrap(),
             1 => {
-                engines.db.sync_wal().unwrap();
+                stores.db.sync_wal().unwrap();
                 synced = newest_wal(temp.path());
-                engines.log.compact(last - 10).unwrap();
-                engines.log.purge().unwrap();
+                stores.log.compact(last - 10).unwrap();
+                stores.log.purge().unwrap();
             }
-            2 => engines.log.update_watermark().unwrap(),
+            2 => stores.log.update_watermark().unwrap(),
             _ => {}
         }
         // This entry is in flight and unacknowledged.
-        append(&mut engines, last + 1);
-        let location = scan::locate(engines.log.dir(), last + 1).unwrap();
+        append(&mut stores, last + 1);
+        let location = scan::locate(stores.log.dir(), last + 1).unwrap();
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
-        apply(&engines, last + 1);
+        apply(&stores, last + 1);
 
         let file = location.file.strip_prefix(temp.path()).unwrap();
         let written = random.random_range(0..200);
         set_len(&copy.path().join(file), location.offset + written);
         let (name, bytes) = newest_wal(copy.path());
-        let least = if name == synced.0 { synced.1 } else { 0 };
-        set_len(&copy.path().join(name), random.random_range(least..=bytes));
+        let synced_bytes = if name == synced.0 { synced.1 } else { 0 };
+        set_len(
+            &copy.path().join(name),
+            random.random_range(synced_bytes..=bytes),
+        );
 
-        let mut started = open(copy.path(), &options())
+        let mut recovered = open(copy.path(), &options())
             .unwrap_or_else(|error| panic!("round {round}, {written} bytes: {error}"));
-        let found = started.log.last_index();
-        assert!(found == last || found == last + 1, "round {round}");
-        torn += u32::from(found == last);
-        replayed += u32::from(started.applied.index < last);
-        check_rows(&started);
-        check_log(&started, found);
+        let recovered_last = recovered.log.last_index();
+        assert!(
+            recovered_last == last || recovered_last == last + 1,
+            "round {round}"
+        );
+        torn += u32::from(recovered_last == last);
+        replayed += u32::from(recovered.applied.index < last);
+        check_rows(&recovered);
+        check_log(&recovered, recovered_last);
         // Normal operation resumes.
-        for index in started.applied.index + 1..=found {
-            apply(&started, index);
+        for index in recovered.applied.index + 1..=recovered_last {
+            apply(&recovered, index);
         }
-        append(&mut started, found + 1);
+        append(&mut recovered, recovered_last + 1);
         last += 1;
     }
     assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
@@ -82,14 +88,14 @@ fn power_loss_never_requires_repair() {
 #[test]
 fn truncated_tail_is_dropped_or_reported() {
     let temp = TempDir::new().unwrap();
-    let mut engines = member(temp.path(), 9);
-    engines.log.update_watermark().unwrap();
-    append(&mut engines, 10);
-    let location = scan::locate(engines.log.dir(), 10).unwrap();
+    let mut stores = create_member(temp.path(), 9);
+    stores.log.update_watermark().unwrap();
+    append(&mut stores, 10);
+    let location = scan::locate(stores.log.dir(), 10).unwrap();
     let name = location.file.strip_prefix(temp.path()).unwrap();
-    for is_marked in [false, true] {
-        if is_marked {
-            engines.log.update_watermark().unwrap();
+    for has_watermark in [false, true] {
+        if has_watermark {
+            stores.log.update_watermark().unwrap();
         }
         let content = fs::read(&location.file).unwrap();
         let end = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
@@ -97,8 +103,8 @@ fn truncated_tail_is_dropped_or_reported() {
             let copy = TempDir::new().unwrap();
             copy_dir(temp.path(), copy.path());
             set_len(&copy.path().join(name), end - cut);
-            match (open(copy.path(), &options()), is_marked) {
-                (Ok(engines), false) => check_log(&engines, 9),
+            match (open(copy.path(), &options()), has_watermark) {
+                (Ok(stores), false) => check_log(&stores, 9),
                 (Err(error), true) => {
                     let text = error.to_string();
                     assert!(text.contains("10") && text.contains("raft"), "{text}");
