@@ -22,8 +22,8 @@ use super::batching::Pacer;
 use super::counters::{Counters, add};
 use super::registry::{Expiry, MESSAGE_LATE, Registry};
 use super::settings::{
-    AGENT_TIMEOUT, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, Settings, choose_period,
-    extra_grace, heartbeat_period,
+    AGENT_TIMEOUT, PeriodInUse, RECONNECT_TIME, RECONNECT_TIME_PER_NODE, Settings, extra_grace,
+    heartbeat_period, jittered_period,
 };
 use super::writer::Writer;
 use super::writes::NodeUpdate;
@@ -81,7 +81,7 @@ pub struct ActiveTerm {
     /// No node is marked down before this time.
     pub grace_until: Mutex<Instant>,
     cluster_id: String,
-    timer_moved: Notify,
+    reset_timer: Notify,
 }
 
 impl ActiveTerm {
@@ -119,22 +119,24 @@ impl ActiveTerm {
             tracker: TaskTracker::new(),
             grace_until: Mutex::new(Instant::now()),
             cluster_id: term.cluster_id.clone(),
-            timer_moved: Notify::new(),
+            reset_timer: Notify::new(),
         };
         Ok((Arc::new(active), events, nodes))
     }
 
-    /// Runs until the term ends or a background task fails. Calls `opened` once RPCs can be
+    /// Runs until the term ends or a background task fails. Calls `start_serving` once RPCs can be
     /// accepted.
     pub async fn run(
         self: &Arc<ActiveTerm>,
         events: Subscription,
         nodes: Vec<Arc<Node>>,
-        opened: impl FnOnce(),
+        start_serving: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        self.register_all(&nodes);
+        self.fill_registry(&nodes);
         let mut tasks = JoinSet::new();
-        let result = self.run_tasks(&mut tasks, events, nodes, opened).await;
+        let result = self
+            .run_tasks(&mut tasks, events, nodes, start_serving)
+            .await;
         tasks.shutdown().await;
         result
     }
@@ -144,7 +146,7 @@ impl ActiveTerm {
         tasks: &mut JoinSet<anyhow::Result<()>>,
         events: Subscription,
         nodes: Vec<Arc<Node>>,
-        opened: impl FnOnce(),
+        start_serving: impl FnOnce(),
     ) -> anyhow::Result<()> {
         let active = Arc::clone(self);
         tasks.spawn(async move { active.writer.run(active.cancel.clone()).await });
@@ -154,7 +156,7 @@ impl ActiveTerm {
         tokio::select! {
             () = self.cancel.cancelled() => return Ok(()),
             ended = tasks.join_next() => return task_result(ended),
-            () = self.write_unknown(&nodes) => {}
+            () = self.mark_nodes_unknown(&nodes) => {}
         }
         drop(nodes);
         let grace = self.reconnect_grace();
@@ -163,7 +165,7 @@ impl ActiveTerm {
             .extend_deadlines(Instant::now() + grace);
         let active = Arc::clone(self);
         tasks.spawn(async move { active.run_timers().await });
-        opened();
+        start_serving();
         tokio::select! {
             () = self.cancel.cancelled() => Ok(()),
             ended = tasks.join_next() => task_result(ended),
@@ -187,18 +189,18 @@ impl ActiveTerm {
     }
 
     /// Returns a jittered heartbeat period.
-    pub fn choose_period(&self) -> Duration {
-        choose_period(self.cluster_info.borrow().heartbeat_period)
+    pub fn jittered_period(&self) -> Duration {
+        jittered_period(self.cluster_info.borrow().heartbeat_period)
     }
 
     /// Returns the deadline for a node that has just sent a heartbeat and is given `period`.
-    pub fn expiry(&self, period: Duration) -> Instant {
+    pub fn heartbeat_deadline(&self, period: Duration) -> Instant {
         Instant::now() + period * self.settings.grace_periods
     }
 
     /// Returns the time that nodes have to register after they all lost their sessions.
     fn reconnect_grace(&self) -> Duration {
-        let period = self.choose_period();
+        let period = self.jittered_period();
         let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
         let one_node = (period * self.settings.grace_periods_unknown).max(period + RECONNECT_TIME);
         one_node + RECONNECT_TIME_PER_NODE * nodes
@@ -209,19 +211,19 @@ impl ActiveTerm {
     pub fn with_registry<R>(&self, work: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = self.registry.lock();
         let result = work(&mut registry);
-        if registry.take_deadline_moved() {
-            self.timer_moved.notify_one();
+        if registry.take_deadline_moved_earlier() {
+            self.reset_timer.notify_one();
         }
         result
     }
 
-    fn register_all(&self, nodes: &[Arc<Node>]) {
+    fn fill_registry(&self, nodes: &[Arc<Node>]) {
         let grace = self.reconnect_grace();
         let now = Instant::now();
         self.with_registry(|registry| {
             for node in nodes {
                 if is_down(node) {
-                    registry.add_down(&node.id, now + self.down_time_left(node));
+                    registry.add_down(&node.id, now + self.time_until_orphaning(node));
                 } else {
                     registry.add_unknown(&node.id, now + grace);
                 }
@@ -231,18 +233,18 @@ impl ActiveTerm {
 
     /// Returns the time until a down node's tasks are orphaned. It counts from the node's last
     /// write, so leadership changes do not reset it.
-    fn down_time_left(&self, node: &Node) -> Duration {
-        let written = node.meta().updated_at.as_ref();
-        let down_for = written
+    fn time_until_orphaning(&self, node: &Node) -> Duration {
+        let updated_at = node.meta().updated_at.as_ref();
+        let down_for = updated_at
             .and_then(time::to_system)
-            .and_then(|written| time::system().duration_since(written).ok())
+            .and_then(|updated_at| time::system().duration_since(updated_at).ok())
             .unwrap_or_default();
         self.settings.node_down_period.saturating_sub(down_for)
     }
 
     /// Marks all nodes that are not down as unknown, and waits for the commit.
-    async fn write_unknown(&self, nodes: &[Arc<Node>]) {
-        let written: Vec<_> = nodes
+    async fn mark_nodes_unknown(&self, nodes: &[Arc<Node>]) {
+        let acks: Vec<_> = nodes
             .iter()
             .filter(|node| !is_down(node))
             .map(|node| {
@@ -256,7 +258,7 @@ impl ActiveTerm {
             })
             .collect();
         // Errors for nodes removed in the meantime are irrelevant.
-        join_all(written).await;
+        join_all(acks).await;
     }
 
     /// Applies cluster updates and node removals.
@@ -289,10 +291,10 @@ impl ActiveTerm {
 
     fn set_cluster_info(&self, cluster: &Cluster) {
         let cluster_info = Arc::new(ClusterInfo::of(cluster));
-        self.cluster_info.send_if_modified(|known| {
-            let differs = *known != cluster_info;
-            *known = cluster_info;
-            differs
+        self.cluster_info.send_if_modified(|current| {
+            let changed = *current != cluster_info;
+            *current = cluster_info;
+            changed
         });
     }
 
@@ -318,27 +320,30 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let mut in_use = PeriodInUse::new(configured, Instant::now());
         loop {
-            let period = self.choose_period();
+            let period = self.jittered_period();
             let next = self.registry.lock().next_deadline();
             let tick = Instant::now() + period / 4;
             let wake = next.map_or(tick, |next| next.min(tick));
             tokio::select! {
-                () = self.timer_moved.notified() => continue,
+                () = self.reset_timer.notified() => continue,
                 () = tokio::time::sleep_until(wake) => {}
             }
-            let late = wake.elapsed();
-            if late > period {
-                warn!(?late, "manager was stalled; extending heartbeat deadlines");
-                let expiry = if late < AGENT_TIMEOUT {
-                    self.expiry(period)
+            let overslept = wake.elapsed();
+            if overslept > period {
+                warn!(
+                    ?overslept,
+                    "manager was stalled; extending heartbeat deadlines"
+                );
+                let deadline = if overslept < AGENT_TIMEOUT {
+                    self.heartbeat_deadline(period)
                 } else {
                     Instant::now() + self.reconnect_grace()
                 };
-                self.registry.lock().extend_deadlines(expiry);
+                self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();
             // A lagging manager may have unprocessed heartbeats.
-            if late < period / 5 {
+            if overslept < period / 5 {
                 self.mark_late_nodes(&mut in_use);
             }
         }
@@ -350,9 +355,10 @@ impl ActiveTerm {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
         let period = in_use.update(configured, self.settings.grace_periods, now);
+        // A node this close to its deadline has been silent for 1.8 of its three periods.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
-            for node_id in registry.late(limit) {
+            for node_id in registry.mark_late(limit) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
         });
@@ -376,34 +382,36 @@ impl ActiveTerm {
             .ok()
             .flatten()
             .map_or(Duration::ZERO, |node| extra_grace(&node));
-        let silent_for = self.choose_period() * self.settings.grace_periods;
+        let silent_for = self.jittered_period() * self.settings.grace_periods;
         if registry.lost_forwarder(node_id, Instant::now(), silent_for) {
             extra_grace = extra_grace.max(RECONNECT_TIME);
         }
-        let for_all = self
+        let cluster_wide = self
             .grace_until
             .lock()
             .saturating_duration_since(Instant::now());
-        extra_grace.max(for_all).min(self.settings.node_down_period)
+        extra_grace
+            .max(cluster_wide)
+            .min(self.settings.node_down_period)
     }
 
     fn handle_deadlines(&self) {
-        let fired = self.with_registry(|registry| {
+        let expiries = self.with_registry(|registry| {
             let now = Instant::now();
             let grace = |registry: &Registry, node_id: &str| self.extra_grace(registry, node_id);
             for node_id in registry.grant_extra_grace(now, grace) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
-            let fired = registry.expire(now, self.settings.node_down_period);
-            for fired in &fired {
-                if let Expiry::HeartbeatTimeout { node_id, message } = fired {
+            let expiries = registry.expire(now, self.settings.node_down_period);
+            for expiry in &expiries {
+                if let Expiry::HeartbeatTimeout { node_id, message } = expiry {
                     self.queue_node_state(node_id, NodeState::Down, message);
                 }
             }
-            fired
+            expiries
         });
-        for fired in fired {
-            match fired {
+        for expiry in expiries {
+            match expiry {
                 Expiry::HeartbeatTimeout { node_id, message } => {
                     info!(node = %node_id, message, "node is down");
                     add(&self.counters.heartbeat_timeouts, 1);
@@ -417,9 +425,12 @@ impl ActiveTerm {
     }
 }
 
-type Loaded = (Option<Arc<Cluster>>, Vec<Arc<Node>>);
+type ClusterAndNodes = (Option<Arc<Cluster>>, Vec<Arc<Node>>);
 
-fn read_and_watch(store: &Store, cluster_id: &str) -> (Result<Loaded, StoreError>, Subscription) {
+fn read_and_watch(
+    store: &Store,
+    cluster_id: &str,
+) -> (Result<ClusterAndNodes, StoreError>, Subscription) {
     let interests = [
         Interest::Object(Table::Cluster, cluster_id.to_owned()),
         Interest::Table(Table::Node),

@@ -22,7 +22,7 @@ use super::driver_secrets::DriverSecrets;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::session::OpenStream;
-use super::writes::observed;
+use super::writes::observed_state;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
@@ -35,7 +35,7 @@ use crate::storage::{
 };
 
 /// A source of secrets and configs.
-pub trait Payloads {
+pub trait DependencySource {
     /// Looks up a secret by ID.
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
     /// Looks up a config by ID.
@@ -50,9 +50,10 @@ enum Kind {
     Task,
 }
 
+/// The kind and ID of an object.
 type Key = (Kind, Arc<str>);
 
-enum Pending {
+enum PendingChange {
     Task(Arc<Task>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
@@ -74,7 +75,7 @@ pub struct AssignmentSet {
     tasks: HashMap<Arc<str>, SentTask>,
     /// The tasks that use a secret or config.
     users: HashMap<Key, HashSet<Arc<str>>>,
-    pending: BTreeMap<Key, Pending>,
+    pending: BTreeMap<Key, PendingChange>,
     /// Sequence number of the last message.
     sequence: u64,
 }
@@ -84,54 +85,56 @@ impl AssignmentSet {
     pub fn update(
         &mut self,
         task: &Arc<Task>,
-        payloads: &impl Payloads,
+        source: &impl DependencySource,
     ) -> Result<bool, StoreError> {
-        let state = observed(task);
+        let state = observed_state(task);
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
         let fingerprint = fingerprint(task);
         let live = state <= TaskState::Running as i32;
-        let Some((id, mut known)) = self.tasks.remove_entry(task.id.as_str()) else {
-            return self.add(task, fingerprint, live, payloads).map(|()| true);
+        let Some((id, mut sent)) = self.tasks.remove_entry(task.id.as_str()) else {
+            return self.add(task, fingerprint, live, source).map(|()| true);
         };
-        let same = known.fingerprint == fingerprint;
-        let resend = !same || state == TaskState::Assigned as i32;
+        let unchanged = sent.fingerprint == fingerprint;
+        // Agents do not need status changes, which they reported themselves. `ASSIGNED` is the
+        // exception: the scheduler sets it.
+        let resend = !unchanged || state == TaskState::Assigned as i32;
         if resend {
-            let pending = Pending::Task(Arc::clone(task));
+            let pending = PendingChange::Task(Arc::clone(task));
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
         let mut unused = BTreeSet::new();
-        if !same {
+        if !unchanged {
             let dependencies = dependencies(task);
-            unused = known
+            unused = sent
                 .dependencies
                 .difference(&dependencies)
                 .cloned()
                 .collect();
-            known = SentTask {
+            sent = SentTask {
                 fingerprint,
                 dependencies,
             };
         }
-        if live && !same {
-            self.acquire(&id, &known.dependencies, payloads)?;
+        if live && !unchanged {
+            self.acquire(&id, &sent.dependencies, source)?;
         }
         let mut released = self.release(&id, &unused);
         if !live {
-            released |= self.release(&id, &known.dependencies);
+            released |= self.release(&id, &sent.dependencies);
         }
-        self.tasks.insert(id, known);
+        self.tasks.insert(id, sent);
         Ok(resend || released)
     }
 
     /// Records the removal of a task. Returns whether a change was queued.
     pub fn remove(&mut self, task_id: &str) -> bool {
-        let Some((id, known)) = self.tasks.remove_entry(task_id) else {
+        let Some((id, sent)) = self.tasks.remove_entry(task_id) else {
             return false;
         };
-        self.release(&id, &known.dependencies);
-        self.pending.insert((Kind::Task, id), Pending::Remove);
+        self.release(&id, &sent.dependencies);
+        self.pending.insert((Kind::Task, id), PendingChange::Remove);
         true
     }
 
@@ -139,11 +142,11 @@ impl AssignmentSet {
     pub fn resync(
         &mut self,
         tasks: &[Arc<Task>],
-        payloads: &impl Payloads,
+        source: &impl DependencySource,
     ) -> Result<bool, StoreError> {
         let present: HashSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
-        let known = self.tasks.keys();
-        let gone: Vec<Arc<str>> = known
+        let sent_ids = self.tasks.keys();
+        let gone: Vec<Arc<str>> = sent_ids
             .filter(|id| !present.contains(&***id))
             .cloned()
             .collect();
@@ -152,7 +155,7 @@ impl AssignmentSet {
             relevant |= self.remove(&id);
         }
         for task in tasks {
-            relevant |= self.update(task, payloads)?;
+            relevant |= self.update(task, source)?;
         }
         Ok(relevant)
     }
@@ -170,7 +173,7 @@ impl AssignmentSet {
             results_in: self.sequence.to_string(),
             changes: std::mem::take(&mut self.pending)
                 .into_iter()
-                .map(|(key, pending)| change(key, pending))
+                .map(|(key, pending)| to_wire_change(key, pending))
                 .collect(),
         }
     }
@@ -180,20 +183,20 @@ impl AssignmentSet {
         task: &Arc<Task>,
         fingerprint: Fingerprint,
         live: bool,
-        payloads: &impl Payloads,
+        source: &impl DependencySource,
     ) -> Result<(), StoreError> {
         let id: Arc<str> = Arc::from(task.id.as_str());
         let dependencies = dependencies(task);
         if live {
-            self.acquire(&id, &dependencies, payloads)?;
+            self.acquire(&id, &dependencies, source)?;
         }
-        let pending = Pending::Task(Arc::clone(task));
+        let pending = PendingChange::Task(Arc::clone(task));
         self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
-        let known = SentTask {
+        let sent = SentTask {
             fingerprint,
             dependencies,
         };
-        self.tasks.insert(id, known);
+        self.tasks.insert(id, sent);
         Ok(())
     }
 
@@ -202,11 +205,11 @@ impl AssignmentSet {
         &mut self,
         task_id: &Arc<str>,
         dependencies: &BTreeSet<Key>,
-        payloads: &impl Payloads,
+        source: &impl DependencySource,
     ) -> Result<(), StoreError> {
         for key in dependencies {
             let first = !self.users.contains_key(key);
-            if first && let Some(pending) = fetch(key, payloads)? {
+            if first && let Some(pending) = fetch(key, source)? {
                 self.pending.insert(key.clone(), pending);
             }
             let users = self.users.entry(key.clone()).or_default();
@@ -230,27 +233,27 @@ impl AssignmentSet {
                 }
                 self.users.remove(key);
             }
-            self.pending.insert(key.clone(), Pending::Remove);
+            self.pending.insert(key.clone(), PendingChange::Remove);
             released = true;
         }
         released
     }
 }
 
-fn fetch(key: &Key, payloads: &impl Payloads) -> Result<Option<Pending>, StoreError> {
+fn fetch(key: &Key, source: &impl DependencySource) -> Result<Option<PendingChange>, StoreError> {
     let (kind, id) = key;
     Ok(match kind {
-        Kind::Secret => payloads.secret(id)?.map(Pending::Secret),
-        Kind::Config => payloads.config(id)?.map(Pending::Config),
+        Kind::Secret => source.secret(id)?.map(PendingChange::Secret),
+        Kind::Config => source.config(id)?.map(PendingChange::Config),
         Kind::Task => None,
     })
 }
 
 /// Returns the secrets and configs that a task references.
 fn dependencies(task: &Task) -> BTreeSet<Key> {
-    let mut found = BTreeSet::new();
+    let mut keys = BTreeSet::new();
     let Some(spec) = &task.spec else {
-        return found;
+        return keys;
     };
     for reference in &spec.resource_references {
         let kind = match reference.resource_type() {
@@ -258,7 +261,7 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
             ResourceType::Config => Kind::Config,
             ResourceType::Task | ResourceType::Volume => continue,
         };
-        found.insert((kind, Arc::from(reference.resource_id.as_str())));
+        keys.insert((kind, Arc::from(reference.resource_id.as_str())));
     }
     if let Some(Runtime::Container(container)) = &spec.runtime {
         let secrets = container
@@ -269,13 +272,13 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
             .configs
             .iter()
             .map(|config| (Kind::Config, &config.config_id));
-        found.extend(
+        keys.extend(
             secrets
                 .chain(configs)
                 .map(|(kind, id)| (kind, Arc::from(id.as_str()))),
         );
     }
-    found
+    keys
 }
 
 /// Hashes the fields of a task that matter to the agent.
@@ -292,23 +295,23 @@ pub fn fingerprint(task: &Task) -> Fingerprint {
     fingerprint
 }
 
-fn change(key: Key, pending: Pending) -> AssignmentChange {
+fn to_wire_change(key: Key, pending: PendingChange) -> AssignmentChange {
     let (kind, id) = key;
     let id = id.to_string();
     let (item, action) = match pending {
-        Pending::Task(task) => (
+        PendingChange::Task(task) => (
             Item::Task(Arc::unwrap_or_clone(task)),
             AssignmentAction::Update,
         ),
-        Pending::Secret(secret) => (
+        PendingChange::Secret(secret) => (
             Item::Secret(Arc::unwrap_or_clone(secret)),
             AssignmentAction::Update,
         ),
-        Pending::Config(config) => (
+        PendingChange::Config(config) => (
             Item::Config(Arc::unwrap_or_clone(config)),
             AssignmentAction::Update,
         ),
-        Pending::Remove => (id_only_item(kind, id), AssignmentAction::Remove),
+        PendingChange::Remove => (id_only_item(kind, id), AssignmentAction::Remove),
     };
     AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
@@ -366,7 +369,7 @@ async fn run(
     let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
-        end = session.ended() => end.error(),
+        reason = session.ended() => reason.error(),
         error = stream.send_updates(&outbox) => error,
     };
     outbox.end(error);
@@ -412,7 +415,7 @@ impl AssignmentStream {
             Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
         for change in &batch.changes {
-            if self.apply_change(change)? && self.batching.count(&self.active.pacer) {
+            if self.apply_change(change)? && self.batching.record_event(&self.active.pacer) {
                 self.send(outbox).await;
             }
         }
@@ -424,11 +427,11 @@ impl AssignmentStream {
         let Some(task) = change.get::<Task>() else {
             return Ok(false);
         };
-        let here = task.node_id.as_str() == &*self.node_id;
+        let is_on_node = task.node_id.as_str() == &*self.node_id;
         match change.action {
             // Tasks are never created as assigned.
             Action::Create => Ok(false),
-            Action::Update if here => Ok(self.set.update(task, &self.active.store)?),
+            Action::Update if is_on_node => Ok(self.set.update(task, &self.active.store)?),
             Action::Update | Action::Remove => Ok(self.set.remove(&task.id)),
         }
     }
@@ -450,7 +453,7 @@ impl AssignmentStream {
     }
 
     async fn send(&mut self, outbox: &Outbox<AssignmentsMessage>) {
-        self.batching.sent();
+        self.batching.reset();
         let mut message = self.set.take_message();
         let drivers = &self.active.settings.secret_drivers;
         let in_use = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
@@ -460,15 +463,10 @@ impl AssignmentStream {
                 .resolve(&mut message.changes, in_use, drivers),
         )
         .await;
-        add(&self.active.counters.assignment_messages, 1);
-        add(
-            &self.active.counters.assignment_bytes,
-            prost::Message::encoded_len(&message),
-        );
-        add(
-            &self.active.counters.assignment_changes,
-            message.changes.len(),
-        );
+        let counters = &self.active.counters;
+        add(&counters.assignment_messages, 1);
+        add(&counters.assignment_bytes, message.encoded_len());
+        add(&counters.assignment_changes, message.changes.len());
         // `run` handles a closed receiver.
         outbox.send(message).await;
     }
@@ -487,7 +485,7 @@ fn view_and_watch<R>(
     })
 }
 
-impl Payloads for ReadTx {
+impl DependencySource for ReadTx {
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.get(id)
     }
@@ -498,7 +496,7 @@ impl Payloads for ReadTx {
 }
 
 /// Opens a new view per lookup, since few changes need one.
-impl Payloads for Store {
+impl DependencySource for Store {
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         self.view(|tx| tx.get(id))
     }
@@ -536,9 +534,9 @@ mod tests {
     ];
 
     /// Contains every ID that does not start with `missing`.
-    struct FakePayloads;
+    struct FakeSource;
 
-    impl Payloads for FakePayloads {
+    impl DependencySource for FakeSource {
         fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
             let spec = SecretSpec {
                 data: b"payload".to_vec(),
@@ -618,7 +616,7 @@ mod tests {
         }
     }
 
-    fn plain(id: &str, state: TaskState) -> Task {
+    fn plain_task(id: &str, state: TaskState) -> Task {
         task(id, state, ReferenceStyle::Container, &[], &[])
     }
 
@@ -633,8 +631,8 @@ mod tests {
         task
     }
 
-    fn feed(set: &mut AssignmentSet, task: &Task) -> bool {
-        set.update(&Arc::new(task.clone()), &FakePayloads).unwrap()
+    fn update(set: &mut AssignmentSet, task: &Task) -> bool {
+        set.update(&Arc::new(task.clone()), &FakeSource).unwrap()
     }
 
     /// Summarises the next message as `+secret s1`, `-task t1`. Removals must carry only an ID.
@@ -662,7 +660,7 @@ mod tests {
         format!("{sign}{kind} {id}")
     }
 
-    fn live(state: TaskState) -> bool {
+    fn is_live(state: TaskState) -> bool {
         (TaskState::Assigned..=TaskState::Running).contains(&state)
     }
 
@@ -707,7 +705,7 @@ mod tests {
 
             // Initially: all tasks from ASSIGNED on, and the dependencies of live tasks.
             tasks.iter().for_each(|task| {
-                feed(&mut set, task);
+                update(&mut set, task);
             });
             let mut expected = Vec::new();
             for state in STATES
@@ -715,7 +713,7 @@ mod tests {
                 .filter(|state| *state >= TaskState::Assigned)
             {
                 expected.push(format!("+task t{}", state as i32));
-                if live(state) {
+                if is_live(state) {
                     expected.push(format!("+secret s{}", state as i32));
                     expected.push(format!("+config c{}", state as i32));
                 }
@@ -729,8 +727,8 @@ mod tests {
             // After status-only updates: assigned tasks are resent, and dependencies used only by
             // terminal tasks are removed.
             for task in &tasks {
-                let state = TaskState::try_from(observed(task)).unwrap();
-                let relevant = feed(&mut set, &with_state(task, state));
+                let state = TaskState::try_from(observed_state(task)).unwrap();
+                let relevant = update(&mut set, &with_state(task, state));
                 assert_eq!(
                     relevant,
                     state == TaskState::Assigned || state > TaskState::Running
@@ -751,8 +749,8 @@ mod tests {
 
             // After deletion: everything the agent could hold is removed.
             for task in &tasks {
-                let known = observed(task) >= TaskState::Assigned as i32;
-                assert_eq!(set.remove(&task.id), known);
+                let sent = observed_state(task) >= TaskState::Assigned as i32;
+                assert_eq!(set.remove(&task.id), sent);
             }
             let mut expected = Vec::new();
             for state in STATES
@@ -774,7 +772,7 @@ mod tests {
     #[test]
     fn changes_are_ordered_by_kind() {
         let mut set = AssignmentSet::default();
-        feed(
+        update(
             &mut set,
             &task(
                 "b",
@@ -784,7 +782,7 @@ mod tests {
                 &["c1"],
             ),
         );
-        feed(&mut set, &plain("a", TaskState::Running));
+        update(&mut set, &plain_task("a", TaskState::Running));
         let expected = [
             "+secret s1",
             "+secret s2",
@@ -805,7 +803,7 @@ mod tests {
             &["missing-s"],
             &["missing-c"],
         );
-        feed(&mut set, &broken);
+        update(&mut set, &broken);
         assert_eq!(take_changes(&mut set), ["+task t1"]);
         set.remove("t1");
         assert_eq!(
@@ -824,23 +822,26 @@ mod tests {
             &["s1"],
             &[],
         );
-        feed(&mut set, &assigned);
+        update(&mut set, &assigned);
         take_changes(&mut set);
-        for state in STATES.into_iter().filter(|state| live(*state)).skip(1) {
-            assert!(!feed(&mut set, &with_state(&assigned, state)), "{state:?}");
+        for state in STATES.into_iter().filter(|state| is_live(*state)).skip(1) {
+            assert!(
+                !update(&mut set, &with_state(&assigned, state)),
+                "{state:?}"
+            );
         }
         // A terminal task is not resent, but its secret is removed.
-        assert!(feed(&mut set, &with_state(&assigned, TaskState::Failed)));
+        assert!(update(&mut set, &with_state(&assigned, TaskState::Failed)));
         assert_eq!(take_changes(&mut set), ["-secret s1"]);
     }
 
     #[test]
     fn terminal_task_without_dependencies_is_not_sent() {
         let mut set = AssignmentSet::default();
-        let running = plain("t1", TaskState::Running);
-        feed(&mut set, &running);
+        let running = plain_task("t1", TaskState::Running);
+        update(&mut set, &running);
         take_changes(&mut set);
-        assert!(!feed(&mut set, &with_state(&running, TaskState::Failed)));
+        assert!(!update(&mut set, &with_state(&running, TaskState::Failed)));
     }
 
     #[test]
@@ -853,16 +854,16 @@ mod tests {
             &["s1"],
             &[],
         );
-        feed(&mut set, &running);
+        update(&mut set, &running);
         take_changes(&mut set);
         let mut stopping = with_state(&running, TaskState::Running);
         stopping.desired_state = TaskState::Shutdown as i32;
-        assert!(feed(&mut set, &stopping));
+        assert!(update(&mut set, &stopping));
         assert_eq!(take_changes(&mut set), ["+task t1"]);
         // An update that also ends the task removes the secret in the same message.
         let mut removed = with_state(&stopping, TaskState::Shutdown);
         removed.desired_state = TaskState::Remove as i32;
-        assert!(feed(&mut set, &removed));
+        assert!(update(&mut set, &removed));
         assert_eq!(take_changes(&mut set), ["-secret s1", "+task t1"]);
     }
 
@@ -883,11 +884,11 @@ mod tests {
             &["s1"],
             &[],
         );
-        feed(&mut set, &first);
+        update(&mut set, &first);
         assert_eq!(take_changes(&mut set), ["+secret s1", "+task t1"]);
-        feed(&mut set, &second);
+        update(&mut set, &second);
         assert_eq!(take_changes(&mut set), ["+task t2"]);
-        assert!(!feed(&mut set, &with_state(&first, TaskState::Failed)));
+        assert!(!update(&mut set, &with_state(&first, TaskState::Failed)));
         set.remove("t1");
         assert_eq!(take_changes(&mut set), ["-task t1"]);
         set.remove("t2");
@@ -897,7 +898,7 @@ mod tests {
     #[test]
     fn secret_released_and_acquired_in_one_message_is_kept() {
         let mut set = AssignmentSet::default();
-        feed(
+        update(
             &mut set,
             &task(
                 "t1",
@@ -909,7 +910,7 @@ mod tests {
         );
         take_changes(&mut set);
         set.remove("t1");
-        feed(
+        update(
             &mut set,
             &task(
                 "t2",
@@ -930,9 +931,12 @@ mod tests {
         let mut set = AssignmentSet::default();
         take_changes(&mut set);
         for id in ["t1", "t2"] {
-            let assigned = plain(id, TaskState::Assigned);
-            assert!(feed(&mut set, &assigned));
-            assert!(feed(&mut set, &with_state(&assigned, TaskState::Assigned)));
+            let assigned = plain_task(id, TaskState::Assigned);
+            assert!(update(&mut set, &assigned));
+            assert!(update(
+                &mut set,
+                &with_state(&assigned, TaskState::Assigned)
+            ));
             assert!(set.remove(id));
             assert!(!set.remove(id));
         }
@@ -942,8 +946,8 @@ mod tests {
     #[test]
     fn resync_sends_difference() {
         let mut set = AssignmentSet::default();
-        let kept = plain("kept", TaskState::Running);
-        let changed = plain("changed", TaskState::Running);
+        let kept = plain_task("kept", TaskState::Running);
+        let changed = plain_task("changed", TaskState::Running);
         let gone = task(
             "gone",
             TaskState::Running,
@@ -952,7 +956,7 @@ mod tests {
             &[],
         );
         for task in [&kept, &changed, &gone] {
-            feed(&mut set, task);
+            update(&mut set, task);
         }
         take_changes(&mut set);
 
@@ -961,18 +965,18 @@ mod tests {
         let now: Vec<Arc<Task>> = [
             with_state(&kept, TaskState::Running),
             stopping,
-            plain("new", TaskState::Assigned),
-            plain("early", TaskState::Pending),
+            plain_task("new", TaskState::Assigned),
+            plain_task("early", TaskState::Pending),
         ]
         .into_iter()
         .map(Arc::new)
         .collect();
-        assert!(set.resync(&now, &FakePayloads).unwrap());
+        assert!(set.resync(&now, &FakeSource).unwrap());
         let expected = ["-secret s1", "+task changed", "-task gone", "+task new"];
         assert_eq!(take_changes(&mut set), expected);
         let settled: Vec<Arc<Task>> = now.iter().take(2).cloned().collect();
         set.remove("new");
         take_changes(&mut set);
-        assert!(!set.resync(&settled, &FakePayloads).unwrap());
+        assert!(!set.resync(&settled, &FakeSource).unwrap());
     }
 }

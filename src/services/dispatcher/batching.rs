@@ -12,8 +12,8 @@ use tokio::time::Instant;
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// Interval between slots. It exceeds the cost of a message because larger assignment batches also
-/// produce larger status batches.
+/// Interval between slots. It is longer than a message takes to send: agents that receive more
+/// tasks at once also report more statuses at once, which saves store writes.
 const SLOT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An allocator of consecutive send slots.
@@ -21,24 +21,24 @@ const SLOT_INTERVAL: Duration = Duration::from_millis(2);
 pub struct Pacer {
     /// Maximum wait for a slot.
     wait_max: Duration,
-    next: Mutex<Option<Instant>>,
+    next_slot: Mutex<Option<Instant>>,
 }
 
 impl Pacer {
     pub fn new(wait_max: Duration) -> Pacer {
         Pacer {
             wait_max,
-            next: Mutex::new(None),
+            next_slot: Mutex::new(None),
         }
     }
 
     /// Reserves a send time for a message whose first event occurs at `now`.
-    fn slot(&self, now: Instant) -> Instant {
+    fn reserve_slot(&self, now: Instant) -> Instant {
         let earliest = now + MIN_DELAY.min(self.wait_max);
         let latest = now + self.wait_max;
-        let mut next = self.next.lock();
-        let slot = next.map_or(earliest, |next| next.clamp(earliest, latest));
-        *next = Some(slot + SLOT_INTERVAL);
+        let mut next_slot = self.next_slot.lock();
+        let slot = next_slot.map_or(earliest, |next_slot| next_slot.clamp(earliest, latest));
+        *next_slot = Some(slot + SLOT_INTERVAL);
         slot
     }
 }
@@ -60,9 +60,10 @@ impl Batching {
     }
 
     /// Counts a relevant event. Returns whether the batch is full.
-    pub fn count(&mut self, pacer: &Pacer) -> bool {
+    pub fn record_event(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
-        self.due.get_or_insert_with(|| pacer.slot(Instant::now()));
+        self.due
+            .get_or_insert_with(|| pacer.reserve_slot(Instant::now()));
         self.events >= self.events_max
     }
 
@@ -72,7 +73,7 @@ impl Batching {
     }
 
     /// Starts a new batch.
-    pub fn sent(&mut self) {
+    pub fn reset(&mut self) {
         self.events = 0;
         self.due = None;
     }
@@ -90,11 +91,11 @@ mod tests {
         let mut batching = Batching::new(100);
         for _ in 0..3 {
             let start = Instant::now();
-            assert!(!batching.count(&pacer));
+            assert!(!batching.record_event(&pacer));
             tokio::time::sleep(MIN_DELAY / 2).await;
-            assert!(!batching.count(&pacer));
+            assert!(!batching.record_event(&pacer));
             batching.due().await;
-            batching.sent();
+            batching.reset();
             assert_eq!(start.elapsed(), MIN_DELAY);
             tokio::time::sleep(WAIT_MAX).await;
         }
@@ -109,23 +110,29 @@ mod tests {
         let mut streams: Vec<Batching> = (0..1000).map(|_| Batching::new(100)).collect();
         let mut deadlines = Vec::new();
         for stream in &mut streams {
-            stream.count(&pacer);
+            stream.record_event(&pacer);
             deadlines.extend(stream.due.map(|due| due - start));
         }
         assert_eq!(deadlines[0], MIN_DELAY);
         assert_eq!(deadlines[10], MIN_DELAY + 10 * SLOT_INTERVAL);
         assert_eq!(deadlines.last(), Some(&WAIT_MAX));
         tokio::time::sleep(2 * WAIT_MAX).await;
-        assert_eq!(pacer.slot(Instant::now()), Instant::now() + MIN_DELAY);
+        assert_eq!(
+            pacer.reserve_slot(Instant::now()),
+            Instant::now() + MIN_DELAY
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn full_batch_is_due_immediately() {
         let pacer = Pacer::new(WAIT_MAX);
         let mut batching = Batching::new(3);
-        let mut count = || batching.count(&pacer);
-        assert_eq!([count(), count(), count()], [false, false, true]);
-        batching.sent();
-        assert!(!batching.count(&pacer));
+        let mut record_event = || batching.record_event(&pacer);
+        assert_eq!(
+            [record_event(), record_event(), record_event()],
+            [false, false, true]
+        );
+        batching.reset();
+        assert!(!batching.record_event(&pacer));
     }
 }

@@ -55,10 +55,10 @@ counters!(
 );
 
 impl Counters {
-    pub(super) fn batch(&self, objects: usize, took: Duration) {
+    pub(super) fn record_batch(&self, objects: usize, elapsed: Duration) {
         add(&self.batches, 1);
         add(&self.batch_objects, objects);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.batch_micros.fetch_add(micros, Ordering::Relaxed);
     }
 }

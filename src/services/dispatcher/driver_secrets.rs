@@ -14,15 +14,15 @@ use crate::services::secret_driver::{DriverError, SecretDrivers, SecretValue};
 
 /// The driver secrets in use on one assignment stream, by ID.
 #[derive(Default)]
-pub struct DriverSecrets(BTreeMap<String, InUse>);
+pub struct DriverSecrets(BTreeMap<String, DriverSecret>);
 
 #[derive(Default)]
-struct InUse {
+struct DriverSecret {
     spec: SecretSpec,
     /// Whether a reusable value has been sent.
-    shared: bool,
+    shared_value_sent: bool,
     /// Tasks that were sent a value of their own.
-    owners: BTreeSet<String>,
+    tasks_with_own_value: BTreeSet<String>,
 }
 
 impl DriverSecrets {
@@ -49,7 +49,10 @@ impl DriverSecrets {
         for (id, secret) in &mut self.0 {
             let users = users(id);
             let uses = |task_id: &str| users.is_some_and(|users| users.contains(task_id));
-            for task_id in secret.owners.extract_if(.., |task_id| !uses(task_id)) {
+            for task_id in secret
+                .tasks_with_own_value
+                .extract_if(.., |task_id| !uses(task_id))
+            {
                 let id = format!("{id}.{task_id}");
                 resolved.push(secret_change(
                     AssignmentAction::Remove,
@@ -63,7 +66,10 @@ impl DriverSecrets {
                 let Some(Item::Task(task)) = item(change) else {
                     continue;
                 };
-                if secret.shared || secret.owners.contains(&task.id) || !uses(&task.id) {
+                if secret.shared_value_sent
+                    || secret.tasks_with_own_value.contains(&task.id)
+                    || !uses(&task.id)
+                {
                     continue;
                 }
                 match drivers.fetch(&secret.spec, task).await {
@@ -83,13 +89,14 @@ impl DriverSecrets {
     }
 }
 
-impl InUse {
+impl DriverSecret {
+    /// Records that `value` is being sent for a task, and returns the change that carries it.
     fn deliver(&mut self, id: &str, task_id: &str, value: SecretValue) -> AssignmentChange {
         let id = if value.task_specific {
-            self.owners.insert(task_id.to_owned());
+            self.tasks_with_own_value.insert(task_id.to_owned());
             format!("{id}.{task_id}")
         } else {
-            self.shared = true;
+            self.shared_value_sent = true;
             id.to_owned()
         };
         let spec = Some(SecretSpec {

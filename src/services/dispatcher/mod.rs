@@ -158,15 +158,10 @@ impl Dispatcher {
     }
 
     fn active(&self) -> Result<Arc<ActiveTerm>, DispatcherError> {
-        let active = self
-            .shared
-            .active
-            .load_full()
-            .ok_or(DispatcherError::Stopped)?;
-        if active.cancel.is_cancelled() {
-            return Err(DispatcherError::Stopped);
-        }
-        Ok(active)
+        let active = self.shared.active.load_full();
+        active
+            .filter(|active| !active.cancel.is_cancelled())
+            .ok_or(DispatcherError::Stopped)
     }
 
     async fn run_term(self, term: Term, ready: Ready) -> anyhow::Result<()> {
@@ -181,12 +176,15 @@ impl Dispatcher {
             Arc::clone(&shared.counters),
         )?;
         // The guard also stops serving if this future is dropped or panics.
-        let guard = ServingGuard(self.clone(), Arc::clone(&active));
-        let open = || {
+        let guard = ServingGuard {
+            shared,
+            active: &active,
+        };
+        let start_serving = || {
             shared.active.store(Some(Arc::clone(&active)));
             ready.loaded();
         };
-        let result = active.run(events, nodes, open).await;
+        let result = active.run(events, nodes, start_serving).await;
         drop(guard);
         active.shut_down().await;
         result
@@ -194,13 +192,16 @@ impl Dispatcher {
 }
 
 /// A guard that rejects new calls and cancels pending ones when dropped.
-struct ServingGuard(Dispatcher, Arc<ActiveTerm>);
+struct ServingGuard<'a> {
+    shared: &'a Shared,
+    active: &'a ActiveTerm,
+}
 
-impl Drop for ServingGuard {
+impl Drop for ServingGuard<'_> {
     fn drop(&mut self) {
-        self.0.shared.active.store(None);
-        self.1.cancel.cancel();
-        self.1.registry.lock().end_all();
+        self.shared.active.store(None);
+        self.active.cancel.cancel();
+        self.active.registry.lock().end_all();
     }
 }
 

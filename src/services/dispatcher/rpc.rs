@@ -46,7 +46,7 @@ impl ActiveTerm {
 
     /// Validates status updates. Skips those without a status or for a deleted task, so that the
     /// agent does not retry them forever. A task of another node fails the whole request.
-    fn select_reports(
+    fn validate_reports(
         &self,
         node_id: &Arc<str>,
         updates: Vec<TaskStatusUpdate>,
@@ -79,12 +79,12 @@ impl ActiveTerm {
         request: UpdateTaskStatusRequest,
     ) -> Result<(), DispatcherError> {
         let session = self.registry.lock().session(node_id, &request.session_id)?;
-        let reports = self.select_reports(&session.node_id, request.updates)?;
+        let reports = self.validate_reports(&session.node_id, request.updates)?;
         let count = reports.len();
         let queued = async {
             tokio::select! {
                 biased;
-                end = session.ended() => Err(end.error()),
+                reason = session.ended() => Err(reason.error()),
                 queued = self.writer.report_tasks(reports) => queued,
             }
         };
@@ -152,13 +152,14 @@ impl DispatcherApi for Dispatcher {
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = caller(&request)?;
         let active = self.active()?;
-        let period = active.choose_period();
-        let expiry = active.expiry(period);
+        let period = active.jittered_period();
+        let heartbeat_deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
-        let heartbeat =
-            |registry: &mut Registry| registry.heartbeat(&caller.node_id, session_id, expiry);
-        if let Some(node_id) = active.with_registry(heartbeat)? {
-            active.writer.update_node(node_id, NodeUpdate::ready());
+        let heartbeat = |registry: &mut Registry| {
+            registry.heartbeat(&caller.node_id, session_id, heartbeat_deadline)
+        };
+        if let Some(late_node) = active.with_registry(heartbeat)? {
+            active.writer.update_node(late_node, NodeUpdate::ready());
         }
         add(&active.counters.heartbeats, 1);
         Ok(Response::new(HeartbeatResponse {

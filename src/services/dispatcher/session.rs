@@ -36,13 +36,13 @@ pub async fn start(
     let mut managers = active.managers.clone();
     tokio::select! {
         biased;
-        end = session.ended() => return Err(end.error()),
-        known = managers.wait_for(|managers| !reachable(managers).is_empty()) => {
-            known.map_err(|_| DispatcherError::NoManagers)?;
+        reason = session.ended() => return Err(reason.error()),
+        result = managers.wait_for(|managers| !usable_managers(managers).is_empty()) => {
+            result.map_err(|_| DispatcherError::NoManagers)?;
         }
         () = tokio::time::sleep(active.settings.write_wait_max) => return Err(DispatcherError::NoManagers),
     }
-    let (node, events) = node_and_watch(&active.store, &session.node_id)?;
+    let (node, events) = read_and_watch_node(&active.store, &session.node_id)?;
     let mut cluster_changes = active.cluster_info.subscribe();
     let cluster = cluster_changes.borrow_and_update().clone();
     let mut stream = SessionStream {
@@ -65,9 +65,9 @@ async fn run(session: OpenStream, mut stream: SessionStream, outbox: Outbox<Sess
     let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
-        end = session.ended() => match end {
+        reason = session.ended() => match reason {
             EndReason::Stopped => DispatcherError::MustDisconnect,
-            EndReason::Replaced | EndReason::Expired | EndReason::Removed => end.error(),
+            EndReason::Replaced | EndReason::Expired | EndReason::Removed => reason.error(),
         },
         error = stream.send_updates(&outbox) => error,
     };
@@ -137,7 +137,7 @@ impl SessionStream {
 
     /// Updates the manager list unless it would be empty. Returns whether it changed.
     fn update_managers(&mut self) -> bool {
-        let managers = reachable(&self.manager_changes.borrow_and_update());
+        let managers = usable_managers(&self.manager_changes.borrow_and_update());
         if managers.is_empty() || managers == self.managers {
             return false;
         }
@@ -156,7 +156,7 @@ impl SessionStream {
                 latest.and_then(|change| change.get::<Node>().cloned())
             }
             Err(RecvError::Lagged(_)) => {
-                let (node, events) = node_and_watch(&self.store, &self.node.id)?;
+                let (node, events) = read_and_watch_node(&self.store, &self.node.id)?;
                 self.node_changes = events;
                 Some(node)
             }
@@ -172,7 +172,7 @@ impl SessionStream {
     }
 }
 
-fn node_and_watch(
+fn read_and_watch_node(
     store: &Store,
     node_id: &str,
 ) -> Result<(Arc<Node>, Subscription), DispatcherError> {
@@ -182,7 +182,7 @@ fn node_and_watch(
 }
 
 /// Returns the managers with a usable address.
-fn reachable(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
+fn usable_managers(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     let usable = |manager: &&WeightedPeer| {
         manager.peer.as_ref().is_some_and(|peer| {
             let unspecified = |addr: SocketAddr| IpAddr::is_unspecified(&addr.ip());
@@ -247,8 +247,8 @@ impl Registration {
 /// Returns a manager's advertised host.
 fn advertised_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
     let mut peers = managers.iter().filter_map(|manager| manager.peer.as_ref());
-    let own = peers.find(|peer| peer.node_id == node_id)?;
-    let (host, _port) = own.addr.rsplit_once(':')?;
+    let manager = peers.find(|peer| peer.node_id == node_id)?;
+    let (host, _port) = manager.addr.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     (!host.is_empty()).then(|| host.to_owned())
 }
@@ -267,8 +267,8 @@ impl ActiveTerm {
                 .acquire_owned()
                 .await
                 .map_err(|_| DispatcherError::Stopped)?;
-            let registering = active.tracker.clone();
-            let work = registering.spawn(active.register(registration, permit));
+            let tracker = active.tracker.clone();
+            let work = tracker.spawn(active.register(registration, permit));
             work.await.map_err(|_| DispatcherError::Stopped)?
         };
         tokio::select! {
@@ -290,7 +290,7 @@ impl ActiveTerm {
         if self.store.view(|tx| tx.get::<Node>(node_id))?.is_none() {
             return Err(DispatcherError::NodeNotFound);
         }
-        let (number, resumes) = self.admit(&registration)?;
+        let (request_number, resumes) = self.admit(&registration)?;
         let update = match self.duplicate_of(&registration).filter(|_| !resumes) {
             None => NodeUpdate {
                 state: NodeState::Ready,
@@ -320,7 +320,7 @@ impl ActiveTerm {
             }
             return Err(error);
         }
-        let session = self.install(&registration, number, resumes)?;
+        let session = self.establish_session(&registration, request_number, resumes)?;
         add(&self.counters.registrations, 1);
         Ok(session)
     }
@@ -334,38 +334,38 @@ impl ActiveTerm {
     /// Admits a request and extends the node's deadline. Returns its sequence number and whether it
     /// resumes the current session, which is exempt from the rate limit.
     fn admit(&self, registration: &Registration) -> Result<(u64, bool), DispatcherError> {
-        let deadline = self.expiry(self.choose_period());
+        let deadline = self.heartbeat_deadline(self.jittered_period());
         let limit = RateLimit {
             count: self.settings.rate_limit_count,
             period: self.settings.rate_limit_period,
         };
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
-            let number = registry.next_request_number();
+            let request_number = registry.next_request_number();
             if registry
                 .heartbeat(node_id, &registration.session_id, deadline)
                 .is_ok()
             {
-                return Ok((number, true));
+                return Ok((request_number, true));
             }
             let admitted = registry.admit(node_id, Instant::now(), limit, deadline);
             if admitted.is_err() {
                 add(&self.counters.registrations_refused, 1);
             }
-            admitted.map(|()| (number, false))
+            admitted.map(|()| (request_number, false))
         })
     }
 
     /// Creates the session once the node is committed as ready.
-    fn install(
+    fn establish_session(
         &self,
         registration: &Registration,
-        number: u64,
+        request_number: u64,
         resumes: bool,
     ) -> Result<Arc<LiveSession>, DispatcherError> {
-        let deadline = self.expiry(self.choose_period());
+        let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
-        let (session, was_absent) = self.with_registry(|registry| {
+        let (session, was_late_or_down) = self.with_registry(|registry| {
             // The registry has already been cleared.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
@@ -378,10 +378,10 @@ impl ActiveTerm {
                     Err(error) => return Err(error),
                 }
             }
-            registry.claim_latest(node_id, number)?;
+            registry.claim_latest(node_id, request_number)?;
             Ok(registry.register(node_id, registration.peer.clone(), deadline))
         })?;
-        if was_absent {
+        if was_late_or_down {
             // The node became late or expired during the write.
             self.writer
                 .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
@@ -410,9 +410,9 @@ mod tests {
             peer: None,
             weight: 10,
         });
-        assert!(reachable(&all).is_empty());
+        assert!(usable_managers(&all).is_empty());
         all.extend(good.clone());
-        assert_eq!(reachable(&all), good);
+        assert_eq!(usable_managers(&all), good);
     }
 
     fn manager(node_id: &str, addr: &str) -> WeightedPeer {
@@ -468,7 +468,7 @@ mod tests {
             hostname: "x".repeat(DESCRIPTION_BYTES_MAX),
             ..Default::default()
         };
-        let refused = Registration::new(&caller(None), String::new(), Some(description), &[]);
-        assert!(matches!(refused, Err(DispatcherError::TooLarge { .. })));
+        let rejected = Registration::new(&caller(None), String::new(), Some(description), &[]);
+        assert!(matches!(rejected, Err(DispatcherError::TooLarge { .. })));
     }
 }

@@ -13,7 +13,7 @@ use crate::services::secret_driver::SecretDrivers;
 pub const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum jitter, which spreads heartbeats out. Capped at a tenth of the period.
-const HEARTBEAT_EPSILON: Duration = Duration::from_millis(500);
+const JITTER_MAX: Duration = Duration::from_millis(500);
 
 /// Bounds of the configured period. The minimum limits 10,000 agents to 100,000 heartbeats per
 /// second; the maximum prevents deadline overflow.
@@ -149,12 +149,12 @@ impl PeriodInUse {
 }
 
 /// Returns the configured period with uniform jitter.
-pub fn choose_period(configured: Duration) -> Duration {
-    let epsilon = HEARTBEAT_EPSILON.min(configured / 10);
-    if epsilon.is_zero() {
+pub fn jittered_period(configured: Duration) -> Duration {
+    let jitter = JITTER_MAX.min(configured / 10);
+    if jitter.is_zero() {
         return configured;
     }
-    rand::rng().random_range(configured - epsilon..configured + epsilon)
+    rand::rng().random_range(configured - jitter..configured + jitter)
 }
 
 #[cfg(test)]
@@ -175,25 +175,25 @@ mod tests {
     }
 
     #[test]
-    fn chosen_periods_stay_within_epsilon() {
+    fn jitter_is_bounded() {
         for _ in 0..1000 {
-            let period = choose_period(HEARTBEAT_PERIOD);
+            let period = jittered_period(HEARTBEAT_PERIOD);
             assert!(period >= Duration::from_millis(4500) && period < Duration::from_millis(5500));
-            let short = choose_period(Duration::from_millis(100));
+            let short = jittered_period(Duration::from_millis(100));
             assert!(short >= Duration::from_millis(90) && short < Duration::from_millis(110));
         }
     }
 
     #[test]
     fn configured_period_is_defaulted_and_clamped() {
-        let span = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
+        let duration = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         for (configured, expected) in [
             (None, HEARTBEAT_PERIOD),
-            (span(0, 0), HEARTBEAT_PERIOD),
-            (span(-3, 0), HEARTBEAT_PERIOD),
-            (span(30, 0), Duration::from_secs(30)),
-            (span(0, 1), Duration::from_millis(100)),
-            (span(i64::MAX, 0), Duration::from_secs(86_400)),
+            (duration(0, 0), HEARTBEAT_PERIOD),
+            (duration(-3, 0), HEARTBEAT_PERIOD),
+            (duration(30, 0), Duration::from_secs(30)),
+            (duration(0, 1), Duration::from_millis(100)),
+            (duration(i64::MAX, 0), Duration::from_secs(86_400)),
         ] {
             assert_eq!(heartbeat_period(&cluster(configured)), expected);
         }

@@ -11,7 +11,7 @@ use super::batching::Batching;
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::session::OpenStream;
-use super::writes::observed;
+use super::writes::observed_state;
 use crate::api::types::{Task, TaskState, TasksMessage};
 use crate::storage::{Action, By, Change, Interest, RecvError, Subscription};
 
@@ -36,7 +36,7 @@ async fn run(
     let error = tokio::select! {
         biased;
         () = outbox.closed() => return,
-        end = session.ended() => end.error(),
+        reason = session.ended() => reason.error(),
         error = stream.send_updates(first, &outbox) => error,
     };
     outbox.end(error);
@@ -48,7 +48,7 @@ struct TaskStream {
     events: Subscription,
     batching: Batching,
     /// The tasks of the last message.
-    known: HashMap<String, Fingerprint>,
+    sent: HashMap<String, Fingerprint>,
 }
 
 impl TaskStream {
@@ -59,7 +59,7 @@ impl TaskStream {
                 .store
                 .watch(&[Interest::TaskNode(node_id.to_string())]),
             batching: Batching::new(active.settings.assignment_events_max),
-            known: HashMap::new(),
+            sent: HashMap::new(),
             node_id: Arc::clone(node_id),
             active: Arc::clone(active),
         }
@@ -69,8 +69,8 @@ impl TaskStream {
     fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
-        tasks.retain(|task| observed(task) >= TaskState::Assigned as i32);
-        self.known = tasks
+        tasks.retain(|task| observed_state(task) >= TaskState::Assigned as i32);
+        self.sent = tasks
             .iter()
             .map(|task| (task.id.clone(), fingerprint(task)))
             .collect();
@@ -95,7 +95,7 @@ impl TaskStream {
                         let relevant = batch.changes.iter().filter(|change| self.is_relevant(change));
                         let count = relevant.count();
                         let pacer = &self.active.pacer;
-                        (0..count).fold(false, |due, _| self.batching.count(pacer) || due)
+                        (0..count).fold(false, |due, _| self.batching.record_event(pacer) || due)
                     }
                     Err(RecvError::Lagged(_)) => {
                         self.events = TaskStream::watch(&self.active, &self.node_id).events;
@@ -105,7 +105,7 @@ impl TaskStream {
                 },
             };
             if due {
-                self.batching.sent();
+                self.batching.reset();
                 match self.read() {
                     Ok(message) => outbox.send(message).await,
                     Err(error) => return error,
@@ -118,12 +118,12 @@ impl TaskStream {
         let Some(task) = change.get::<Task>() else {
             return false;
         };
-        let known = self.known.get(&task.id);
-        let here = task.node_id.as_str() == &*self.node_id && change.action != Action::Remove;
-        let state = observed(task);
-        if !here || state < TaskState::Assigned as i32 {
-            return known.is_some();
+        let sent = self.sent.get(&task.id);
+        let is_on_node = task.node_id.as_str() == &*self.node_id && change.action != Action::Remove;
+        let state = observed_state(task);
+        if !is_on_node || state < TaskState::Assigned as i32 {
+            return sent.is_some();
         }
-        known != Some(&fingerprint(task)) || state == TaskState::Assigned as i32
+        sent != Some(&fingerprint(task)) || state == TaskState::Assigned as i32
     }
 }

@@ -22,7 +22,7 @@ use super::counters::Counters;
 use super::error::DispatcherError;
 use super::registry::Registry;
 use super::settings::Settings;
-use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext, observed};
+use super::writes::{NodeUpdate, Outcome, TaskReport, Write, WriteContext, observed_state};
 use crate::api::time;
 use crate::api::types::{Task, TaskState};
 use crate::storage::{By, ProposeError, Store, StoreError};
@@ -30,16 +30,16 @@ use crate::storage::{By, ProposeError, Store, StoreError};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-struct Queued {
+struct WriteQueue {
     tasks: HashMap<String, TaskReport>,
     task_bytes: usize,
     nodes: HashMap<Arc<str>, NodeUpdate>,
-    orphans: BTreeSet<Arc<str>>,
+    nodes_to_orphan: BTreeSet<Arc<str>>,
 }
 
-impl Queued {
+impl WriteQueue {
     fn is_empty(&self) -> bool {
-        self.tasks.is_empty() && self.nodes.is_empty() && self.orphans.is_empty()
+        self.tasks.is_empty() && self.nodes.is_empty() && self.nodes_to_orphan.is_empty()
     }
 
     fn is_full(&self, settings: &Settings) -> bool {
@@ -75,7 +75,7 @@ impl Queued {
                 }
             }
             Write::Orphan(node_id, _) => {
-                self.orphans.insert(node_id);
+                self.nodes_to_orphan.insert(node_id);
             }
         }
     }
@@ -89,9 +89,9 @@ pub struct Writer {
     applied_by: String,
     registry: Arc<Mutex<Registry>>,
     counters: Arc<Counters>,
-    queued: Mutex<Queued>,
-    filled: Notify,
-    emptied: Notify,
+    queued: Mutex<WriteQueue>,
+    flush_needed: Notify,
+    drained: Notify,
 }
 
 impl Writer {
@@ -109,14 +109,14 @@ impl Writer {
             registry,
             counters,
             queued: Mutex::default(),
-            filled: Notify::new(),
-            emptied: Notify::new(),
+            flush_needed: Notify::new(),
+            drained: Notify::new(),
         }
     }
 
     /// Queues a node update.
     pub fn update_node(&self, node_id: Arc<str>, update: NodeUpdate) {
-        self.queue(|queued| {
+        self.with_queue(|queued| {
             let update = match queued.nodes.remove(&node_id) {
                 Some(older) => NodeUpdate::merge(older, update),
                 None => update,
@@ -139,8 +139,8 @@ impl Writer {
 
     /// Queues the orphaning of a node's tasks.
     pub(crate) fn orphan_tasks_of(&self, node_id: Arc<str>) {
-        self.queue(|queued| {
-            queued.orphans.insert(node_id);
+        self.with_queue(|queued| {
+            queued.nodes_to_orphan.insert(node_id);
         });
     }
 
@@ -150,41 +150,42 @@ impl Writer {
         reports: Vec<TaskReport>,
     ) -> Result<(), DispatcherError> {
         let deadline = Instant::now() + self.settings.write_wait_max;
-        let mut waiting = Some(reports);
+        let mut unqueued = Some(reports);
         loop {
-            let emptied = self.emptied.notified();
-            self.try_report(&mut waiting);
-            if waiting.is_none() {
+            let drained = self.drained.notified();
+            self.try_queue_reports(&mut unqueued);
+            if unqueued.is_none() {
                 return Ok(());
             }
-            tokio::time::timeout_at(deadline, emptied)
+            tokio::time::timeout_at(deadline, drained)
                 .await
                 .map_err(|_| DispatcherError::Busy("task statuses".to_owned()))?;
         }
     }
 
-    /// Takes the reports if the queue is below its limits, whatever their size.
-    fn try_report(&self, waiting: &mut Option<Vec<TaskReport>>) {
-        self.queue(|queued| {
+    /// Moves the reports into the queue if it is below its limits, even if they then exceed them.
+    fn try_queue_reports(&self, unqueued: &mut Option<Vec<TaskReport>>) {
+        self.with_queue(|queued| {
             let has_capacity = queued.tasks.len() < self.settings.queued_reports_max
                 && queued.task_bytes < self.settings.queued_report_bytes_max;
             if has_capacity {
-                for report in waiting.take().into_iter().flatten() {
+                for report in unqueued.take().into_iter().flatten() {
                     queued.put_task(report);
                 }
             }
         });
     }
 
-    fn queue(&self, put: impl FnOnce(&mut Queued)) {
+    /// Lets `put` modify the queue, and wakes the flush loop if it became non-empty or full.
+    fn with_queue(&self, put: impl FnOnce(&mut WriteQueue)) {
         let mut queued = self.queued.lock();
         let (was_empty, was_full) = (queued.is_empty(), queued.is_full(&self.settings));
         put(&mut queued);
-        let started = was_empty && !queued.is_empty();
-        let filled_up = !was_full && queued.is_full(&self.settings);
+        let became_non_empty = was_empty && !queued.is_empty();
+        let became_full = !was_full && queued.is_full(&self.settings);
         drop(queued);
-        if started || filled_up {
-            self.filled.notify_one();
+        if became_non_empty || became_full {
+            self.flush_needed.notify_one();
         }
     }
 
@@ -192,25 +193,25 @@ impl Writer {
     pub async fn run(&self, cancel: CancellationToken) -> anyhow::Result<()> {
         tokio::select! {
             () = cancel.cancelled() => Ok(()),
-            result = self.write_all() => result,
+            result = self.flush_loop() => result,
         }
     }
 
-    async fn write_all(&self) -> anyhow::Result<()> {
-        let mut next = Instant::now();
+    async fn flush_loop(&self) -> anyhow::Result<()> {
+        let mut next_flush = Instant::now();
         loop {
-            self.wait_for_batch(next).await;
+            self.wait_for_batch(next_flush).await;
             let started = Instant::now();
             let flushed = self.flush().await;
             // Slower writes benefit from larger batches.
-            next = Instant::now() + started.elapsed().min(self.settings.write_interval);
+            next_flush = Instant::now() + started.elapsed().min(self.settings.write_interval);
             if let Err(error) = flushed {
                 if matches!(error, StoreError::Closed | StoreError::Disk(_)) {
                     return Err(error).context("cannot write status reports");
                 }
                 warn!(%error, "cannot write status reports; retrying");
-                next = Instant::now() + RETRY_DELAY;
-                tokio::time::sleep_until(next).await;
+                next_flush = Instant::now() + RETRY_DELAY;
+                tokio::time::sleep_until(next_flush).await;
             }
         }
     }
@@ -226,10 +227,10 @@ impl Writer {
                 return;
             }
             if empty {
-                self.filled.notified().await;
+                self.flush_needed.notified().await;
             } else {
                 tokio::select! {
-                    () = self.filled.notified() => {}
+                    () = self.flush_needed.notified() => {}
                     () = tokio::time::sleep_until(due) => {}
                 }
             }
@@ -239,7 +240,7 @@ impl Writer {
     /// Writes the queue. Nodes go first because registrations wait for them.
     async fn flush(&self) -> Result<(), StoreError> {
         let queued = std::mem::take(&mut *self.queued.lock());
-        self.emptied.notify_waiters();
+        self.drained.notify_waiters();
         let nodes = queued.nodes.into_iter();
         let tasks = queued.tasks.into_values();
         let nodes =
@@ -249,7 +250,7 @@ impl Writer {
             .write_or_requeue(tasks.map(Write::Task).collect())
             .await;
         let mut result = nodes.and(tasks);
-        for node_id in queued.orphans {
+        for node_id in queued.nodes_to_orphan {
             result = result.and(self.orphan(node_id).await);
         }
         result
@@ -262,7 +263,7 @@ impl Writer {
             .view(|tx| tx.find::<Task>(By::NodeId(node_id.to_string())));
         let writes = tasks?
             .iter()
-            .filter(|task| observed(task) <= TaskState::Running as i32)
+            .filter(|task| observed_state(task) <= TaskState::Running as i32)
             .map(|task| Write::Orphan(Arc::clone(&node_id), task.id.clone()))
             .collect();
         self.write_or_requeue(writes).await?;
@@ -275,24 +276,24 @@ impl Writer {
             return Ok(());
         }
         let started = Instant::now();
-        let mut result = self.write_batch(&writes).await;
-        if let Ok(outcomes) = result {
-            self.counters.batch(writes.len(), started.elapsed());
-            notify_waiters(writes, outcomes);
-            return Ok(());
+        match self.write_batch(&writes).await {
+            Ok(outcomes) => {
+                self.counters.record_batch(writes.len(), started.elapsed());
+                notify_waiters(writes, outcomes);
+                Ok(())
+            }
+            Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
+                self.write_individually(writes).await
+            }
+            Err(error) => {
+                self.requeue(writes.into_iter());
+                Err(error)
+            }
         }
-        let mut remaining = Vec::new();
-        if matches!(result, Err(StoreError::Propose(ProposeError::TooLarge(_)))) {
-            (result, remaining) = self.write_individually(writes).await;
-        } else {
-            remaining.extend(writes);
-        }
-        self.queue(|queued| {
-            remaining
-                .into_iter()
-                .for_each(|write| queued.requeue(write))
-        });
-        result.map(drop)
+    }
+
+    fn requeue(&self, writes: impl Iterator<Item = Write>) {
+        self.with_queue(|queued| writes.for_each(|write| queued.requeue(write)));
     }
 
     /// Applies `writes` in as few log entries as possible, and returns their outcomes in order.
@@ -307,7 +308,7 @@ impl Writer {
                 Ok(outcome) => outcomes.push(outcome),
                 Err(error) if is_transaction_error(&error) => return Err(error),
                 Err(error) => {
-                    error!(%error, write = write.subject(), "cannot store status report");
+                    error!(%error, write = write.describe(), "cannot store status report");
                     outcomes.push(Outcome::Unchanged);
                 }
             }
@@ -317,37 +318,34 @@ impl Writer {
     }
 
     /// Applies writes one by one, so that only an oversized one is dropped. If a transaction fails
-    /// for another reason, also returns the remaining writes.
-    async fn write_individually(
-        &self,
-        writes: Vec<Write>,
-    ) -> (Result<Vec<Outcome>, StoreError>, Vec<Write>) {
+    /// for another reason, requeues the remaining writes.
+    async fn write_individually(&self, writes: Vec<Write>) -> Result<(), StoreError> {
         let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
         let context = self.context(&is_down);
         let mut writes = writes.into_iter();
-        while let Some(write) = writes.next() {
+        while let Some(write) = writes.next_flush() {
             let result = self.store.update(|tx| write.apply(tx, &context)).await;
             let outcome = match result {
                 Ok(outcome) => outcome,
                 Err(StoreError::Propose(ProposeError::TooLarge(_))) => {
                     error!(
-                        write = write.subject(),
+                        write = write.describe(),
                         "status report is too large to store"
                     );
                     Outcome::Unchanged
                 }
                 Err(error) if is_transaction_error(&error) => {
-                    let remaining = std::iter::once(write).chain(writes).collect();
-                    return (Err(error), remaining);
+                    self.requeue(std::iter::once(write).chain(writes));
+                    return Err(error);
                 }
                 Err(error) => {
-                    error!(%error, write = write.subject(), "cannot store status report");
+                    error!(%error, write = write.describe(), "cannot store status report");
                     Outcome::Unchanged
                 }
             };
             notify_waiters(vec![write], vec![outcome]);
         }
-        (Ok(Vec::new()), Vec::new())
+        Ok(())
     }
 
     fn context<'a>(&'a self, is_down: &'a (dyn Fn(&str) -> bool + Sync)) -> WriteContext<'a> {
@@ -374,7 +372,7 @@ fn notify_waiters(writes: Vec<Write>, outcomes: Vec<Outcome>) {
         };
         for waiter in update.waiters {
             let result = match outcome {
-                Outcome::Gone => Err(DispatcherError::NodeNotFound),
+                Outcome::NotFound => Err(DispatcherError::NodeNotFound),
                 Outcome::Changed | Outcome::Unchanged => Ok(()),
             };
             // The caller may have stopped waiting.
@@ -401,13 +399,13 @@ mod tests {
         }
     }
 
-    fn message(queued: &Queued) -> &str {
+    fn message(queued: &WriteQueue) -> &str {
         &queued.tasks["t1"].status.message
     }
 
     #[test]
     fn newer_report_wins_unless_state_decreases() {
-        let mut queued = Queued::default();
+        let mut queued = WriteQueue::default();
         for (state, text, expected) in [
             (TaskState::Starting, "starting", "starting"),
             (TaskState::Running, "first", "first"),
@@ -423,7 +421,7 @@ mod tests {
 
     #[test]
     fn requeued_write_yields_to_newer_one() {
-        let mut queued = Queued::default();
+        let mut queued = WriteQueue::default();
         queued.put_task(report(TaskState::Running, "newer"));
         queued.requeue(Write::Task(report(TaskState::Running, "older")));
         assert_eq!(message(&queued), "newer");

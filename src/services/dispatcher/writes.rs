@@ -84,7 +84,7 @@ pub enum Outcome {
     /// The write was redundant or outdated.
     Unchanged,
     /// The object no longer exists.
-    Gone,
+    NotFound,
 }
 
 /// Inputs shared by the writes of a batch.
@@ -98,7 +98,7 @@ pub struct WriteContext<'a> {
 
 impl Write {
     /// Describes the write for logging.
-    pub fn subject(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Write::Node(node_id, _) => format!("status of node {node_id}"),
             Write::Task(report) => format!("status of task {}", report.task_id),
@@ -111,30 +111,30 @@ impl Write {
         match self {
             Write::Node(node_id, update) => {
                 let node = tx.get::<Node>(node_id)?;
-                store(tx, node, |node| updated_node(node, update))
+                update_if_changed(tx, node, |node| updated_node(node, update))
             }
             Write::Task(report) => {
                 let task = tx.get::<Task>(&report.task_id)?;
-                store(tx, task, |task| updated_task(task, report, context))
+                update_if_changed(tx, task, |task| updated_task(task, report, context))
             }
             Write::Orphan(node_id, task_id) => {
                 if !(context.is_down)(node_id) {
                     return Ok(Outcome::Unchanged);
                 }
                 let task = tx.get::<Task>(task_id)?;
-                store(tx, task, |task| orphaned(task, node_id))
+                update_if_changed(tx, task, |task| orphaned_task(task, node_id))
             }
         }
     }
 }
 
-fn store<T: crate::storage::StoreObject>(
+fn update_if_changed<T: crate::storage::StoreObject>(
     tx: &mut Tx,
-    found: Option<Arc<T>>,
+    stored: Option<Arc<T>>,
     change: impl FnOnce(&T) -> Option<T>,
 ) -> Result<Outcome, StoreError> {
-    let Some(object) = found else {
-        return Ok(Outcome::Gone);
+    let Some(object) = stored else {
+        return Ok(Outcome::NotFound);
     };
     match change(&object) {
         Some(changed) => tx.update(changed).map(|_| Outcome::Changed),
@@ -145,11 +145,11 @@ fn store<T: crate::storage::StoreObject>(
 /// Returns the updated node, or `None` if nothing changes.
 pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
     let old_status = node.status.clone().unwrap_or_default();
-    let known_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
+    let new_addr = update.addr.as_ref().filter(|addr| !addr.is_empty());
     let status = NodeStatus {
         state: update.state as i32,
         message: update.message.to_owned(),
-        addr: known_addr.cloned().unwrap_or(old_status.addr.clone()),
+        addr: new_addr.cloned().unwrap_or(old_status.addr.clone()),
     };
     let same_description = update.description.is_none() || update.description == node.description;
     if same_description && status == old_status {
@@ -166,7 +166,7 @@ pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
 /// Returns the task with the reported status, or `None` if the report is redundant, outdated or
 /// from another node.
 pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
-    let stored_state = observed(task);
+    let stored_state = observed_state(task);
     if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
         return None;
     }
@@ -193,8 +193,9 @@ pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>
 }
 
 /// Returns the task in state `ORPHANED`, or `None` if it is not active on the node.
-pub fn orphaned(task: &Task, node_id: &str) -> Option<Task> {
-    let active = (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&observed(task));
+pub fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
+    let active =
+        (TaskState::Assigned as i32..=TaskState::Running as i32).contains(&observed_state(task));
     if task.node_id != node_id || !active {
         return None;
     }
@@ -204,7 +205,7 @@ pub fn orphaned(task: &Task, node_id: &str) -> Option<Task> {
 }
 
 /// Returns a task's observed state.
-pub fn observed(task: &Task) -> i32 {
+pub fn observed_state(task: &Task) -> i32 {
     task.status().state
 }
 
@@ -220,12 +221,12 @@ mod tests {
                 message: "since a change of leader".to_owned(),
                 addr: "10.0.0.1".to_owned(),
             }),
-            description: Some(named("old")),
+            description: Some(description("old")),
             ..Default::default()
         }
     }
 
-    fn named(hostname: &str) -> NodeDescription {
+    fn description(hostname: &str) -> NodeDescription {
         NodeDescription {
             hostname: hostname.to_owned(),
             ..Default::default()
@@ -276,7 +277,7 @@ mod tests {
         let update = NodeUpdate {
             state: NodeState::Ready,
             addr: Some("10.0.0.2".to_owned()),
-            description: Some(named("new")),
+            description: Some(description("new")),
             ..Default::default()
         };
         let ready = updated_node(&node(), &update).unwrap();
@@ -286,7 +287,7 @@ mod tests {
             (status.message.as_str(), status.addr.as_str()),
             ("", "10.0.0.2")
         );
-        assert_eq!(ready.description, Some(named("new")));
+        assert_eq!(ready.description, Some(description("new")));
         assert_eq!(updated_node(&ready, &update), None);
     }
 
@@ -301,19 +302,19 @@ mod tests {
             };
             let down = updated_node(&node(), &update).unwrap();
             assert_eq!(down.status.unwrap().addr, "10.0.0.1");
-            assert_eq!(down.description, Some(named("old")));
+            assert_eq!(down.description, Some(description("old")));
         }
     }
 
     #[tokio::test]
     async fn merge_keeps_older_fields_and_waiters() {
-        let (waiter, waiting) = oneshot::channel();
-        let (left, _) = oneshot::channel();
+        let (waiter, receiver) = oneshot::channel();
+        let (closed_waiter, _) = oneshot::channel();
         let ready = NodeUpdate {
             state: NodeState::Ready,
             addr: Some("10.0.0.2".to_owned()),
-            description: Some(named("new")),
-            waiters: vec![waiter, left],
+            description: Some(description("new")),
+            waiters: vec![waiter, closed_waiter],
             ..Default::default()
         };
         let down = NodeUpdate {
@@ -326,11 +327,11 @@ mod tests {
             (merged.state, merged.message),
             (NodeState::Down, "heartbeat failure")
         );
-        assert_eq!(merged.description, Some(named("new")));
+        assert_eq!(merged.description, Some(description("new")));
         assert_eq!(merged.addr.as_deref(), Some("10.0.0.2"));
         assert_eq!(merged.waiters.len(), 1, "the closed waiter must be dropped");
         merged.waiters.pop().unwrap().send(Ok(())).unwrap();
-        assert!(waiting.await.unwrap().is_ok());
+        assert!(receiver.await.unwrap().is_ok());
     }
 
     #[test]
@@ -382,7 +383,7 @@ mod tests {
             (TaskState::Rejected, false),
             (TaskState::Orphaned, false),
         ] {
-            let result = orphaned(&task(state), "n1");
+            let result = orphaned_task(&task(state), "n1");
             assert_eq!(result.is_some(), expected, "{state:?}");
             if let Some(task) = result {
                 let status = task.status.unwrap();
@@ -390,6 +391,6 @@ mod tests {
                 assert_eq!(status.message, "stored");
             }
         }
-        assert_eq!(orphaned(&task(TaskState::Running), "n2"), None);
+        assert_eq!(orphaned_task(&task(TaskState::Running), "n2"), None);
     }
 }

@@ -51,7 +51,7 @@ struct Acceptor {
     /// Closes every connection when cancelled.
     close_all: CancellationToken,
     handshakes: Arc<Semaphore>,
-    per_address: Mutex<HashMap<IpAddr, usize>>,
+    handshakes_per_address: Mutex<HashMap<IpAddr, usize>>,
     authenticated: Arc<Quota>,
     anonymous: Arc<Quota>,
     established: mpsc::Sender<Accepted>,
@@ -69,14 +69,14 @@ pub fn incoming(
         security,
         close_all,
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
-        per_address: Mutex::default(),
+        handshakes_per_address: Mutex::default(),
         authenticated: Quota::new(AUTHENTICATED_MAX),
         anonymous: Quota::new(ANONYMOUS_MAX),
         established,
     });
     tokio::spawn(async move {
         tokio::select! {
-            () = accept_all(&listener, &acceptor) => {}
+            () = accept_loop(&listener, &acceptor) => {}
             () = stop.cancelled() => {}
             () = acceptor.established.closed() => {}
         }
@@ -84,7 +84,7 @@ pub fn incoming(
     receiver
 }
 
-async fn accept_all(listener: &Listener, acceptor: &Arc<Acceptor>) {
+async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
     loop {
         let Ok(permit) = acceptor.handshakes.clone().acquire_owned().await else {
             return;
@@ -114,7 +114,7 @@ struct AddressPermit {
 
 impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut counts = self.acceptor.per_address.lock();
+        let mut counts = self.acceptor.handshakes_per_address.lock();
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -126,7 +126,7 @@ impl Drop for AddressPermit {
 
 impl Acceptor {
     fn reserve_handshake(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
-        let mut counts = self.per_address.lock();
+        let mut counts = self.handshakes_per_address.lock();
         let count = counts.entry(address).or_insert(0);
         if *count >= HANDSHAKES_PER_ADDRESS_MAX {
             return None;
@@ -177,8 +177,8 @@ impl Acceptor {
         handshake: impl Future<Output = io::Result<Accepted>>,
     ) -> io::Result<Accepted> {
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => {
-                done.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+            result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => {
+                result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
             }
             () = self.close_all.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         }

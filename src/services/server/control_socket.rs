@@ -50,7 +50,7 @@ pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
     /// Device and inode of our file, so that a successor's is not removed.
-    file: (u64, u64),
+    file_id: (u64, u64),
 }
 
 impl ControlSocket {
@@ -62,7 +62,7 @@ impl ControlSocket {
         };
         files::ensure_dir(directory, files::PRIVATE_DIR)?;
         ensure_unused(path)?;
-        let failed = |action| {
+        let io_error = |action| {
             let path = path.to_owned();
             move |source| ControlSocketError::Io {
                 action,
@@ -75,22 +75,22 @@ impl ControlSocket {
         let staging_dir = tempfile::Builder::new()
             .prefix(".s")
             .tempdir_in(directory)
-            .map_err(failed("prepare"))?;
+            .map_err(io_error("prepare"))?;
         let staging = staging_dir.path().join("s");
         check_length(path, &staging)?;
-        let listener = UnixListener::bind(&staging).map_err(failed("bind"))?;
-        let prepared = restrict(&staging, group)
+        let listener = UnixListener::bind(&staging).map_err(io_error("bind"))?;
+        let prepared = restrict_access(&staging, group)
             .and_then(|()| std::fs::symlink_metadata(&staging))
             .and_then(|metadata| {
                 std::fs::rename(&staging, path).map(|()| (metadata.dev(), metadata.ino()))
             });
         match prepared {
-            Ok(file) => Ok(ControlSocket {
+            Ok(file_id) => Ok(ControlSocket {
                 listener,
                 path: path.to_owned(),
-                file,
+                file_id,
             }),
-            Err(source) => Err(failed("rename")(source)),
+            Err(source) => Err(io_error("rename")(source)),
         }
     }
 
@@ -107,7 +107,7 @@ impl ControlSocket {
 impl Drop for ControlSocket {
     fn drop(&mut self) {
         let ours = std::fs::symlink_metadata(&self.path)
-            .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file);
+            .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file_id);
         if ours {
             // Best effort: the next start detects a stale socket.
             let _ = std::fs::remove_file(&self.path);
@@ -154,7 +154,7 @@ fn check_length(path: &Path, staging: &Path) -> Result<(), ControlSocketError> {
 }
 
 /// Sets mode and group. Group access is granted only after the group is set.
-fn restrict(path: &Path, group: Option<u32>) -> io::Result<()> {
+fn restrict_access(path: &Path, group: Option<u32>) -> io::Result<()> {
     std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
     if let Some(group) = group {
         std::os::unix::fs::chown(path, None, Some(group))?;

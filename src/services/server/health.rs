@@ -108,35 +108,41 @@ pub struct Unhealthy {
 /// The health of one manager. Clones share it.
 #[derive(Clone)]
 pub struct Liveness {
-    member: Handle,
+    raft: Handle,
     /// Set while the writer lock is stuck.
-    writer: Arc<Mutex<Option<Unhealthy>>>,
+    writer_failure: Arc<Mutex<Option<Unhealthy>>>,
     /// The leader service whose failure ended the last term.
-    service: Arc<Mutex<Option<Unhealthy>>>,
+    service_failure: Arc<Mutex<Option<Unhealthy>>>,
 }
 
 impl Liveness {
     /// Starts watching the writer lock until `stop` is cancelled.
-    pub fn start(member: Handle, store: Store, stop: CancellationToken) -> Liveness {
+    pub fn start(raft: Handle, store: Store, stop: CancellationToken) -> Liveness {
         let liveness = Liveness {
-            member,
-            writer: Arc::default(),
-            service: Arc::default(),
+            raft,
+            writer_failure: Arc::default(),
+            service_failure: Arc::default(),
         };
         let watcher = liveness.clone();
-        tokio::spawn(async move { stop.run_until_cancelled(watcher.watch(store)).await });
+        tokio::spawn(async move {
+            stop.run_until_cancelled(watcher.watch_writer_lock(store))
+                .await
+        });
         liveness
     }
 
     /// Returns the unhealthy components.
     pub fn unhealthy(&self) -> Vec<Unhealthy> {
-        let apply = self.member.status().wedged.then(|| Unhealthy {
+        let apply = self.raft.status().wedged.then(|| Unhealthy {
             component: "apply",
             reason:
                 "committed entries are not being applied: the disk or the object store is stalled"
                     .to_owned(),
         });
-        let others = [self.writer.lock().clone(), self.service.lock().clone()];
+        let others = [
+            self.writer_failure.lock().clone(),
+            self.service_failure.lock().clone(),
+        ];
         apply
             .into_iter()
             .chain(others.into_iter().flatten())
@@ -144,19 +150,22 @@ impl Liveness {
     }
 
     /// Records or clears a leader service failure.
-    pub fn set_service_failure(&self, failed: Option<Unhealthy>) {
-        *self.service.lock() = failed;
+    pub fn set_service_failure(&self, failure: Option<Unhealthy>) {
+        *self.service_failure.lock() = failure;
     }
 
-    async fn watch(self, store: Store) {
+    async fn watch_writer_lock(self, store: Store) {
         let threshold = wedged_after();
         let mut last_transfer: Option<Instant> = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL.min(threshold)).await;
-            let free = store.writer_free();
-            tokio::pin!(free);
+            let lock_free = store.writer_free();
+            tokio::pin!(lock_free);
             let mut applied = store.applied();
-            while tokio::time::timeout(threshold, &mut free).await.is_err() {
+            while tokio::time::timeout(threshold, &mut lock_free)
+                .await
+                .is_err()
+            {
                 // The lock is contended, not stuck.
                 if store.applied() != applied {
                     applied = store.applied();
@@ -168,19 +177,19 @@ impl Liveness {
                     self.step_down().await;
                 }
             }
-            if self.writer.lock().take().is_some() {
+            if self.writer_failure.lock().take().is_some() {
                 tracing::info!("store writer lock released");
             }
         }
     }
 
     fn report_stuck_writer(&self) {
-        let held = Unhealthy {
+        let failure = Unhealthy {
             component: "store",
             reason: "a stuck transaction holds the writer lock".to_owned(),
         };
-        let before = self.writer.lock().replace(held);
-        if before.is_none() {
+        let previous = self.writer_failure.lock().replace(failure);
+        if previous.is_none() {
             tracing::error!(
                 "a stuck transaction holds the writer lock and blocks all writes; restart \
                  this manager"
@@ -189,10 +198,10 @@ impl Liveness {
     }
 
     async fn step_down(&self) {
-        let is_leader = self.member.leadership().borrow().term().is_some();
+        let is_leader = self.raft.leadership().borrow().term().is_some();
         if is_leader
-            && !self.member.is_sole_voter()
-            && let Err(error) = self.member.transfer_leadership().await
+            && !self.raft.is_sole_voter()
+            && let Err(error) = self.raft.transfer_leadership().await
         {
             tracing::warn!(%error, "failed to transfer leadership");
         }
@@ -203,22 +212,25 @@ impl Liveness {
 mod tests {
     use super::*;
 
-    async fn check(health: &HealthService, service: &str) -> Result<i32, Status> {
+    async fn check(health: &HealthService, service: &str) -> Result<ServingStatus, Status> {
         let request = HealthCheckRequest {
             service: service.into(),
         };
         let response = health.check(Request::new(request)).await?;
-        Ok(response.into_inner().status)
+        Ok(response.into_inner().status())
     }
 
     #[tokio::test]
     async fn reports_registered_services() {
         let health = HealthService::default();
         health.set_serving(RAFT, false);
-        assert_eq!(check(&health, "").await.unwrap(), 1);
-        assert_eq!(check(&health, RAFT).await.unwrap(), 2);
+        assert_eq!(check(&health, "").await.unwrap(), ServingStatus::Serving);
+        assert_eq!(
+            check(&health, RAFT).await.unwrap(),
+            ServingStatus::NotServing
+        );
         health.clone().set_serving(RAFT, true);
-        assert_eq!(check(&health, RAFT).await.unwrap(), 1);
+        assert_eq!(check(&health, RAFT).await.unwrap(), ServingStatus::Serving);
         let unknown = check(&health, CONTROL_API).await.unwrap_err();
         assert_eq!(unknown.code(), tonic::Code::NotFound);
         assert_eq!(unknown.message(), "unknown service");

@@ -19,7 +19,7 @@ use crate::api::roles::{self, MethodAuth};
 use crate::storage::metrics::registered;
 
 /// The metrics of one method.
-struct Method {
+struct MethodMetrics {
     started: IntCounter,
     handled: IntCounterVec,
     received: IntCounter,
@@ -28,22 +28,23 @@ struct Method {
     latency: Option<Histogram>,
 }
 
-impl Method {
+impl MethodMetrics {
     /// Returns the metrics for a request path, registering them on first use.
-    fn get(path: &str) -> Option<&'static Method> {
-        static METHODS: LazyLock<HashMap<&str, OnceLock<Option<Method>>>> = LazyLock::new(|| {
-            roles::all()
-                .iter()
-                .map(|method| (method.path, OnceLock::new()))
-                .collect()
-        });
+    fn get(path: &str) -> Option<&'static MethodMetrics> {
+        static METHODS: LazyLock<HashMap<&str, OnceLock<Option<MethodMetrics>>>> =
+            LazyLock::new(|| {
+                roles::all()
+                    .iter()
+                    .map(|method| (method.path, OnceLock::new()))
+                    .collect()
+            });
         METHODS
             .get(path)?
-            .get_or_init(|| registered(Method::register(roles::lookup(path)?)))
+            .get_or_init(|| registered(MethodMetrics::register(roles::lookup(path)?)))
             .as_ref()
     }
 
-    fn register(method: &MethodAuth) -> prometheus::Result<Method> {
+    fn register(method: &MethodAuth) -> prometheus::Result<MethodMetrics> {
         let (service, name) = method
             .path
             .trim_start_matches('/')
@@ -67,7 +68,7 @@ impl Method {
             "grpc_server_handling_seconds",
             "Latency of unary RPCs",
         ));
-        Ok(Method {
+        Ok(MethodMetrics {
             started: counter("grpc_server_started_total", "RPCs started")?,
             handled: prometheus::register_int_counter_vec!(handled, &["grpc_code"])?,
             received: counter("grpc_server_msg_received_total", "Messages received")?,
@@ -81,7 +82,7 @@ impl Method {
 
 /// A call in progress, recorded when dropped. Without a status it counts as cancelled.
 struct Call {
-    method: &'static Method,
+    method: &'static MethodMetrics,
     start: Instant,
     code: Code,
 }
@@ -128,6 +129,7 @@ impl Drop for Call {
 /// A counter of gRPC messages in a byte stream. Each has a flag byte and a 32-bit length.
 #[derive(Default)]
 struct MessageCounter {
+    /// Bytes read so far of the current five-byte prefix.
     prefix_bytes: u8,
     length: u32,
     payload_left: usize,
@@ -157,9 +159,9 @@ impl MessageCounter {
 
 /// A service that records the calls of the inner one.
 #[derive(Clone)]
-pub(super) struct Measured<S>(pub S);
+pub(super) struct MetricsService<S>(pub S);
 
-impl<S> Service<Request<Body>> for Measured<S>
+impl<S> Service<Request<Body>> for MetricsService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -173,7 +175,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(method) = Method::get(request.uri().path()) else {
+        let Some(method) = MethodMetrics::get(request.uri().path()) else {
             return self.0.call(request).boxed();
         };
         method.started.inc();

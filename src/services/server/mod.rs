@@ -131,17 +131,17 @@ impl Listener {
             return Err(ServeError::NotRemote);
         };
         let address = listener.local_addr();
-        let bind = |source| match &address {
+        let bind_error = |source| match &address {
             Ok(address) => ServeError::Bind {
                 address: *address,
                 source,
             },
             Err(_) => ServeError::NotRemote,
         };
-        let fd = listener.as_fd().try_clone_to_owned().map_err(bind)?;
+        let fd = listener.as_fd().try_clone_to_owned().map_err(bind_error)?;
         TcpListener::from_std(std::net::TcpListener::from(fd))
             .map(Listener::Remote)
-            .map_err(bind)
+            .map_err(bind_error)
     }
 
     fn name(&self) -> String {
@@ -176,7 +176,7 @@ pub async fn serve(
     let name = listener.name();
     let close_all = CancellationToken::new();
     let service = ServiceBuilder::new()
-        .layer_fn(metrics::Measured)
+        .layer_fn(metrics::MetricsService)
         .map_response(oversized::map_status)
         .layer(ProxyLayer::new(proxy))
         .layer(AuthorizeLayer::new(authorizer))

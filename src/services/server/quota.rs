@@ -94,22 +94,22 @@ pub struct Permit {
 impl Permit {
     /// Grows the permit to `amount`. Returns false, changing nothing, if that exceeds a limit.
     pub fn grow_to(&mut self, amount: usize) -> bool {
-        let more = amount.saturating_sub(self.amount);
-        if more == 0 {
+        let increase = amount.saturating_sub(self.amount);
+        if increase == 0 {
             return true;
         }
         let mut usage = self.quota.usage.lock();
-        if usage.total + more > self.quota.max {
+        if usage.total + increase > self.quota.max {
             return false;
         }
         if let Some(holder) = &self.holder {
-            let own = usage.by_holder.get(holder).copied().unwrap_or(0) + more;
-            if own > self.quota.max / SHARES {
+            let holder_usage = usage.by_holder.get(holder).copied().unwrap_or(0) + increase;
+            if holder_usage > self.quota.max / SHARES {
                 return false;
             }
-            usage.by_holder.insert(holder.clone(), own);
+            usage.by_holder.insert(holder.clone(), holder_usage);
         }
-        usage.total += more;
+        usage.total += increase;
         self.amount = amount;
         true
     }
@@ -123,10 +123,10 @@ impl Drop for Permit {
         let mut usage = self.quota.usage.lock();
         usage.total -= self.amount;
         if let Some(holder) = &self.holder
-            && let Some(own) = usage.by_holder.get_mut(holder)
+            && let Some(holder_usage) = usage.by_holder.get_mut(holder)
         {
-            *own -= self.amount;
-            if *own == 0 {
+            *holder_usage -= self.amount;
+            if *holder_usage == 0 {
                 usage.by_holder.remove(holder);
             }
         }

@@ -35,7 +35,7 @@ use crate::identity::{Caller, Clock, NodePair};
 /// A service that reports each caller to the test.
 #[derive(Clone)]
 struct Recorder {
-    seen: mpsc::UnboundedSender<(Caller, Connection)>,
+    received: mpsc::UnboundedSender<(Caller, Connection)>,
 }
 
 #[tonic::async_trait]
@@ -45,8 +45,8 @@ impl Health for Recorder {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let connection = request.extensions().get::<Connection>().cloned();
-        let seen = (Caller::of(&request)?, connection.unwrap());
-        self.seen.send(seen).unwrap();
+        let received = (Caller::of(&request)?, connection.unwrap());
+        self.received.send(received).unwrap();
         if request.get_ref().service == "hang" {
             std::future::pending::<()>().await;
         }
@@ -63,8 +63,8 @@ impl Ca for Recorder {
         request: Request<GetRootCaCertificateRequest>,
     ) -> Result<Response<GetRootCaCertificateResponse>, Status> {
         let connection = request.extensions().get::<Connection>().cloned();
-        let seen = (Caller::of(&request)?, connection.unwrap());
-        self.seen.send(seen).unwrap();
+        let received = (Caller::of(&request)?, connection.unwrap());
+        self.received.send(received).unwrap();
         Ok(Response::new(Default::default()))
     }
 
@@ -80,7 +80,7 @@ struct TestServer {
     cluster: TestCluster,
     manager: TestNode,
     address: String,
-    seen: mpsc::UnboundedReceiver<(Caller, Connection)>,
+    received: mpsc::UnboundedReceiver<(Caller, Connection)>,
     stop: CancellationToken,
     serving: JoinHandle<()>,
 }
@@ -94,8 +94,8 @@ async fn server() -> TestServer {
 fn serve_on(listener: Listener, address: String) -> TestServer {
     let cluster = TestCluster::new();
     let manager = cluster.node("manager", Role::Manager);
-    let (sender, seen) = mpsc::unbounded_channel();
-    let recorder = Recorder { seen: sender };
+    let (sender, received) = mpsc::unbounded_channel();
+    let recorder = Recorder { received: sender };
     let routes =
         Routes::new(HealthServer::new(recorder.clone())).add_service(CaServer::new(recorder));
     let stop = CancellationToken::new();
@@ -114,7 +114,7 @@ fn serve_on(listener: Listener, address: String) -> TestServer {
         cluster,
         manager,
         address,
-        seen,
+        received,
         stop,
         serving,
     }
@@ -134,12 +134,13 @@ impl TestServer {
     /// Connects with server verification but no client certificate.
     async fn dial_anonymously(&self) -> Channel {
         let config = tls::anonymous_client_config(&self.cluster.root, &Clock::system()).unwrap();
-        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
-        connect::connect(&Address::tcp(&self.address), protection)
+        let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
+        connect::connect(&Address::tcp(&self.address), transport)
             .await
             .unwrap()
     }
 
+    /// Runs `openssl s_client` against the server. Returns its output and whether it succeeded.
     fn openssl(&self, arguments: &[&str]) -> (String, bool) {
         let mut all = vec!["s_client", "-connect", &self.address];
         all.extend_from_slice(arguments);
@@ -153,7 +154,7 @@ async fn check(channel: Channel) -> Result<ServingStatus, Status> {
     Ok(response.into_inner().status())
 }
 
-fn denied(status: Status) -> String {
+fn denial_message(status: Status) -> String {
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     status.message().to_owned()
 }
@@ -173,7 +174,7 @@ async fn anonymous_callers_reach_only_open_methods() {
             .get_root_ca_certificate(request)
             .await
             .unwrap();
-        let (caller, connection) = server.seen.recv().await.unwrap();
+        let (caller, connection) = server.received.recv().await.unwrap();
         assert_eq!((caller.role, caller.local), (None, false));
         assert!(caller.remote_addr.is_some() && !connection.has_certificate());
 
@@ -181,14 +182,17 @@ async fn anonymous_callers_reach_only_open_methods() {
         let rejected = DispatcherClient::new(channel.clone())
             .heartbeat(heartbeat)
             .await;
-        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
+        assert_eq!(denial_message(rejected.unwrap_err()), NO_CERTIFICATE);
         let list = ListNodesRequest::default();
         let rejected = ControlClient::new(channel.clone()).list_nodes(list).await;
-        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
+        assert_eq!(denial_message(rejected.unwrap_err()), NO_CERTIFICATE);
         let join = JoinRequest::default();
         let rejected = RaftMembershipClient::new(channel.clone()).join(join).await;
-        assert_eq!(denied(rejected.unwrap_err()), NO_CERTIFICATE);
-        assert_eq!(denied(check(channel).await.unwrap_err()), NO_CERTIFICATE);
+        assert_eq!(denial_message(rejected.unwrap_err()), NO_CERTIFICATE);
+        assert_eq!(
+            denial_message(check(channel).await.unwrap_err()),
+            NO_CERTIFICATE
+        );
     }
 }
 
@@ -200,7 +204,7 @@ async fn handlers_see_the_certificate_chain() {
         check(server.dial(&peer).await).await.unwrap(),
         ServingStatus::Serving
     );
-    let (caller, connection) = server.seen.recv().await.unwrap();
+    let (caller, connection) = server.received.recv().await.unwrap();
     assert_eq!(caller.node_id, "peer");
     assert_eq!(caller.organization, server.cluster.id);
     assert!(!caller.local && caller.remote_addr.is_some());
@@ -215,23 +219,24 @@ async fn foreign_certificates_are_rejected() {
     let mut server = server().await;
     let other = TestCluster::new();
     let foreign = other.pair("peer", Role::Manager);
-    let trusting = server.cluster.root.without_signer();
-    let chain = foreign_chain(&foreign);
-    let config = tls::client_config_with(&trusting, chain.0, chain.1, &Clock::system()).unwrap();
-    let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
+    let trusted_root = server.cluster.root.without_signer();
+    let chain = chain_and_key(&foreign);
+    let config =
+        tls::client_config_with(&trusted_root, chain.0, chain.1, &Clock::system()).unwrap();
+    let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
     let address = Address::tcp(&server.address);
     // With TLS 1.3, the rejection arrives after the client finishes the handshake.
-    if let Ok(channel) = connect::connect(&address, protection).await {
+    if let Ok(channel) = connect::connect(&address, transport).await {
         check(channel).await.unwrap_err();
     }
-    assert!(server.seen.try_recv().is_err(), "no request was served");
+    assert!(server.received.try_recv().is_err(), "no request was served");
 
     let pair = server.cluster.pair_of("peer", Role::Worker, "another");
     let node = server.cluster.node_with(&pair, Clock::system());
     let heartbeat = HeartbeatRequest::default();
     let channel = server.dial(&node).await;
     let rejected = DispatcherClient::new(channel).heartbeat(heartbeat).await;
-    let text = denied(rejected.unwrap_err());
+    let text = denial_message(rejected.unwrap_err());
     let inner = format!(
         "Permission denied: remote certificate not part of organization: {}",
         server.cluster.id
@@ -255,9 +260,9 @@ async fn verification_failures_are_counted() {
         let before = count(reason);
         let clock = Clock::with_offset(offset_secs);
         let config = tls::anonymous_client_config(root, &clock).unwrap();
-        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
+        let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
         let address = Address::tcp(&server.address);
-        let error = connect::connect(&address, protection).await.unwrap_err();
+        let error = connect::connect(&address, transport).await.unwrap_err();
         assert!(error.is_untrusted(), "{error}");
         while count(reason) == before {
             tokio::task::yield_now().await;
@@ -265,12 +270,12 @@ async fn verification_failures_are_counted() {
     }
 }
 
-type Chain = (
+type ChainAndKey = (
     Vec<rustls_pki_types::CertificateDer<'static>>,
     rustls_pki_types::PrivateKeyDer<'static>,
 );
 
-fn foreign_chain(pair: &NodePair) -> Chain {
+fn chain_and_key(pair: &NodePair) -> ChainAndKey {
     let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
         .map(|block| block.der.to_vec().into())
         .collect();
@@ -290,11 +295,11 @@ async fn foreign_manager_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn roles_and_removed_nodes() {
+async fn wrong_role_and_removed_node_are_denied() {
     let server = server().await;
     let worker = server.dial_as("worker", Role::Worker).await;
     assert_eq!(
-        denied(check(worker.clone()).await.unwrap_err()),
+        denial_message(check(worker.clone()).await.unwrap_err()),
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
          Permission denied: remote certificate not part of OUs: [swarm-manager]"
     );
@@ -307,7 +312,7 @@ async fn roles_and_removed_nodes() {
 
     let removed = server.dial_as("removed", Role::Worker).await;
     let rejected = DispatcherClient::new(removed).heartbeat(heartbeat).await;
-    let text = denied(rejected.unwrap_err());
+    let text = denial_message(rejected.unwrap_err());
     assert!(
         text.ends_with("Permission denied: node removed was removed from swarm"),
         "{text}"
@@ -335,11 +340,11 @@ async fn unknown_methods_are_unimplemented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_versions() {
+async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
     let mut server = server().await;
     let peer = server.cluster.pair("peer", Role::Manager);
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
-        let (chain, key) = foreign_chain(&peer);
+        let (chain, key) = chain_and_key(&peer);
         let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),
         ))
@@ -349,16 +354,16 @@ async fn tls_versions() {
         .with_client_auth_cert(chain, key)
         .unwrap();
         config.alpn_protocols = vec![tls::ALPN.to_vec()];
-        let protection = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
+        let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
         let address = Address::tcp(&server.address);
-        let channel = connect::connect(&address, protection).await.unwrap();
+        let channel = connect::connect(&address, transport).await.unwrap();
         check(channel).await.unwrap();
-        assert_eq!(server.seen.recv().await.unwrap().0.node_id, "peer");
+        assert_eq!(server.received.recv().await.unwrap().0.node_id, "peer");
     }
 
-    let modern = |output: &(String, bool)| output.0.contains("ALPN protocol: h2");
-    assert!(modern(&server.openssl(&["-alpn", "h2", "-tls1_2"])));
-    assert!(modern(&server.openssl(&[
+    let negotiates_h2 = |output: &(String, bool)| output.0.contains("ALPN protocol: h2");
+    assert!(negotiates_h2(&server.openssl(&["-alpn", "h2", "-tls1_2"])));
+    assert!(negotiates_h2(&server.openssl(&[
         "-alpn",
         "h2,http/1.1",
         "-tls1_3"
@@ -400,8 +405,8 @@ async fn silent_clients_do_not_delay_others() {
     let started = Instant::now();
     for stream in &mut silent {
         let limit = accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5);
-        let end = tokio::time::timeout(limit, stream.read_u8()).await;
-        assert!(end.expect("dropped in time").is_err());
+        let read = tokio::time::timeout(limit, stream.read_u8()).await;
+        assert!(read.expect("dropped in time").is_err());
     }
     assert!(started.elapsed() < accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5));
 }
@@ -439,7 +444,7 @@ async fn shutdown_aborts_hanging_calls() {
         };
         HealthClient::new(channel).check(request).await
     });
-    server.seen.recv().await.unwrap();
+    server.received.recv().await.unwrap();
     server.stop.cancel();
     let started = Instant::now();
     server.serving.await.unwrap();
@@ -455,14 +460,14 @@ async fn closing_one_connection_leaves_others() {
     let one = server.dial_as("one", Role::Manager).await;
     let two = server.dial_as("two", Role::Manager).await;
     check(one.clone()).await.unwrap();
-    let (_, connection) = server.seen.recv().await.unwrap();
+    let (_, connection) = server.received.recv().await.unwrap();
     let hanging = tokio::spawn(async move {
         let request = HealthCheckRequest {
             service: "hang".into(),
         };
         HealthClient::new(one).check(request).await
     });
-    server.seen.recv().await.unwrap();
+    server.received.recv().await.unwrap();
     connection.close.cancel();
     assert!(hanging.await.unwrap().is_err());
     check(two).await.unwrap();
@@ -485,11 +490,11 @@ async fn control_socket_accepts_plaintext_and_tls() {
     assert_eq!(mode(&path), 0o600);
     assert_eq!(mode(path.parent().unwrap()), 0o700);
     let unverified = TransportSecurity::unverified(&Clock::system()).unwrap();
-    for protection in [TransportSecurity::Plain, unverified] {
+    for transport in [TransportSecurity::Plain, unverified] {
         let address = Address::Unix(path.clone());
-        let channel = connect::connect(&address, protection).await.unwrap();
+        let channel = connect::connect(&address, transport).await.unwrap();
         check(channel).await.unwrap();
-        let (caller, connection) = server.seen.recv().await.unwrap();
+        let (caller, connection) = server.received.recv().await.unwrap();
         assert!(caller.local && connection.local && !connection.has_certificate());
         assert_eq!(caller.node_id, "manager");
         assert_eq!(caller.organization, server.cluster.id);
@@ -563,6 +568,6 @@ async fn silent_control_client_is_disconnected() {
     let _server = control_server(&path);
     let mut stream = UnixStream::connect(&path).await.unwrap();
     let limit = accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5);
-    let end = tokio::time::timeout(limit, stream.read_u8()).await;
-    assert!(end.expect("dropped in time").is_err());
+    let read = tokio::time::timeout(limit, stream.read_u8()).await;
+    assert!(read.expect("dropped in time").is_err());
 }

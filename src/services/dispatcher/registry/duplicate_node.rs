@@ -58,11 +58,11 @@ mod tests {
         peers.iter().enumerate().map(session).collect()
     }
 
-    fn detect(peers: &[&str], host: &str, later: Duration) -> Option<String> {
+    fn detect(peers: &[&str], host: &str, elapsed: Duration) -> Option<String> {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let sessions = sessions(peers, now);
         let sessions: Vec<&SessionRecord> = sessions.iter().collect();
-        duplicate_host(&sessions, host, now + later)
+        duplicate_host(&sessions, host, now + elapsed)
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub const MESSAGE_TIMEOUT: &str = "heartbeat failure";
 /// Status message of a node that did not register after a leadership change.
 pub const MESSAGE_TIMEOUT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
 
+/// A node's connection state, as seen by this leader.
 #[derive(Default)]
 enum Presence {
     /// A registration is in progress, and there is no session yet.
@@ -54,8 +55,9 @@ struct Entry {
     latest_request: u64,
     /// The follower through which the node last registered.
     forwarder: Option<String>,
-    attempts: u32,
-    accepted_at: Option<Instant>,
+    /// Registrations that count towards the rate limit.
+    recent_registrations: u32,
+    last_admitted_at: Option<Instant>,
     history: VecDeque<SessionRecord>,
 }
 
@@ -94,9 +96,10 @@ pub struct RateLimit {
 pub struct Registry {
     entries: HashMap<Arc<str>, Entry>,
     deadlines: BTreeSet<(Instant, Arc<str>)>,
-    deadline_moved: bool,
+    /// Whether the timer must be reset.
+    deadline_moved_earlier: bool,
     /// Sequence number of the latest session request.
-    requests: u64,
+    last_request_number: u64,
 }
 
 impl Registry {
@@ -120,8 +123,8 @@ impl Registry {
         let entry = self.entries.get(node_id)?;
         match &entry.presence {
             Presence::Registered(session) if session.has_streams() => {}
-            // The previous caller is gone. Different managers may see one node under different
-            // addresses.
+            // Without an open stream there is no second process. A changed address alone proves
+            // nothing, since each manager may see the node under a different one.
             _ => return None,
         }
         let sessions: Vec<&SessionRecord> = entry.history.iter().collect();
@@ -130,8 +133,8 @@ impl Registry {
 
     /// Returns the next sequence number for a session request.
     pub fn next_request_number(&mut self) -> u64 {
-        self.requests += 1;
-        self.requests
+        self.last_request_number += 1;
+        self.last_request_number
     }
 
     /// Fails if a later request of the node already received a session. The node has abandoned this
@@ -161,21 +164,20 @@ impl Registry {
         if let Some(entry) = self.entries.get_mut(&key)
             && !limit.period.is_zero()
         {
-            let quiet = entry
-                .accepted_at
-                .is_none_or(|accepted| now.duration_since(accepted) > limit.period);
-            entry.attempts = if quiet {
-                1
-            } else {
-                entry.attempts.saturating_add(1)
-            };
-            if entry.attempts > limit.count {
+            if entry
+                .last_admitted_at
+                .is_none_or(|admitted_at| now - admitted_at > limit.period)
+            {
+                entry.recent_registrations = 0;
+            }
+            entry.recent_registrations = entry.recent_registrations.saturating_add(1);
+            if entry.recent_registrations > limit.count {
                 return Err(DispatcherError::TooManyRegistrations(node_id.to_owned()));
             }
-            entry.accepted_at = Some(now);
+            entry.last_admitted_at = Some(now);
         }
         if let Some(entry) = self.entries.get_mut(&key) {
-            // The registration will mark it ready.
+            // The registration will mark the node ready.
             entry.late = false;
         }
         if self.is_down(node_id) {
@@ -223,7 +225,7 @@ impl Registry {
     }
 
     /// Marks registered nodes that expire before `deadline` as late. Returns the newly marked ones.
-    pub fn late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
+    pub fn mark_late(&mut self, deadline: Instant) -> Vec<Arc<str>> {
         let mut late = Vec::new();
         for (_, node_id) in self.deadlines.range(..(deadline, Arc::from(""))) {
             if let Some(entry) = self.entries.get_mut(node_id)
@@ -248,7 +250,7 @@ impl Registry {
         let key = self.entry_key(node_id);
         let session = Arc::new(LiveSession::new(Arc::clone(&key)));
         let was_late = self.entries.get(&key).is_some_and(|entry| entry.late);
-        let was_absent = was_late || self.is_down(node_id);
+        let was_late_or_down = was_late || self.is_down(node_id);
         self.end_session(&key, EndReason::Replaced);
         self.set_presence(&key, Presence::Registered(Arc::clone(&session)));
         self.set_deadline(&key, Some(deadline));
@@ -262,7 +264,7 @@ impl Registry {
                 ended: None,
             });
         }
-        (session, was_absent)
+        (session, was_late_or_down)
     }
 
     /// Records the follower through which a node is connected.
@@ -280,7 +282,7 @@ impl Registry {
         forwarder.is_some_and(|forwarder| {
             forwarder.late
                 || !matches!(&forwarder.presence, Presence::Registered(session) if session.has_streams())
-                || forwarder.accepted_at.is_some_and(|at| now < at + window)
+                || forwarder.last_admitted_at.is_some_and(|at| now < at + window)
         })
     }
 
@@ -296,17 +298,18 @@ impl Registry {
         let due: Vec<Arc<str>> = due.map(|(_, node_id)| Arc::clone(node_id)).collect();
         let mut grace_granted = Vec::new();
         for node_id in due {
-            let more = extra_grace(self, &node_id);
+            let grace = extra_grace(self, &node_id);
             let Some(entry) = self.entries.get_mut(&node_id) else {
                 continue;
             };
-            let is_silent = matches!(entry.presence, Presence::Registered(_) | Presence::Unknown);
-            if !is_silent || entry.grace_granted {
+            let awaits_heartbeat =
+                matches!(entry.presence, Presence::Registered(_) | Presence::Unknown);
+            if !awaits_heartbeat || entry.grace_granted {
                 continue;
             }
-            if !more.is_zero() {
+            if !grace.is_zero() {
                 (entry.grace_granted, entry.late) = (true, true);
-                self.set_deadline(&node_id, Some(now + more));
+                self.set_deadline(&node_id, Some(now + grace));
                 grace_granted.push(node_id);
             }
         }
@@ -316,7 +319,7 @@ impl Registry {
     /// Processes all deadlines up to `now`. The tasks of an expired node are due for orphaning
     /// `down_period` later.
     pub fn expire(&mut self, now: Instant, down_period: Duration) -> Vec<Expiry> {
-        let mut fired = Vec::new();
+        let mut expiries = Vec::new();
         while let Some((deadline, node_id)) = self.deadlines.first().cloned() {
             if deadline > now {
                 break;
@@ -329,7 +332,7 @@ impl Registry {
                 Presence::Registered(_) => MESSAGE_TIMEOUT,
                 Presence::Unknown => MESSAGE_TIMEOUT_UNKNOWN,
                 Presence::Down => {
-                    fired.push(Expiry::DownTooLong { node_id });
+                    expiries.push(Expiry::DownTooLong { node_id });
                     continue;
                 }
                 Presence::Registering | Presence::Orphaned => continue,
@@ -337,9 +340,9 @@ impl Registry {
             self.end_session(&node_id, EndReason::Expired);
             self.set_presence(&node_id, Presence::Down);
             self.set_deadline(&node_id, Some(now + down_period));
-            fired.push(Expiry::HeartbeatTimeout { node_id, message });
+            expiries.push(Expiry::HeartbeatTimeout { node_id, message });
         }
-        fired
+        expiries
     }
 
     /// Extends all earlier deadlines to `deadline`, for example after this manager was stalled.
@@ -382,7 +385,7 @@ impl Registry {
         self.end_session(node_id, EndReason::Replaced);
         self.set_presence(node_id, Presence::Unknown);
         if let Some(entry) = self.entries.get_mut(node_id) {
-            entry.accepted_at = None;
+            entry.last_admitted_at = None;
         }
     }
 
@@ -423,8 +426,8 @@ impl Registry {
     }
 
     /// Returns whether the next deadline has moved earlier since the last call.
-    pub fn take_deadline_moved(&mut self) -> bool {
-        std::mem::take(&mut self.deadline_moved)
+    pub fn take_deadline_moved_earlier(&mut self) -> bool {
+        std::mem::take(&mut self.deadline_moved_earlier)
     }
 
     /// Returns the number of nodes with a session.
@@ -462,22 +465,22 @@ impl Registry {
     fn set_presence(&mut self, node_id: &str, presence: Presence) {
         if let Some(entry) = self.entries.get_mut(node_id) {
             if matches!(presence, Presence::Down) {
-                entry.attempts = 0;
-                entry.accepted_at = None;
+                entry.recent_registrations = 0;
+                entry.last_admitted_at = None;
             }
             entry.presence = presence;
             (entry.late, entry.grace_granted) = (false, false);
         }
     }
 
-    fn end_session(&mut self, node_id: &str, end: EndReason) {
+    fn end_session(&mut self, node_id: &str, reason: EndReason) {
         let Some(entry) = self.entries.get_mut(node_id) else {
             return;
         };
         if let Presence::Registered(session) = &entry.presence {
-            session.end(end);
+            session.end(reason);
             if let Some(record) = entry.history.back_mut() {
-                record.ended = Some((crate::api::time::system(), end));
+                record.ended = Some((crate::api::time::system(), reason));
             }
         }
     }
@@ -504,7 +507,7 @@ impl Registry {
         }
         if let Some(new) = deadline {
             self.deadlines.insert((new, key));
-            self.deadline_moved |= first.is_none_or(|first| new < first);
+            self.deadline_moved_earlier |= first.is_none_or(|first| new < first);
         }
     }
 }
@@ -590,9 +593,9 @@ mod tests {
             register(&mut registry, "n1", clock.0, LIMIT).unwrap();
             clock.advance(1);
         }
-        let refused = register(&mut registry, "n1", clock.0, LIMIT);
+        let rejected = register(&mut registry, "n1", clock.0, LIMIT);
         assert_eq!(
-            error_text(refused),
+            error_text(rejected),
             "node n1 exceeded rate limit count of registrations"
         );
         // Seven seconds after the last accepted registration. Rejections do not extend the period.
@@ -643,8 +646,8 @@ mod tests {
         let now = clock.advance(10);
         registry.heartbeat("n1", &session.id, now + GRACE).unwrap();
         assert_eq!(registry.expire(clock.advance(14), DAY), []);
-        let fired = registry.expire(clock.advance(1), DAY);
-        assert_eq!(fired, [timeout("n1", "heartbeat failure")]);
+        let expiries = registry.expire(clock.advance(1), DAY);
+        assert_eq!(expiries, [timeout("n1", "heartbeat failure")]);
         assert_eq!(session.ended().await, EndReason::Expired);
         assert_eq!(registry.expire(clock.advance(100), DAY), []);
     }
@@ -674,9 +677,9 @@ mod tests {
             .admit("n2", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
         assert!(!registry.is_down("n2"), "admission must cancel orphaning");
-        let fired = registry.expire(clock.advance(86_400), DAY);
+        let expiries = registry.expire(clock.advance(86_400), DAY);
         let node_id: Arc<str> = Arc::from("n1");
-        assert_eq!(fired, [Expiry::DownTooLong { node_id }]);
+        assert_eq!(expiries, [Expiry::DownTooLong { node_id }]);
         registry.mark_orphaned("n1");
         assert!(!registry.is_down("n1"));
         assert_eq!(registry.next_deadline(), None);
@@ -702,19 +705,19 @@ mod tests {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         register(&mut registry, "n1", clock.0, LIMIT).unwrap();
-        assert_eq!(registry.late(clock.advance(10) + GRACE).len(), 1);
+        assert_eq!(registry.mark_late(clock.advance(10) + GRACE).len(), 1);
         // The registration's own write covers a heartbeat missed before admission.
         registry
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
-        let (_, was_absent) = registry.register("n1", None, clock.0 + GRACE);
-        assert!(!was_absent);
+        let (_, was_late_or_down) = registry.register("n1", None, clock.0 + GRACE);
+        assert!(!was_late_or_down);
         registry
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
-        assert_eq!(registry.late(clock.advance(10) + GRACE).len(), 1);
-        let (_, was_absent) = registry.register("n1", None, clock.0 + GRACE);
-        assert!(was_absent);
+        assert_eq!(registry.mark_late(clock.advance(10) + GRACE).len(), 1);
+        let (_, was_late_or_down) = registry.register("n1", None, clock.0 + GRACE);
+        assert!(was_late_or_down);
     }
 
     #[tokio::test]
@@ -752,9 +755,9 @@ mod tests {
         let mut registry = Registry::default();
         let now = Instant::now();
         registry.add_unknown("n1", now + GRACE);
-        assert!(registry.take_deadline_moved());
+        assert!(registry.take_deadline_moved_earlier());
         registry.add_unknown("n2", now + 2 * GRACE);
-        assert!(!registry.take_deadline_moved());
+        assert!(!registry.take_deadline_moved_earlier());
         for second in 0..1000 {
             let session = register(&mut registry, "n2", now, NO_LIMIT).unwrap();
             let deadline = now + GRACE + Duration::from_secs(second);
@@ -762,8 +765,8 @@ mod tests {
         }
         assert_eq!(registry.deadlines.len(), 2);
         registry.add_unknown("n3", now);
-        assert!(registry.take_deadline_moved());
-        assert!(!registry.take_deadline_moved());
+        assert!(registry.take_deadline_moved_earlier());
+        assert!(!registry.take_deadline_moved_earlier());
     }
 
     #[test]

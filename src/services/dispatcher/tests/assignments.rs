@@ -10,11 +10,11 @@ use crate::api::types::{
     TasksMessage, TasksRequest,
 };
 
-const READY: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
+const ONE_NODE: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
 /// Returns `+id` for each update and `-id` for each removal.
 fn changes(message: &AssignmentsMessage) -> Vec<String> {
-    let short = |change: &crate::api::types::AssignmentChange| {
+    let summarize = |change: &crate::api::types::AssignmentChange| {
         let sign = match change.action() {
             AssignmentAction::Update => '+',
             AssignmentAction::Remove => '-',
@@ -27,10 +27,10 @@ fn changes(message: &AssignmentsMessage) -> Vec<String> {
         };
         format!("{sign}{id}")
     };
-    message.changes.iter().map(short).collect()
+    message.changes.iter().map(summarize).collect()
 }
 
-fn named(name: &str) -> Option<Annotations> {
+fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
         name: name.to_owned(),
         ..Default::default()
@@ -41,7 +41,7 @@ fn secret(id: &str) -> Secret {
     Secret {
         id: id.to_owned(),
         spec: Some(crate::api::types::SecretSpec {
-            annotations: named(id),
+            annotations: annotations(id),
             data: vec![7; 100],
             ..Default::default()
         }),
@@ -53,14 +53,14 @@ fn config(id: &str) -> Config {
     Config {
         id: id.to_owned(),
         spec: Some(crate::api::types::ConfigSpec {
-            annotations: named(id),
+            annotations: annotations(id),
             ..Default::default()
         }),
         ..Default::default()
     }
 }
 
-fn with_payloads(mut task: Task) -> Task {
+fn with_secret_and_config(mut task: Task) -> Task {
     let container = ContainerSpec {
         secrets: vec![SecretReference {
             secret_id: "secret".to_owned(),
@@ -79,9 +79,10 @@ fn with_payloads(mut task: Task) -> Task {
     task
 }
 
-impl World {
-    /// Registers `n1`, opens its assignment stream and reads the first message.
-    async fn assigned(&self) -> (AssignmentsMessage, Feed<AssignmentsMessage>, String) {
+impl Harness {
+    /// Registers `n1`, opens its assignment stream and returns the first message, the stream and
+    /// the session ID.
+    async fn open_assignments(&self) -> (AssignmentsMessage, Feed<AssignmentsMessage>, String) {
         let (session_id, _) = self.register("n1").await;
         let mut feed = self.assignments("n1", &session_id).await.unwrap();
         let first = next(&mut feed).await;
@@ -100,16 +101,16 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn empty_set_is_followed_by_changes() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.create(task("t1", "n1", TaskState::Pending)).await;
-    world.create(task("t2", "n2", TaskState::Running)).await;
-    let (first, mut feed, _) = world.assigned().await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.create(task("t1", "n1", TaskState::Pending)).await;
+    harness.create(task("t2", "n2", TaskState::Running)).await;
+    let (first, mut feed, _) = harness.open_assignments().await;
     assert_eq!(changes(&first), Vec::<String>::new());
     assert_eq!(
         (first.applies_to.as_str(), first.results_in.as_str()),
         ("", "1")
     );
-    world.assign("t1").await;
+    harness.assign("t1").await;
     let second = next(&mut feed).await;
     assert_eq!(second.r#type(), Type::Incremental);
     assert_eq!(
@@ -121,26 +122,26 @@ async fn empty_set_is_followed_by_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn secrets_and_configs_are_sent_with_tasks() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.create(secret("secret")).await;
-    world.create(config("config")).await;
-    world
-        .create(with_payloads(task("t1", "n1", TaskState::Running)))
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.create(secret("secret")).await;
+    harness.create(config("config")).await;
+    harness
+        .create(with_secret_and_config(task("t1", "n1", TaskState::Running)))
         .await;
-    world
-        .create(with_payloads(task("t2", "n1", TaskState::Pending)))
+    harness
+        .create(with_secret_and_config(task("t2", "n1", TaskState::Pending)))
         .await;
-    let (first, mut feed, _) = world.assigned().await;
+    let (first, mut feed, _) = harness.open_assignments().await;
     assert_eq!(changes(&first), ["+secret", "+config", "+t1"]);
     let Some(Item::Secret(sent)) = first.changes[0].assignment.clone().unwrap().item else {
         panic!("a secret comes first");
     };
-    assert_eq!(sent, *world.get::<Secret>("secret"));
+    assert_eq!(sent, *harness.get::<Secret>("secret"));
 
-    world.assign("t2").await;
+    harness.assign("t2").await;
     assert_eq!(changes(&next(&mut feed).await), ["+t2"]);
     for id in ["t1", "t2"] {
-        world.delete::<Task>(id).await;
+        harness.delete::<Task>(id).await;
     }
     assert_eq!(
         changes(&next(&mut feed).await),
@@ -150,39 +151,39 @@ async fn secrets_and_configs_are_sent_with_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn irrelevant_changes_are_not_sent() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.create(secret("secret")).await;
-    world.create(config("config")).await;
-    world
-        .create(with_payloads(task("t1", "n1", TaskState::Running)))
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.create(secret("secret")).await;
+    harness.create(config("config")).await;
+    harness
+        .create(with_secret_and_config(task("t1", "n1", TaskState::Running)))
         .await;
-    world.create(task("t2", "n1", TaskState::Running)).await;
-    let (_, mut feed, _) = world.assigned().await;
-    world
+    harness.create(task("t2", "n1", TaskState::Running)).await;
+    let (_, mut feed, _) = harness.open_assignments().await;
+    harness
         .change::<Secret>("secret", |secret| {
             secret.spec.get_or_insert_default().data = b"new".to_vec();
         })
         .await;
-    world.delete::<Config>("config").await;
-    world
+    harness.delete::<Config>("config").await;
+    harness
         .change::<Task>("t2", |task| {
             task.status.get_or_insert_default().state = TaskState::Failed as i32;
         })
         .await;
     // Create events and unassigned tasks are ignored.
-    world.create(task("t3", "n1", TaskState::Assigned)).await;
-    world.create(task("t4", "", TaskState::Pending)).await;
+    harness.create(task("t3", "n1", TaskState::Assigned)).await;
+    harness.create(task("t4", "", TaskState::Pending)).await;
     assert!(is_idle(&mut feed, millis(250)).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn task_created_and_deleted_in_one_batch_is_removed() {
-    let world = World::leading(Settings::default(), READY).await;
-    let (_, mut feed, _) = world.assigned().await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (_, mut feed, _) = harness.open_assignments().await;
     for id in ["t1", "t2"] {
-        world.create(task(id, "n1", TaskState::Assigned)).await;
-        world.assign(id).await;
-        world.delete::<Task>(id).await;
+        harness.create(task(id, "n1", TaskState::Assigned)).await;
+        harness.assign(id).await;
+        harness.delete::<Task>(id).await;
     }
     assert_eq!(changes(&next(&mut feed).await), ["-t1", "-t2"]);
     assert!(is_idle(&mut feed, seconds(1)).await);
@@ -190,17 +191,17 @@ async fn task_created_and_deleted_in_one_batch_is_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn burst_is_split_into_chained_messages() {
-    let world = World::leading(Settings::default(), READY).await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let ids: Vec<String> = (0..1000).map(|number| format!("t{number:04}")).collect();
-    let created = world.store.update(|tx| {
+    let created = harness.store.update(|tx| {
         ids.iter()
             .try_for_each(|id| tx.create(task(id, "n1", TaskState::Pending)).map(drop))
     });
     created
         .await
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
-    let (first, mut feed, _) = world.assigned().await;
-    let assigned = world.store.update(|tx| {
+    let (first, mut feed, _) = harness.open_assignments().await;
+    let assigned = harness.store.update(|tx| {
         ids.iter().try_for_each(|id| {
             let mut task = Task::clone(&*tx.get::<Task>(id)?.unwrap());
             task.status.get_or_insert_default().state = TaskState::Assigned as i32;
@@ -211,14 +212,14 @@ async fn burst_is_split_into_chained_messages() {
         .await
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
 
-    let mut at = first.results_in;
+    let mut sequence = first.results_in;
     let mut received = Vec::new();
     let mut messages = 0;
     while received.len() < ids.len() {
         let message = next(&mut feed).await;
         assert!(message.changes.len() <= 100);
-        assert_eq!(message.applies_to, at);
-        at = message.results_in.clone();
+        assert_eq!(message.applies_to, sequence);
+        sequence = message.results_in.clone();
         received.extend(changes(&message));
         messages += 1;
     }
@@ -227,15 +228,15 @@ async fn burst_is_split_into_chained_messages() {
     assert_eq!(received, expected);
 
     let start = Instant::now();
-    world.assign("t0500").await;
+    harness.assign("t0500").await;
     assert_eq!(changes(&next(&mut feed).await), ["+t0500"]);
     assert!(start.elapsed() <= millis(200));
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_agent_catches_up_without_gap() {
-    let world = World::leading(Settings::default(), READY).await;
-    let created = world.store.update(|tx| {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let created = harness.store.update(|tx| {
         for id in ["gone", "kept", "last"] {
             tx.create(task(id, "n1", TaskState::Running))?;
         }
@@ -244,18 +245,18 @@ async fn slow_agent_catches_up_without_gap() {
     created
         .await
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
-    let (first, mut feed, _) = world.assigned().await;
+    let (first, mut feed, _) = harness.open_assignments().await;
 
     // Fill the stream's queue with one message per round.
     for round in 0..5 {
-        world
+        harness
             .change::<Task>("kept", |task| task.slot = 10 + round)
             .await;
         tokio::time::sleep(millis(200)).await;
     }
     // Overflow the store subscription.
     for round in 0..11 {
-        let flood = world.store.update(|tx| {
+        let flood = harness.store.update(|tx| {
             for step in 0..1000 {
                 let mut task = Task::clone(&*tx.get::<Task>("kept")?.unwrap());
                 task.slot = 1000 * (round + 1) + step;
@@ -267,18 +268,18 @@ async fn slow_agent_catches_up_without_gap() {
             .await
             .unwrap_or_else(|error: StoreError| panic!("{error}"));
     }
-    world.delete::<Task>("gone").await;
-    world.change::<Task>("last", |task| task.slot = 99).await;
+    harness.delete::<Task>("gone").await;
+    harness.change::<Task>("last", |task| task.slot = 99).await;
 
-    let mut at = first.results_in;
+    let mut sequence = first.results_in;
     let mut received = Vec::new();
     while !received.contains(&"+last".to_owned()) {
         let message = next(&mut feed).await;
         assert_eq!(
             (message.r#type(), &message.applies_to),
-            (Type::Incremental, &at)
+            (Type::Incremental, &sequence)
         );
-        at = message.results_in.clone();
+        sequence = message.results_in.clone();
         received.extend(changes(&message));
     }
     assert!(received.contains(&"-gone".to_owned()));
@@ -287,29 +288,33 @@ async fn slow_agent_catches_up_without_gap() {
 
 #[tokio::test(start_paused = true)]
 async fn legacy_stream_sends_full_list() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.create(task("t1", "n1", TaskState::Running)).await;
-    world.create(task("t2", "n1", TaskState::Pending)).await;
-    let (session_id, _session) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.create(task("t1", "n1", TaskState::Running)).await;
+    harness.create(task("t2", "n1", TaskState::Pending)).await;
+    let (session_id, _session) = harness.register("n1").await;
     let request = TasksRequest { session_id };
-    let response = world.dispatcher.tasks(from("n1", request)).await.unwrap();
+    let response = harness
+        .dispatcher
+        .tasks(request_from("n1", request))
+        .await
+        .unwrap();
     let mut feed = response.into_inner();
     let ids = |message: TasksMessage| -> Vec<String> {
         message.tasks.into_iter().map(|task| task.id).collect()
     };
     assert_eq!(ids(next(&mut feed).await), ["t1"]);
-    world.assign("t2").await;
-    world.create(task("t3", "n1", TaskState::Assigned)).await;
+    harness.assign("t2").await;
+    harness.create(task("t3", "n1", TaskState::Assigned)).await;
     assert_eq!(ids(next(&mut feed).await), ["t1", "t2", "t3"]);
     for state in [TaskState::Accepted, TaskState::Running, TaskState::Failed] {
-        world
+        harness
             .change::<Task>("t2", |task| {
                 task.status.get_or_insert_default().state = state as i32;
             })
             .await;
     }
     assert!(is_idle(&mut feed, seconds(1)).await);
-    world.delete::<Task>("t1").await;
+    harness.delete::<Task>("t1").await;
     assert_eq!(ids(next(&mut feed).await), ["t2", "t3"]);
 }
 
@@ -327,6 +332,7 @@ fn serve_secret_plugin(dir: &std::path::Path, error: &'static str, task_specific
 
 #[tokio::test]
 async fn driver_secrets_are_fetched_shared_and_released() {
+    // The plugin's response, then the changes expected initially and after `t1` is deleted.
     for (error, task_specific, assigned, released) in [
         ("", false, "+secret +t1 +t2", "-t1"),
         ("", true, "+secret.t1 +secret.t2 +t1 +t2", "-secret.t1 -t1"),
@@ -334,9 +340,9 @@ async fn driver_secrets_are_fetched_shared_and_released() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         serve_secret_plugin(dir.path(), error, task_specific);
-        let mut settings = unlimited();
+        let mut settings = without_rate_limit();
         settings.secret_drivers.dir = dir.path().into();
-        let world = World::leading(settings, READY).await;
+        let harness = Harness::leading(settings, ONE_NODE).await;
         let mut stored = secret("secret");
         stored
             .spec
@@ -345,14 +351,14 @@ async fn driver_secrets_are_fetched_shared_and_released() {
             .driver
             .get_or_insert_default()
             .name = "vault".into();
-        world.create(stored).await;
+        harness.create(stored).await;
         for id in ["t1", "t2"] {
-            world
-                .create(with_payloads(task(id, "n1", TaskState::Assigned)))
+            harness
+                .create(with_secret_and_config(task(id, "n1", TaskState::Assigned)))
                 .await;
         }
-        let (session_id, _session) = world.register("n1").await;
-        let mut stream = world.assignments("n1", &session_id).await.unwrap();
+        let (session_id, _session) = harness.register("n1").await;
+        let mut stream = harness.assignments("n1", &session_id).await.unwrap();
         let message = next(&mut stream).await;
         assert_eq!(changes(&message).join(" "), assigned);
         if let Some(Item::Secret(sent)) = message.changes[0].assignment.clone().unwrap().item {
@@ -364,7 +370,7 @@ async fn driver_secrets_are_fetched_shared_and_released() {
                 ["secret", "t1", "n1"]
             );
         }
-        world.delete::<Task>("t1").await;
+        harness.delete::<Task>("t1").await;
         assert_eq!(changes(&next(&mut stream).await).join(" "), released);
     }
 }

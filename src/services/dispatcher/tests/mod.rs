@@ -42,7 +42,7 @@ fn millis(millis: u64) -> Duration {
 }
 
 /// Returns settings without a registration rate limit.
-fn unlimited() -> Settings {
+fn without_rate_limit() -> Settings {
     Settings {
         rate_limit_period: Duration::ZERO,
         ..Default::default()
@@ -99,7 +99,7 @@ fn task(id: &str, node_id: &str, state: TaskState) -> Task {
     }
 }
 
-fn described(hostname: &str) -> Option<NodeDescription> {
+fn description_of(hostname: &str) -> Option<NodeDescription> {
     Some(NodeDescription {
         hostname: hostname.to_owned(),
         ..Default::default()
@@ -107,7 +107,7 @@ fn described(hostname: &str) -> Option<NodeDescription> {
 }
 
 /// Returns a request from a node at `10.0.0.7`.
-fn from<T>(node_id: &str, message: T) -> Request<T> {
+fn request_from<T>(node_id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Caller {
         node_id: node_id.to_owned(),
@@ -126,48 +126,52 @@ fn assert_status<T>(result: Result<T, Status>, code: Code, text: &str) {
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
-struct Leadership {
+struct RunningTerm {
     cancel: CancellationToken,
     task: JoinHandle<anyhow::Result<()>>,
 }
 
 /// A store and a dispatcher.
-struct World {
+struct Harness {
     store: TestStore,
     dispatcher: Dispatcher,
     managers: watch::Sender<Vec<WeightedPeer>>,
-    leadership: Option<Leadership>,
+    running_term: Option<RunningTerm>,
 }
 
-impl World {
+impl Harness {
     /// Creates the cluster and nodes without starting a term.
-    async fn new(settings: Settings, nodes: &[(&str, NodeState)]) -> World {
-        World::over(TestStore::new(), settings, nodes).await
+    async fn new(settings: Settings, nodes: &[(&str, NodeState)]) -> Harness {
+        Harness::with_store(TestStore::new(), settings, nodes).await
     }
 
-    async fn over(store: TestStore, settings: Settings, nodes: &[(&str, NodeState)]) -> World {
+    async fn with_store(
+        store: TestStore,
+        settings: Settings,
+        nodes: &[(&str, NodeState)],
+    ) -> Harness {
         let managers = watch::Sender::new(vec![manager(LEADER, "10.0.0.1:2377")]);
-        let world = World {
+        let harness = Harness {
             dispatcher: Dispatcher::new(settings, managers.subscribe()),
             store,
             managers,
-            leadership: None,
+            running_term: None,
         };
-        world.create(cluster()).await;
+        harness.create(cluster()).await;
         for (id, state) in nodes {
-            world.create(node(id, *state)).await;
+            harness.create(node(id, *state)).await;
         }
-        world
+        harness
     }
 
     /// Creates the cluster and nodes and starts a term.
-    async fn leading(settings: Settings, nodes: &[(&str, NodeState)]) -> World {
-        let mut world = World::new(settings, nodes).await;
-        world.lead().await;
-        world
+    async fn leading(settings: Settings, nodes: &[(&str, NodeState)]) -> Harness {
+        let mut harness = Harness::new(settings, nodes).await;
+        harness.lead().await;
+        harness
     }
 
-    fn start_term(&self) -> (Leadership, oneshot::Receiver<()>) {
+    fn start_term(&self) -> (RunningTerm, oneshot::Receiver<()>) {
         let cancel = CancellationToken::new();
         let term = Term {
             raft_term: 1,
@@ -178,19 +182,19 @@ impl World {
         };
         let (ready, loaded) = oneshot::channel();
         let task = tokio::spawn(self.dispatcher.run(term, Ready(ready)));
-        (Leadership { cancel, task }, loaded)
+        (RunningTerm { cancel, task }, loaded)
     }
 
     async fn lead(&mut self) {
-        let (leadership, loaded) = self.start_term();
+        let (running_term, loaded) = self.start_term();
         loaded.await.unwrap();
-        self.leadership = Some(leadership);
+        self.running_term = Some(running_term);
     }
 
     async fn step_down(&mut self) {
-        let leadership = self.leadership.take().unwrap();
-        leadership.cancel.cancel();
-        leadership.task.await.unwrap().unwrap();
+        let running_term = self.running_term.take().unwrap();
+        running_term.cancel.cancel();
+        running_term.task.await.unwrap().unwrap();
     }
 
     async fn create<T: StoreObject>(&self, object: T) -> Arc<T> {
@@ -229,7 +233,7 @@ impl World {
     }
 
     /// Returns the number of log entries written.
-    fn writes(&self) -> usize {
+    fn log_entries(&self) -> usize {
         self.store.proposer().history().len()
     }
 
@@ -243,11 +247,14 @@ impl World {
             description,
             session_id: session_id.to_owned(),
         };
-        let response = self.dispatcher.session(from(node_id, request)).await?;
+        let response = self
+            .dispatcher
+            .session(request_from(node_id, request))
+            .await?;
         Ok(response.into_inner())
     }
 
-    /// Registers a node and reads its first message.
+    /// Registers a node. Returns the session ID and the stream, after its first message.
     async fn register(&self, node_id: &str) -> (String, Feed<SessionMessage>) {
         let mut feed = self.session(node_id, "", None).await.unwrap();
         let first = next(&mut feed).await;
@@ -258,7 +265,10 @@ impl World {
         let request = HeartbeatRequest {
             session_id: session_id.to_owned(),
         };
-        let response = self.dispatcher.heartbeat(from(node_id, request)).await?;
+        let response = self
+            .dispatcher
+            .heartbeat(request_from(node_id, request))
+            .await?;
         let period = response.into_inner().period;
         Ok(crate::api::time::to_std_or_zero(period.as_ref()))
     }
@@ -271,7 +281,10 @@ impl World {
         let request = AssignmentsRequest {
             session_id: session_id.to_owned(),
         };
-        let response = self.dispatcher.assignments(from(node_id, request)).await?;
+        let response = self
+            .dispatcher
+            .assignments(request_from(node_id, request))
+            .await?;
         Ok(response.into_inner())
     }
 
@@ -285,7 +298,9 @@ impl World {
             session_id: session_id.to_owned(),
             updates,
         };
-        let response = self.dispatcher.update_task_status(from(node_id, request));
+        let response = self
+            .dispatcher
+            .update_task_status(request_from(node_id, request));
         response.await.map(drop)
     }
 }

@@ -6,7 +6,7 @@ use crate::storage::ProposeError;
 
 const UNKNOWN_MESSAGE: &str =
     r#"Node moved to "unknown" state due to leadership change in cluster"#;
-const SILENT_UNKNOWN: &str = r#"heartbeat failure for node in "unknown" state"#;
+const UNKNOWN_TIMEOUT_MESSAGE: &str = r#"heartbeat failure for node in "unknown" state"#;
 
 fn short_period() -> Option<DispatcherConfig> {
     Some(DispatcherConfig {
@@ -19,75 +19,75 @@ fn short_period() -> Option<DispatcherConfig> {
 
 #[tokio::test(start_paused = true)]
 async fn silent_node_is_down_within_three_periods() {
-    let mut world = World::new(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    world
+    let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.spec.get_or_insert_default().dispatcher = short_period();
         })
         .await;
-    world.lead().await;
-    let (session_id, mut feed) = world.register("n1").await;
-    assert_eq!(world.node_status("n1"), (NodeState::Ready, String::new()));
+    harness.lead().await;
+    let (session_id, mut feed) = harness.register("n1").await;
+    assert_eq!(harness.node_status("n1"), (NodeState::Ready, String::new()));
     let registered = tokio::time::Instant::now();
     tokio::time::sleep(millis(110)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Ready);
+    assert_eq!(harness.node_status("n1").0, NodeState::Ready);
     // The node is disconnected before it is down.
-    while world.node_status("n1").0 == NodeState::Ready {
+    while harness.node_status("n1").0 == NodeState::Ready {
         tokio::time::sleep(millis(5)).await;
     }
     let late = (NodeState::Disconnected, "heartbeat missed".to_owned());
-    assert_eq!(world.node_status("n1"), late);
+    assert_eq!(harness.node_status("n1"), late);
     tokio::time::sleep_until(registered + millis(500)).await;
     let down = (NodeState::Down, "heartbeat failure".to_owned());
-    assert_eq!(world.node_status("n1"), down);
+    assert_eq!(harness.node_status("n1"), down);
 
-    let heartbeat = world.heartbeat("n1", &session_id).await;
+    let heartbeat = harness.heartbeat("n1", &session_id).await;
     assert_status(heartbeat, Code::NotFound, "node not registered");
     let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node not registered");
-    assert_eq!(world.dispatcher.totals().heartbeat_timeouts, 1);
+    assert_eq!(harness.dispatcher.totals().heartbeat_timeouts, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn heartbeats_keep_node_ready() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let (session_id, _feed) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let (session_id, _feed) = harness.register("n1").await;
     for _ in 0..100 {
-        let period = world.heartbeat("n1", &session_id).await.unwrap();
+        let period = harness.heartbeat("n1", &session_id).await.unwrap();
         assert!(period >= millis(4500) && period < millis(5500));
         tokio::time::sleep(period).await;
-        assert_eq!(world.node_status("n1").0, NodeState::Ready);
+        assert_eq!(harness.node_status("n1").0, NodeState::Ready);
     }
     // A late node is ready again after its next heartbeat.
-    while world.node_status("n1").0 == NodeState::Ready {
+    while harness.node_status("n1").0 == NodeState::Ready {
         tokio::time::sleep(millis(100)).await;
     }
-    assert_eq!(world.node_status("n1").0, NodeState::Disconnected);
-    world.heartbeat("n1", &session_id).await.unwrap();
+    assert_eq!(harness.node_status("n1").0, NodeState::Disconnected);
+    harness.heartbeat("n1", &session_id).await.unwrap();
     tokio::time::sleep(millis(500)).await;
-    assert_eq!(world.node_status("n1"), (NodeState::Ready, String::new()));
+    assert_eq!(harness.node_status("n1"), (NodeState::Ready, String::new()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_period_applies_from_next_heartbeat() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let (session_id, _feed) = world.register("n1").await;
-    world
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.spec.get_or_insert_default().dispatcher = short_period();
         })
         .await;
     tokio::time::sleep(millis(1)).await;
-    let period = world.heartbeat("n1", &session_id).await.unwrap();
+    let period = harness.heartbeat("n1", &session_id).await.unwrap();
     assert!(period < millis(110), "{period:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn longer_period_does_not_mark_nodes_late() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let (session_id, _feed) = world.register("n1").await;
-    let mut period = world.heartbeat("n1", &session_id).await.unwrap();
-    world
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    let mut period = harness.heartbeat("n1", &session_id).await.unwrap();
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.spec.get_or_insert_default().dispatcher = Some(DispatcherConfig {
                 heartbeat_period: Some(prost_types::Duration {
@@ -101,9 +101,9 @@ async fn longer_period_does_not_mark_nodes_late() {
         let next = tokio::time::Instant::now() + period;
         while tokio::time::Instant::now() < next {
             tokio::time::sleep(millis(500)).await;
-            assert_eq!(world.node_status("n1").0, NodeState::Ready);
+            assert_eq!(harness.node_status("n1").0, NodeState::Ready);
         }
-        period = world.heartbeat("n1", &session_id).await.unwrap();
+        period = harness.heartbeat("n1", &session_id).await.unwrap();
     }
     assert!(period > seconds(50), "{period:?}");
 }
@@ -111,28 +111,28 @@ async fn longer_period_does_not_mark_nodes_late() {
 #[tokio::test(start_paused = true)]
 async fn grace_label_delays_down_state_on_every_outage() {
     let nodes = [
-        ("patient", NodeState::Unknown),
+        ("with-grace", NodeState::Unknown),
         ("plain", NodeState::Unknown),
     ];
-    let world = World::leading(Settings::default(), &nodes).await;
-    world
-        .change::<Node>("patient", |node| {
+    let harness = Harness::leading(Settings::default(), &nodes).await;
+    harness
+        .change::<Node>("with-grace", |node| {
             let spec = node.spec.get_or_insert_default();
             let labels = &mut spec.annotations.get_or_insert_default().labels;
             labels.insert(HEARTBEAT_GRACE_LABEL.to_owned(), "2m".to_owned());
         })
         .await;
     for _ in 0..2 {
-        let (_, _patient) = world.register("patient").await;
-        let (_, _plain) = world.register("plain").await;
-        assert_eq!(world.node_status("patient").0, NodeState::Ready);
+        let (_, _with_grace) = harness.register("with-grace").await;
+        let (_, _plain) = harness.register("plain").await;
+        assert_eq!(harness.node_status("with-grace").0, NodeState::Ready);
         tokio::time::sleep(seconds(90)).await;
         // Disconnected nodes receive no new tasks.
-        assert_eq!(world.node_status("patient").0, NodeState::Disconnected);
-        assert_eq!(world.node_status("plain").0, NodeState::Down);
+        assert_eq!(harness.node_status("with-grace").0, NodeState::Disconnected);
+        assert_eq!(harness.node_status("plain").0, NodeState::Down);
     }
     tokio::time::sleep(seconds(60)).await;
-    assert_eq!(world.node_status("patient").0, NodeState::Down);
+    assert_eq!(harness.node_status("with-grace").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,113 +143,116 @@ async fn new_leader_marks_nodes_unknown_unless_down() {
         ("silent", NodeState::Disconnected),
         ("unknown", NodeState::Unknown),
     ];
-    let world = World::leading(Settings::default(), &nodes).await;
+    let harness = Harness::leading(Settings::default(), &nodes).await;
     let unknown = (NodeState::Unknown, UNKNOWN_MESSAGE.to_owned());
     for id in ["ready", "silent", "unknown"] {
-        assert_eq!(world.node_status(id), unknown);
+        assert_eq!(harness.node_status(id), unknown);
     }
-    assert_eq!(world.node_status("down"), (NodeState::Down, String::new()));
+    assert_eq!(
+        harness.node_status("down"),
+        (NodeState::Down, String::new())
+    );
 
     // The node is known but has no session.
-    let heartbeat = world.heartbeat("ready", "").await;
+    let heartbeat = harness.heartbeat("ready", "").await;
     assert_status(heartbeat, Code::InvalidArgument, "session invalid");
-    let heartbeat = world.heartbeat("down", "").await;
+    let heartbeat = harness.heartbeat("down", "").await;
     assert_status(heartbeat, Code::NotFound, "node not registered");
 
-    let (session_id, _feed) = world.register("ready").await;
-    let (_, _feed) = world.register("unknown").await;
+    let (session_id, _feed) = harness.register("ready").await;
+    let (_, _feed) = harness.register("unknown").await;
     for id in ["ready", "unknown"] {
-        assert_eq!(world.node_status(id), (NodeState::Ready, String::new()));
+        assert_eq!(harness.node_status(id), (NodeState::Ready, String::new()));
     }
     tokio::time::sleep(seconds(13)).await;
-    world.heartbeat("ready", &session_id).await.unwrap();
+    harness.heartbeat("ready", &session_id).await.unwrap();
     tokio::time::sleep(seconds(13)).await;
-    world.heartbeat("ready", &session_id).await.unwrap();
-    assert_eq!(world.node_status("silent"), unknown);
+    harness.heartbeat("ready", &session_id).await.unwrap();
+    assert_eq!(harness.node_status("silent"), unknown);
     tokio::time::sleep(seconds(8)).await;
-    let down = (NodeState::Down, SILENT_UNKNOWN.to_owned());
-    assert_eq!(world.node_status("silent"), down);
-    assert_eq!(world.node_status("ready").0, NodeState::Ready);
+    let down = (NodeState::Down, UNKNOWN_TIMEOUT_MESSAGE.to_owned());
+    assert_eq!(harness.node_status("silent"), down);
+    assert_eq!(harness.node_status("ready").0, NodeState::Ready);
     let down = (NodeState::Down, "heartbeat failure".to_owned());
-    assert_eq!(world.node_status("unknown"), down);
+    assert_eq!(harness.node_status("unknown"), down);
 }
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_outwaits_agent_backoff_with_a_short_period() {
-    let mut world = World::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
-    world
+    let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.spec.get_or_insert_default().dispatcher = short_period();
         })
         .await;
-    world.lead().await;
+    harness.lead().await;
     tokio::time::sleep(seconds(18)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Unknown);
+    assert_eq!(harness.node_status("n1").0, NodeState::Unknown);
     tokio::time::sleep(seconds(3)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_behind_a_hung_follower_has_time_to_reconnect() {
     let nodes = ["hung", "alive", "n1", "n2"].map(|id| (id, NodeState::Unknown));
-    let world = World::leading(Settings::default(), &nodes).await;
-    let _hung = world.register("hung").await;
-    let (session_id, _feed) = world.register("alive").await;
+    let harness = Harness::leading(Settings::default(), &nodes).await;
+    let _hung = harness.register("hung").await;
+    let (session_id, _feed) = harness.register("alive").await;
     tokio::time::sleep(seconds(5)).await;
     for (node_id, forwarder) in [("n1", "hung"), ("n2", "alive")] {
-        let mut request = from(node_id, SessionRequest::default());
+        let mut request = request_from(node_id, SessionRequest::default());
         let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
         caller.forwarded_by = Some(forwarder.to_owned());
-        world.dispatcher.session(request).await.unwrap();
+        harness.dispatcher.session(request).await.unwrap();
     }
     for _ in 0..6 {
-        world.heartbeat("alive", &session_id).await.unwrap();
+        harness.heartbeat("alive", &session_id).await.unwrap();
         tokio::time::sleep(seconds(5)).await;
     }
-    assert_eq!(world.node_status("n1").0, NodeState::Disconnected);
-    assert_eq!(world.node_status("n2").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Disconnected);
+    assert_eq!(harness.node_status("n2").0, NodeState::Down);
     tokio::time::sleep(seconds(8)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
 async fn calls_fail_until_nodes_are_marked_unknown() {
-    let mut world = World::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
-    world.store.hold();
-    let (leadership, mut loaded) = world.start_term();
+    let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
+    harness.store.hold();
+    let (running_term, mut loaded) = harness.start_term();
     tokio::time::sleep(seconds(10)).await;
     assert!(loaded.try_recv().is_err());
-    let session = world.session("n1", "", None).await;
+    let session = harness.session("n1", "", None).await;
     assert_status(session, Code::Aborted, "dispatcher is stopped");
-    world.store.release();
+    harness.store.release();
     loaded.await.unwrap();
-    world.leadership = Some(leadership);
-    world.register("n1").await;
-    assert_eq!(world.node_status("n1").0, NodeState::Ready);
+    harness.running_term = Some(running_term);
+    harness.register("n1").await;
+    assert_eq!(harness.node_status("n1").0, NodeState::Ready);
 }
 
 #[tokio::test(start_paused = true)]
 async fn manager_stall_does_not_expire_nodes() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let (session_id, _feed) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let (session_id, _feed) = harness.register("n1").await;
     // Simulate a one-minute stall.
     tokio::time::advance(seconds(60)).await;
     tokio::time::sleep(seconds(5)).await;
-    world.heartbeat("n1", &session_id).await.unwrap();
-    assert_eq!(world.node_status("n1").0, NodeState::Ready);
+    harness.heartbeat("n1", &session_id).await.unwrap();
+    assert_eq!(harness.node_status("n1").0, NodeState::Ready);
     tokio::time::sleep(seconds(17)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
 async fn resumed_session_keeps_id_and_skips_rate_limit() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let first = world.session("n1", "", described("old")).await;
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let first = harness.session("n1", "", description_of("old")).await;
     let session_id = next(&mut first.unwrap()).await.session_id;
     for number in 0..20 {
         let hostname = format!("host-{number}");
-        let mut feed = world
-            .session("n1", &session_id, described(&hostname))
+        let mut feed = harness
+            .session("n1", &session_id, description_of(&hostname))
             .await
             .unwrap();
         let message = next(&mut feed).await;
@@ -257,9 +260,9 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
         let description = message.node.unwrap().description.unwrap();
         assert_eq!(description.hostname, hostname);
     }
-    let description = world.get::<Node>("n1").description.clone();
-    assert_eq!(description, described("host-19"));
-    let report = world.dispatcher.node_report("n1").unwrap();
+    let description = harness.get::<Node>("n1").description.clone();
+    assert_eq!(description, description_of("host-19"));
+    let report = harness.dispatcher.node_report("n1").unwrap();
     assert!(report.registered);
     assert_eq!(report.sessions.len(), 1);
     assert_eq!(report.sessions[0].peer.as_deref(), Some("10.0.0.7:40000"));
@@ -271,7 +274,7 @@ async fn tasks_of_down_node_are_orphaned() {
         node_down_period: seconds(1),
         ..Default::default()
     };
-    let world = World::leading(settings, &[("n1", NodeState::Unknown)]).await;
+    let harness = Harness::leading(settings, &[("n1", NodeState::Unknown)]).await;
     let states = [
         ("pending", TaskState::Pending),
         ("assigned", TaskState::Assigned),
@@ -280,28 +283,28 @@ async fn tasks_of_down_node_are_orphaned() {
         ("rejected", TaskState::Rejected),
     ];
     for (id, state) in states {
-        world.create(task(id, "n1", state)).await;
+        harness.create(task(id, "n1", state)).await;
     }
-    world
+    harness
         .create(task("elsewhere", "n2", TaskState::Running))
         .await;
-    let (_, _feed) = world.register("n1").await;
+    let (_, _feed) = harness.register("n1").await;
     tokio::time::sleep(seconds(17)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
     tokio::time::sleep(seconds(2)).await;
     for (id, state) in states {
         let orphaned = ["assigned", "running"].contains(&id);
         let expected = if orphaned { TaskState::Orphaned } else { state };
-        assert_eq!(world.task_state(id), expected, "{id}");
+        assert_eq!(harness.task_state(id), expected, "{id}");
     }
-    assert_eq!(world.task_state("elsewhere"), TaskState::Running);
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.task_state("elsewhere"), TaskState::Running);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
     assert_eq!(
-        world.dispatcher.node_report("n1").unwrap().deadline_in,
+        harness.dispatcher.node_report("n1").unwrap().deadline_in,
         None
     );
-    world.register("n1").await;
-    assert_eq!(world.node_status("n1").0, NodeState::Ready);
+    harness.register("n1").await;
+    assert_eq!(harness.node_status("n1").0, NodeState::Ready);
 }
 
 #[tokio::test(start_paused = true)]
@@ -310,32 +313,33 @@ async fn returning_node_keeps_tasks() {
         node_down_period: seconds(30),
         ..Default::default()
     };
-    let world = World::leading(settings, &[("n1", NodeState::Unknown)]).await;
-    world.create(task("t1", "n1", TaskState::Running)).await;
-    let (_, feed) = world.register("n1").await;
+    let harness = Harness::leading(settings, &[("n1", NodeState::Unknown)]).await;
+    harness.create(task("t1", "n1", TaskState::Running)).await;
+    let (_, feed) = harness.register("n1").await;
     drop(feed);
     tokio::time::sleep(seconds(40)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
-    let (session_id, _feed) = world.register("n1").await;
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
+    let (session_id, _feed) = harness.register("n1").await;
     for _ in 0..10 {
         tokio::time::sleep(seconds(10)).await;
-        world.heartbeat("n1", &session_id).await.unwrap();
+        harness.heartbeat("n1", &session_id).await.unwrap();
     }
-    assert_eq!(world.task_state("t1"), TaskState::Running);
+    assert_eq!(harness.task_state("t1"), TaskState::Running);
 }
 
 #[tokio::test(start_paused = true)]
 async fn down_time_survives_leader_change() {
     // Without a proposer, the store preserves timestamps.
-    let mut world = World::over(TestStore::without_proposer(), Settings::default(), &[]).await;
+    let mut harness =
+        Harness::with_store(TestStore::without_proposer(), Settings::default(), &[]).await;
     let mut down = node("n1", NodeState::Down);
     let almost_a_day_ago = std::time::SystemTime::now() - (seconds(86_400) - seconds(60));
     down.meta.get_or_insert_default().updated_at =
         Some(crate::api::time::from_system(almost_a_day_ago));
-    world.create(down).await;
-    world.create(task("t1", "n1", TaskState::Running)).await;
-    world.lead().await;
-    let left = world
+    harness.create(down).await;
+    harness.create(task("t1", "n1", TaskState::Running)).await;
+    harness.lead().await;
+    let left = harness
         .dispatcher
         .node_report("n1")
         .unwrap()
@@ -343,82 +347,82 @@ async fn down_time_survives_leader_change() {
         .unwrap();
     assert!(left <= seconds(60) && left > seconds(30), "{left:?}");
     tokio::time::sleep(seconds(62)).await;
-    assert_eq!(world.task_state("t1"), TaskState::Orphaned);
+    assert_eq!(harness.task_state("t1"), TaskState::Orphaned);
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_removal_ends_session() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let (session_id, mut feed) = world.register("n1").await;
-    world.delete::<Node>("n1").await;
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let (session_id, mut feed) = harness.register("n1").await;
+    harness.delete::<Node>("n1").await;
     let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(
         (status.code(), status.message()),
         (Code::NotFound, "node not registered")
     );
     assert_status(
-        world.heartbeat("n1", &session_id).await,
+        harness.heartbeat("n1", &session_id).await,
         Code::NotFound,
         "node not registered",
     );
     assert_status(
-        world.session("n1", "", None).await,
+        harness.session("n1", "", None).await,
         Code::NotFound,
         "node not found",
     );
-    assert_eq!(world.dispatcher.node_report("n1"), None);
+    assert_eq!(harness.dispatcher.node_report("n1"), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn busy_raft_delays_writes_without_loss() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    world.create(task("t1", "n1", TaskState::Running)).await;
-    let (session_id, _feed) = world.register("n1").await;
-    world.store.proposer().refuse(Some(ProposeError::Busy));
-    world
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    harness.create(task("t1", "n1", TaskState::Running)).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    harness.store.proposer().refuse(Some(ProposeError::Busy));
+    harness
         .report("n1", &session_id, vec![update("t1", TaskState::Failed)])
         .await
         .unwrap();
     tokio::time::sleep(seconds(2)).await;
-    assert_eq!(world.task_state("t1"), TaskState::Running);
-    world.store.proposer().refuse(None);
+    assert_eq!(harness.task_state("t1"), TaskState::Running);
+    harness.store.proposer().refuse(None);
     tokio::time::sleep(seconds(1)).await;
-    assert_eq!(world.task_state("t1"), TaskState::Failed);
+    assert_eq!(harness.task_state("t1"), TaskState::Failed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_agent_uses_manager_address() {
-    let world = World::leading(Settings::default(), &[(LEADER, NodeState::Unknown)]).await;
-    let mut request = from(LEADER, SessionRequest::default());
+    let harness = Harness::leading(Settings::default(), &[(LEADER, NodeState::Unknown)]).await;
+    let mut request = request_from(LEADER, SessionRequest::default());
     let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
     caller.remote_addr = None;
     caller.local = true;
-    world.dispatcher.session(request).await.unwrap();
-    let status = world.get::<Node>(LEADER).status.clone().unwrap();
+    harness.dispatcher.session(request).await.unwrap();
+    let status = harness.get::<Node>(LEADER).status.clone().unwrap();
     assert_eq!(status.addr, "10.0.0.1");
 }
 
 #[tokio::test(start_paused = true)]
 async fn changing_address_is_not_a_duplicate() {
-    let world = World::leading(unlimited(), &[("n1", NodeState::Unknown)]).await;
+    let harness = Harness::leading(without_rate_limit(), &[("n1", NodeState::Unknown)]).await;
     let register_from = async |address: &str| {
-        let mut request = from("n1", SessionRequest::default());
+        let mut request = request_from("n1", SessionRequest::default());
         let caller = request.extensions_mut().get_mut::<Caller>().unwrap();
         caller.remote_addr = Some(address.parse().unwrap());
-        let session = world.dispatcher.session(request).await;
+        let session = harness.dispatcher.session(request).await;
         session.unwrap().into_inner()
     };
     let addresses = ["10.0.0.7:1", "192.0.2.7:1"];
     for address in addresses.iter().cycle().take(6) {
         drop(register_from(address).await);
         tokio::time::sleep(millis(1)).await;
-        assert_eq!(world.node_status("n1"), (NodeState::Ready, String::new()));
+        assert_eq!(harness.node_status("n1"), (NodeState::Ready, String::new()));
     }
     // Replacing a session that is still open indicates a duplicate.
     let mut feeds = Vec::new();
     for address in addresses {
         feeds.push(register_from(address).await);
     }
-    let (_, message) = world.node_status("n1");
+    let (_, message) = harness.node_status("n1");
     assert!(message.starts_with("in use at two addresses"), "{message}");
 }

@@ -4,69 +4,81 @@ use super::*;
 use crate::services::testutil::scaled;
 use crate::storage::ProposeError;
 
-const READY: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
+const ONE_NODE: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
 #[tokio::test(start_paused = true)]
 async fn follower_rejects_all_calls() {
-    let mut world = World::leading(Settings::default(), READY).await;
-    let (session_id, _feed) = world.register("n1").await;
-    world.step_down().await;
+    let mut harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    harness.step_down().await;
     let stopped = "dispatcher is stopped";
-    assert_status(world.session("n1", "", None).await, Code::Aborted, stopped);
     assert_status(
-        world.heartbeat("n1", &session_id).await,
+        harness.session("n1", "", None).await,
         Code::Aborted,
         stopped,
     );
     assert_status(
-        world.assignments("n1", &session_id).await,
+        harness.heartbeat("n1", &session_id).await,
         Code::Aborted,
         stopped,
     );
     assert_status(
-        world.report("n1", &session_id, vec![]).await,
+        harness.assignments("n1", &session_id).await,
         Code::Aborted,
         stopped,
     );
-    assert_eq!(world.dispatcher.registered_count(), None);
+    assert_status(
+        harness.report("n1", &session_id, vec![]).await,
+        Code::Aborted,
+        stopped,
+    );
+    assert_eq!(harness.dispatcher.registered_count(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn anonymous_caller_is_rejected() {
-    let world = World::leading(Settings::default(), READY).await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     assert_status(
-        world.session("", "", None).await,
+        harness.session("", "", None).await,
         Code::PermissionDenied,
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
          no client certificates in request",
     );
     let unidentified = Request::new(HeartbeatRequest::default());
-    let status = world.dispatcher.heartbeat(unidentified).await.unwrap_err();
+    let status = harness
+        .dispatcher
+        .heartbeat(unidentified)
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::Internal);
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_registration_gets_new_session() {
-    let world = World::leading(unlimited(), READY).await;
-    let (first, _feed) = world.register("n1").await;
-    let (second, _feed) = world.register("n1").await;
+    let harness = Harness::leading(without_rate_limit(), ONE_NODE).await;
+    let (first, _feed) = harness.register("n1").await;
+    let (second, _feed) = harness.register("n1").await;
     assert!(crate::api::ids::is_valid_id(&first) && first != second);
 }
 
 #[tokio::test(start_paused = true)]
 async fn session_is_ended_until_it_avoids_the_given_managers() {
-    let world = World::leading(Settings::default(), READY).await;
-    let has_moved = || world.dispatcher.move_session_off("n1", &["engine".into()]);
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let has_moved = || {
+        harness
+            .dispatcher
+            .move_session_off("n1", &["engine".into()])
+    };
     assert!(!has_moved());
     // More registrations than the rate limit allows.
     for _ in 0..5 {
-        let mut request = from("n1", SessionRequest::default());
+        let mut request = request_from("n1", SessionRequest::default());
         request
             .extensions_mut()
             .get_mut::<Caller>()
             .unwrap()
             .forwarded_by = Some("engine".into());
-        let mut feed = world
+        let mut feed = harness
             .dispatcher
             .session(request)
             .await
@@ -75,39 +87,43 @@ async fn session_is_ended_until_it_avoids_the_given_managers() {
         assert!(!has_moved());
         read_to_end(&mut feed).await;
     }
-    let (session_id, _feed) = world.register("n1").await;
+    let (session_id, _feed) = harness.register("n1").await;
     assert!(has_moved());
-    world.heartbeat("n1", &session_id).await.unwrap();
+    harness.heartbeat("n1", &session_id).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn registrations_are_rate_limited() {
-    let world = World::leading(Settings::default(), READY).await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     for _ in 0..3 {
-        world.register("n1").await;
+        harness.register("n1").await;
     }
     let text = "node n1 exceeded rate limit count of registrations";
-    assert_status(world.session("n1", "", None).await, Code::Unavailable, text);
+    assert_status(
+        harness.session("n1", "", None).await,
+        Code::Unavailable,
+        text,
+    );
     tokio::time::sleep(millis(8100)).await;
-    world.register("n1").await;
-    let totals = world.dispatcher.totals();
+    harness.register("n1").await;
+    let totals = harness.dispatcher.totals();
     assert_eq!((totals.registrations, totals.registrations_refused), (4, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unknown_node_is_rejected() {
-    let world = World::leading(Settings::default(), READY).await;
-    let session = world.session("unknown", "", None).await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let session = harness.session("unknown", "", None).await;
     assert_status(session, Code::NotFound, "node not found");
-    assert_eq!(world.dispatcher.node_report("unknown"), None);
+    assert_eq!(harness.dispatcher.node_report("unknown"), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn single_registration_is_written_promptly() {
-    let world = World::leading(unlimited(), READY).await;
+    let harness = Harness::leading(without_rate_limit(), ONE_NODE).await;
     for _ in 0..scaled(1000) {
         let start = Instant::now();
-        world.register("n1").await;
+        harness.register("n1").await;
         assert!(start.elapsed() <= millis(200), "{:?}", start.elapsed());
         tokio::time::sleep(seconds(1)).await;
     }
@@ -120,16 +136,16 @@ async fn concurrent_registrations_share_writes() {
         .iter()
         .map(|id| (id.as_str(), NodeState::Unknown))
         .collect();
-    let world = World::leading(Settings::default(), &nodes).await;
-    let before = world.writes();
+    let harness = Harness::leading(Settings::default(), &nodes).await;
+    let before = harness.log_entries();
     let start = Instant::now();
-    let registrations = ids.iter().map(|id| world.register(id));
+    let registrations = ids.iter().map(|id| harness.register(id));
     let sessions = futures::future::join_all(registrations).await;
     assert!(start.elapsed() <= seconds(5));
     assert_eq!(sessions.len(), 200);
-    assert_eq!(world.dispatcher.registered_count(), Some(200));
+    assert_eq!(harness.dispatcher.registered_count(), Some(200));
     assert!(
-        world.writes() - before <= 4,
+        harness.log_entries() - before <= 4,
         "registrations share their writes"
     );
 }
@@ -142,36 +158,39 @@ async fn large_cluster_registers_after_leader_change() {
         .iter()
         .map(|id| (id.as_str(), NodeState::Ready))
         .collect();
-    let mut world = World::new(Settings::default(), &nodes).await;
+    let mut harness = Harness::new(Settings::default(), &nodes).await;
     let start = Instant::now();
-    world.lead().await;
-    let sessions = futures::future::join_all(ids.iter().map(|id| world.register(id))).await;
-    let beats = sessions
+    harness.lead().await;
+    let sessions = futures::future::join_all(ids.iter().map(|id| harness.register(id))).await;
+    let reconnects = sessions
         .iter()
         .zip(&ids)
         .map(async |((session_id, _), id)| {
-            world.heartbeat(id, session_id).await.unwrap();
-            let mut assignments = world.assignments(id, session_id).await.unwrap();
+            harness.heartbeat(id, session_id).await.unwrap();
+            let mut assignments = harness.assignments(id, session_id).await.unwrap();
             next(&mut assignments).await;
             assignments
         });
-    let assignments = futures::future::join_all(beats).await;
+    let assignments = futures::future::join_all(reconnects).await;
     assert!(start.elapsed() <= seconds(15), "{:?}", start.elapsed());
     assert_eq!(assignments.len(), count);
-    assert_eq!(world.dispatcher.registered_count(), Some(count));
+    assert_eq!(harness.dispatcher.registered_count(), Some(count));
 }
 
 #[tokio::test(start_paused = true)]
 async fn first_message_is_complete() {
-    let world = World::leading(Settings::default(), READY).await;
-    let mut feed = world.session("n1", "", described("host")).await.unwrap();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let mut feed = harness
+        .session("n1", "", description_of("host"))
+        .await
+        .unwrap();
     let message = next(&mut feed).await;
     let node = message.node.unwrap();
-    assert_eq!(node, *world.get::<Node>("n1"));
+    assert_eq!(node, *harness.get::<Node>("n1"));
     assert_eq!(node.status.unwrap().addr, "10.0.0.7");
     assert_eq!(message.managers, [manager(LEADER, "10.0.0.1:2377")]);
     assert_eq!(message.root_ca, b"the root");
-    let cluster = world.get::<Cluster>(CLUSTER);
+    let cluster = harness.get::<Cluster>(CLUSTER);
     assert_eq!(
         message.network_bootstrap_keys,
         cluster.network_bootstrap_keys
@@ -181,23 +200,23 @@ async fn first_message_is_complete() {
 
 #[tokio::test(start_paused = true)]
 async fn each_change_sends_complete_message() {
-    let world = World::leading(Settings::default(), READY).await;
-    let mut feed = world.session("n1", "", None).await.unwrap();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let mut feed = harness.session("n1", "", None).await.unwrap();
     let mut expected = next(&mut feed).await;
 
-    world
+    harness
         .change::<Node>("n1", |node| node.vxlanudp_port = 4789)
         .await;
-    expected.node = Some(Node::clone(&world.get("n1")));
+    expected.node = Some(Node::clone(&harness.get("n1")));
     assert_eq!(next(&mut feed).await, expected);
 
-    world
+    harness
         .managers
         .send_modify(|managers| managers.push(manager("m2", "10.0.0.2:2377")));
     expected.managers.push(manager("m2", "10.0.0.2:2377"));
     assert_eq!(next(&mut feed).await, expected);
 
-    world
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.root_ca.get_or_insert_default().ca_cert = b"another root".to_vec();
         })
@@ -205,7 +224,7 @@ async fn each_change_sends_complete_message() {
     expected.root_ca = b"another root".to_vec();
     assert_eq!(next(&mut feed).await, expected);
 
-    world
+    harness
         .change::<Cluster>(CLUSTER, |cluster| {
             cluster.network_bootstrap_keys.rotate_left(1);
         })
@@ -214,7 +233,7 @@ async fn each_change_sends_complete_message() {
     assert_eq!(next(&mut feed).await, expected);
 
     // Irrelevant changes send no message.
-    world
+    harness
         .change::<Cluster>(CLUSTER, |cluster| cluster.subnet_size = 24)
         .await;
     assert!(is_idle(&mut feed, seconds(2)).await);
@@ -222,56 +241,56 @@ async fn each_change_sends_complete_message() {
 
 #[tokio::test(start_paused = true)]
 async fn manager_list_is_never_empty() {
-    let world = World::new(Settings::default(), READY).await;
-    world.managers.send_replace(Vec::new());
-    let mut world = world;
-    world.lead().await;
-    let known_later = async {
+    let harness = Harness::new(Settings::default(), ONE_NODE).await;
+    harness.managers.send_replace(Vec::new());
+    let mut harness = harness;
+    harness.lead().await;
+    let publish_managers_later = async {
         tokio::time::sleep(seconds(1)).await;
-        world
+        harness
             .managers
             .send_replace(vec![manager(LEADER, "10.0.0.1:2377")]);
     };
     let (mut feed, ()) = tokio::join!(
-        async { world.session("n1", "", None).await.unwrap() },
-        known_later
+        async { harness.session("n1", "", None).await.unwrap() },
+        publish_managers_later
     );
     assert_eq!(next(&mut feed).await.managers.len(), 1);
-    world.managers.send_replace(Vec::new());
-    world
+    harness.managers.send_replace(Vec::new());
+    harness
         .managers
         .send_replace(vec![manager("m2", "0.0.0.0:2377")]);
     assert!(is_idle(&mut feed, seconds(2)).await);
-    world
+    harness
         .change::<Node>("n1", |node| node.vxlanudp_port = 4789)
         .await;
     assert_eq!(
         next(&mut feed).await.managers,
         [manager(LEADER, "10.0.0.1:2377")]
     );
-    world.managers.send_replace(Vec::new());
+    harness.managers.send_replace(Vec::new());
     let refused_at = Instant::now();
-    let session = world.session("n1", "", None).await;
+    let session = harness.session("n1", "", None).await;
     assert_eq!(session.err().unwrap().code(), Code::Unavailable);
     assert!(refused_at.elapsed() < seconds(10));
 }
 
 #[tokio::test(start_paused = true)]
 async fn stopping_sends_final_message_and_ends_calls() {
-    let mut world = World::leading(
+    let mut harness = Harness::leading(
         Settings::default(),
         &[("n1", NodeState::Unknown), ("n2", NodeState::Unknown)],
     )
     .await;
-    let (session_id, mut feed) = world.register("n1").await;
-    let mut assignments = world.assignments("n1", &session_id).await.unwrap();
+    let (session_id, mut feed) = harness.register("n1").await;
+    let mut assignments = harness.assignments("n1", &session_id).await.unwrap();
     next(&mut assignments).await;
 
-    world.store.hold();
-    let dispatcher = world.dispatcher.clone();
+    harness.store.hold();
+    let dispatcher = harness.dispatcher.clone();
     let waiting = tokio::spawn(async move {
         dispatcher
-            .session(from("n2", SessionRequest::default()))
+            .session(request_from("n2", SessionRequest::default()))
             .await
             .map(drop)
     });
@@ -279,7 +298,7 @@ async fn stopping_sends_final_message_and_ends_calls() {
     assert!(!waiting.is_finished());
 
     let start = Instant::now();
-    world.step_down().await;
+    harness.step_down().await;
     let waited = tokio::time::timeout(seconds(1), waiting)
         .await
         .unwrap()
@@ -300,11 +319,11 @@ async fn stopping_sends_final_message_and_ends_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn replacing_session_ends_its_streams() {
-    let world = World::leading(Settings::default(), READY).await;
-    let (old, mut session) = world.register("n1").await;
-    let mut assignments = world.assignments("n1", &old).await.unwrap();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (old, mut session) = harness.register("n1").await;
+    let mut assignments = harness.assignments("n1", &old).await.unwrap();
     next(&mut assignments).await;
-    let (new, _feed) = world.register("n1").await;
+    let (new, _feed) = harness.register("n1").await;
     for status in [
         read_to_end(&mut session).await.1,
         read_to_end(&mut assignments).await.1,
@@ -313,62 +332,62 @@ async fn replacing_session_ends_its_streams() {
         assert_eq!((status.code(), status.message()), invalid);
     }
     assert_status(
-        world.heartbeat("n1", &old).await,
+        harness.heartbeat("n1", &old).await,
         Code::InvalidArgument,
         "session invalid",
     );
     assert_status(
-        world.assignments("n1", &old).await,
+        harness.assignments("n1", &old).await,
         Code::InvalidArgument,
         "session invalid",
     );
-    world.heartbeat("n1", &new).await.unwrap();
+    harness.heartbeat("n1", &new).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn session_is_invalid_in_next_term() {
-    let mut world = World::leading(Settings::default(), READY).await;
-    let (session_id, _feed) = world.register("n1").await;
-    world.step_down().await;
-    world.lead().await;
+    let mut harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (session_id, _feed) = harness.register("n1").await;
+    harness.step_down().await;
+    harness.lead().await;
     assert_status(
-        world.heartbeat("n1", &session_id).await,
+        harness.heartbeat("n1", &session_id).await,
         Code::InvalidArgument,
         "session invalid",
     );
-    let mut feed = world.session("n1", &session_id, None).await.unwrap();
+    let mut feed = harness.session("n1", &session_id, None).await.unwrap();
     assert_ne!(next(&mut feed).await.session_id, session_id);
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_terms_cannot_run_at_once() {
-    let world = World::leading(Settings::default(), READY).await;
-    let (second, loaded) = world.start_term();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (second, loaded) = harness.start_term();
     let error = second.task.await.unwrap().unwrap_err();
     assert_eq!(error.to_string(), "dispatcher is already running");
     assert!(loaded.await.is_err());
-    world.register("n1").await;
+    harness.register("n1").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn term_fails_without_cluster() {
-    let world = World::new(Settings::default(), READY).await;
-    world.delete::<Cluster>(CLUSTER).await;
-    let (leadership, loaded) = world.start_term();
-    let error = leadership.task.await.unwrap().unwrap_err();
+    let harness = Harness::new(Settings::default(), ONE_NODE).await;
+    harness.delete::<Cluster>(CLUSTER).await;
+    let (running_term, loaded) = harness.start_term();
+    let error = running_term.task.await.unwrap().unwrap_err();
     assert_eq!(error.to_string(), "cluster c1 not found");
     assert!(loaded.await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn aborted_term_ends_sessions() {
-    let world = World::leading(Settings::default(), READY).await;
-    let (session_id, mut feed) = world.register("n1").await;
-    world.leadership.as_ref().unwrap().task.abort();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (session_id, mut feed) = harness.register("n1").await;
+    harness.running_term.as_ref().unwrap().task.abort();
     let (_, status) = read_to_end(&mut feed).await;
     assert_eq!(status.message(), "node must disconnect");
     assert_status(
-        world.heartbeat("n1", &session_id).await,
+        harness.heartbeat("n1", &session_id).await,
         Code::Aborted,
         "dispatcher is stopped",
     );
@@ -376,56 +395,56 @@ async fn aborted_term_ends_sessions() {
 
 #[tokio::test(start_paused = true)]
 async fn node_expires_after_abandoned_registration() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.store.hold();
-    let session = world.session("n1", "", None);
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.store.hold();
+    let session = harness.session("n1", "", None);
     assert!(tokio::time::timeout(seconds(1), session).await.is_err());
-    world.store.release();
+    harness.store.release();
     tokio::time::sleep(seconds(1)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Ready);
+    assert_eq!(harness.node_status("n1").0, NodeState::Ready);
     tokio::time::sleep(seconds(17)).await;
-    assert_eq!(world.node_status("n1").0, NodeState::Down);
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_registration_does_not_replace_newer_session() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.store.proposer().refuse(Some(ProposeError::Busy));
-    let abandoned = world.session("n1", "", None);
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.store.proposer().refuse(Some(ProposeError::Busy));
+    let abandoned = harness.session("n1", "", None);
     assert!(tokio::time::timeout(seconds(1), abandoned).await.is_err());
     // Both attempts are written together.
-    let (session, ()) = tokio::join!(world.session("n1", "", None), async {
+    let (session, ()) = tokio::join!(harness.session("n1", "", None), async {
         tokio::time::sleep(seconds(1)).await;
-        world.store.proposer().refuse(None);
+        harness.store.proposer().refuse(None);
     });
     let mut feed = session.unwrap();
     let session_id = next(&mut feed).await.session_id;
     assert!(is_idle(&mut feed, seconds(1)).await);
-    world.heartbeat("n1", &session_id).await.unwrap();
+    harness.heartbeat("n1", &session_id).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn blocked_registration_times_out() {
-    let world = World::leading(Settings::default(), READY).await;
-    world.store.hold();
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness.store.hold();
     let start = Instant::now();
-    let status = world.session("n1", "", None).await.err().unwrap();
+    let status = harness.session("n1", "", None).await.err().unwrap();
     assert_eq!(status.code(), Code::Unavailable);
     assert!(start.elapsed() <= seconds(5), "agents time out after 5 s");
-    world.store.release();
+    harness.store.release();
 }
 
 #[tokio::test(start_paused = true)]
 async fn streams_per_session_are_limited() {
-    let world = World::leading(Settings::default(), READY).await;
-    let (session_id, session) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    let (session_id, session) = harness.register("n1").await;
     let mut open = Vec::new();
     for _ in 1..Settings::default().session_streams_max {
-        open.push(world.assignments("n1", &session_id).await.unwrap());
+        open.push(harness.assignments("n1", &session_id).await.unwrap());
     }
-    let one_more = world.assignments("n1", &session_id).await;
+    let one_more = harness.assignments("n1", &session_id).await;
     assert_eq!(one_more.err().unwrap().code(), Code::ResourceExhausted);
     drop(session);
     tokio::time::sleep(millis(1)).await;
-    world.assignments("n1", &session_id).await.unwrap();
+    harness.assignments("n1", &session_id).await.unwrap();
 }

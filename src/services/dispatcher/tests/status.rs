@@ -14,15 +14,15 @@ async fn wait_for_flush() {
 
 #[tokio::test(start_paused = true)]
 async fn valid_reports_are_written_and_others_skipped() {
-    let world = World::leading(Settings::default(), NODES).await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
     for id in ["t1", "t2"] {
-        world.create(task(id, "n1", TaskState::Assigned)).await;
+        harness.create(task(id, "n1", TaskState::Assigned)).await;
     }
-    world
+    harness
         .create(task("foreign", "n2", TaskState::Assigned))
         .await;
-    let (session_id, _feed) = world.register("n1").await;
-    let nothing = TaskStatusUpdate {
+    let (session_id, _feed) = harness.register("n1").await;
+    let without_status = TaskStatusUpdate {
         task_id: "t1".to_owned(),
         status: None,
     };
@@ -30,12 +30,12 @@ async fn valid_reports_are_written_and_others_skipped() {
         update("t1", TaskState::Running),
         update("t2", TaskState::Starting),
         update("no such task", TaskState::Running),
-        nothing,
+        without_status,
     ];
-    world.report("n1", &session_id, updates).await.unwrap();
+    harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
     for (id, state) in [("t1", TaskState::Running), ("t2", TaskState::Starting)] {
-        let status = world.get::<Task>(id).status.clone().unwrap();
+        let status = harness.get::<Task>(id).status.clone().unwrap();
         assert_eq!(status.state(), state);
         assert_eq!(
             (status.message.as_str(), status.applied_by.as_str()),
@@ -50,80 +50,80 @@ async fn valid_reports_are_written_and_others_skipped() {
         update("foreign", TaskState::Running),
     ];
     assert_status(
-        world.report("n1", &session_id, updates).await,
+        harness.report("n1", &session_id, updates).await,
         Code::PermissionDenied,
         "cannot update a task not assigned this node",
     );
     wait_for_flush().await;
-    assert_eq!(world.task_state("t1"), TaskState::Running);
-    assert_eq!(world.task_state("foreign"), TaskState::Assigned);
+    assert_eq!(harness.task_state("t1"), TaskState::Running);
+    assert_eq!(harness.task_state("foreign"), TaskState::Assigned);
 
     // States never decrease.
-    world
+    harness
         .report("n1", &session_id, vec![update("t1", TaskState::Shutdown)])
         .await
         .unwrap();
     wait_for_flush().await;
-    world
+    harness
         .report("n1", &session_id, vec![update("t1", TaskState::Running)])
         .await
         .unwrap();
     wait_for_flush().await;
-    assert_eq!(world.task_state("t1"), TaskState::Shutdown);
+    assert_eq!(harness.task_state("t1"), TaskState::Shutdown);
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_reports_cost_no_write() {
-    let world = World::leading(Settings::default(), NODES).await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
     let ids: Vec<String> = (0..1000).map(|number| format!("t{number}")).collect();
-    let created = world.store.update(|tx| {
+    let created = harness.store.update(|tx| {
         ids.iter()
             .try_for_each(|id| tx.create(task(id, "n1", TaskState::Assigned)).map(drop))
     });
     created
         .await
         .unwrap_or_else(|error: StoreError| panic!("{error}"));
-    let (session_id, _feed) = world.register("n1").await;
+    let (session_id, _feed) = harness.register("n1").await;
     let updates: Vec<_> = ids
         .iter()
         .map(|id| update(id, TaskState::Running))
         .collect();
-    let before = world.writes();
-    world
+    let before = harness.log_entries();
+    harness
         .report("n1", &session_id, updates.clone())
         .await
         .unwrap();
     wait_for_flush().await;
-    let first = world.writes() - before;
+    let first = harness.log_entries() - before;
     assert!(
         (5..=6).contains(&first),
         "1000 changes in entries of 200: {first}"
     );
-    world.report("n1", &session_id, updates).await.unwrap();
+    harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
-    assert_eq!(world.writes() - before, first);
-    assert_eq!(world.dispatcher.totals().task_reports, 2000);
+    assert_eq!(harness.log_entries() - before, first);
+    assert_eq!(harness.dispatcher.totals().task_reports, 2000);
 }
 
 #[tokio::test(start_paused = true)]
 async fn reports_need_the_current_session() {
-    let world = World::leading(Settings::default(), NODES).await;
-    world.register("n1").await;
-    let report = world.report("n1", "x", vec![]).await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
+    harness.register("n1").await;
+    let report = harness.report("n1", "x", vec![]).await;
     assert_status(report, Code::InvalidArgument, "session invalid");
     let request = UpdateVolumeStatusRequest::default();
-    let report = world
+    let report = harness
         .dispatcher
-        .update_volume_status(from("n1", request))
+        .update_volume_status(request_from("n1", request))
         .await;
     assert_status(report, Code::InvalidArgument, "session invalid");
 }
 
 #[tokio::test(start_paused = true)]
 async fn malformed_reports_are_rejected() {
-    let world = World::leading(Settings::default(), NODES).await;
-    world.create(task("t1", "n1", TaskState::Assigned)).await;
-    let (session_id, _feed) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
+    harness.create(task("t1", "n1", TaskState::Assigned)).await;
+    let (session_id, _feed) = harness.register("n1").await;
     let mut invalid = update("t1", TaskState::Running);
     invalid.status.as_mut().unwrap().state = 513;
     let mut huge = update("t1", TaskState::Running);
@@ -134,28 +134,31 @@ async fn malformed_reports_are_rejected() {
     huge.status.as_mut().unwrap().runtime_status = Some(RuntimeStatus::Container(container));
     for bad in [invalid, huge] {
         let updates = vec![update("t1", TaskState::Running), bad];
-        let status = world.report("n1", &session_id, updates).await.unwrap_err();
+        let status = harness
+            .report("n1", &session_id, updates)
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("t1"), "{}", status.message());
     }
     wait_for_flush().await;
-    assert_eq!(world.task_state("t1"), TaskState::Assigned);
+    assert_eq!(harness.task_state("t1"), TaskState::Assigned);
 }
 
 #[tokio::test(start_paused = true)]
 async fn long_error_is_truncated() {
-    let world = World::leading(Settings::default(), NODES).await;
-    world.create(task("t1", "n1", TaskState::Assigned)).await;
-    let (session_id, _feed) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
+    harness.create(task("t1", "n1", TaskState::Assigned)).await;
+    let (session_id, _feed) = harness.register("n1").await;
     let mut verbose = update("t1", TaskState::Rejected);
     let reason = format!("x{}", "é".repeat(settings::STATUS_BYTES_MAX));
     verbose.status.as_mut().unwrap().err = reason.clone();
-    world
+    harness
         .report("n1", &session_id, vec![verbose])
         .await
         .unwrap();
     wait_for_flush().await;
-    let status = world.get::<Task>("t1").status.clone().unwrap();
+    let status = harness.get::<Task>("t1").status.clone().unwrap();
     assert_eq!(status.state(), TaskState::Rejected);
     assert_eq!(status.err.len(), settings::STATUS_TEXT_BYTES_MAX - 1);
     assert!(reason.starts_with(&status.err));
@@ -167,19 +170,19 @@ async fn full_queue_blocks_reporters() {
         queued_reports_max: 2,
         ..Default::default()
     };
-    let world = World::leading(settings, NODES).await;
+    let harness = Harness::leading(settings, NODES).await;
     for id in ["t1", "t2", "t3", "t4", "t5"] {
-        world.create(task(id, "n1", TaskState::Assigned)).await;
+        harness.create(task(id, "n1", TaskState::Assigned)).await;
     }
-    let (session_id, _feed) = world.register("n1").await;
+    let (session_id, _feed) = harness.register("n1").await;
     let report = |ids: &[&str]| {
         let updates = ids
             .iter()
             .map(|id| update(id, TaskState::Running))
             .collect();
-        world.report("n1", &session_id, updates)
+        harness.report("n1", &session_id, updates)
     };
-    world.store.hold();
+    harness.store.hold();
     report(&["t1"]).await.unwrap();
     // The first is being written; these two fill the queue.
     tokio::time::sleep(millis(150)).await;
@@ -191,7 +194,7 @@ async fn full_queue_blocks_reporters() {
 
     let (late, ()) = tokio::join!(report(&["t5"]), async {
         tokio::time::sleep(seconds(1)).await;
-        world.store.release();
+        harness.store.release();
     });
     late.unwrap();
     wait_for_flush().await;
@@ -202,56 +205,56 @@ async fn full_queue_blocks_reporters() {
         ("t4", TaskState::Assigned),
         ("t5", TaskState::Running),
     ] {
-        assert_eq!(world.task_state(id), state, "{id}");
+        assert_eq!(harness.task_state(id), state, "{id}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_write_is_retried() {
-    let world = World::leading(Settings::default(), NODES).await;
-    world.create(task("t1", "n1", TaskState::Assigned)).await;
-    let (session_id, _feed) = world.register("n1").await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
+    harness.create(task("t1", "n1", TaskState::Assigned)).await;
+    let (session_id, _feed) = harness.register("n1").await;
     for error in [
         ProposeError::Dropped,
         ProposeError::DiskFull("no space".to_owned()),
     ] {
-        world.store.proposer().refuse(Some(error));
-        world
+        harness.store.proposer().refuse(Some(error));
+        harness
             .report("n1", &session_id, vec![update("t1", TaskState::Running)])
             .await
             .unwrap();
         wait_for_flush().await;
-        world
+        harness
             .report("n1", &session_id, vec![update("t1", TaskState::Starting)])
             .await
             .unwrap();
         tokio::time::sleep(seconds(3)).await;
-        world.store.proposer().refuse(None);
+        harness.store.proposer().refuse(None);
         tokio::time::sleep(seconds(1)).await;
-        assert_eq!(world.task_state("t1"), TaskState::Running);
+        assert_eq!(harness.task_state("t1"), TaskState::Running);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn oversized_task_does_not_block_others() {
-    let world = World::leading(Settings::default(), NODES).await;
+    let harness = Harness::leading(Settings::default(), NODES).await;
     let mut large = task("large", "n1", TaskState::Assigned);
     large.annotations.get_or_insert_default().name = "x".repeat(1_400_000);
-    world.create(large).await;
+    harness.create(large).await;
     for id in ["t1", "t2"] {
-        world.create(task(id, "n1", TaskState::Assigned)).await;
+        harness.create(task(id, "n1", TaskState::Assigned)).await;
     }
-    let (session_id, _feed) = world.register("n1").await;
-    let mut too_much = update("large", TaskState::Running);
-    too_much.status.as_mut().unwrap().err = "x".repeat(200_000);
+    let (session_id, _feed) = harness.register("n1").await;
+    let mut oversized = update("large", TaskState::Running);
+    oversized.status.as_mut().unwrap().err = "x".repeat(200_000);
     let updates = vec![
         update("t1", TaskState::Running),
-        too_much,
+        oversized,
         update("t2", TaskState::Running),
     ];
-    world.report("n1", &session_id, updates).await.unwrap();
+    harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
-    assert_eq!(world.task_state("t1"), TaskState::Running);
-    assert_eq!(world.task_state("t2"), TaskState::Running);
-    assert_eq!(world.task_state("large"), TaskState::Assigned);
+    assert_eq!(harness.task_state("t1"), TaskState::Running);
+    assert_eq!(harness.task_state("t2"), TaskState::Running);
+    assert_eq!(harness.task_state("large"), TaskState::Assigned);
 }

@@ -12,7 +12,7 @@ use crate::api::types::dispatcher_client::DispatcherClient;
 async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
     let (client, server) = tokio::io::duplex(1 << 16);
     let identify = |mut request: Request<()>| {
-        let identified = from("n1", ());
+        let identified = request_from("n1", ());
         *request.extensions_mut() = identified.extensions().clone();
         Ok(request)
     };
@@ -37,8 +37,8 @@ async fn connect(dispatcher: Dispatcher) -> DispatcherClient<Channel> {
 
 #[tokio::test]
 async fn session_stream_ends_with_status() {
-    let mut world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
-    let mut client = connect(world.dispatcher.clone()).await;
+    let mut harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let mut client = connect(harness.dispatcher.clone()).await;
     let request = SessionRequest::default();
     let mut session = client.session(request).await.unwrap().into_inner();
     let first = session.message().await.unwrap().unwrap();
@@ -55,7 +55,7 @@ async fn session_stream_ends_with_status() {
     };
     client.heartbeat(right.clone()).await.unwrap();
 
-    world.step_down().await;
+    harness.step_down().await;
     session.message().await.unwrap().unwrap();
     assert_status(
         session.message().await,
@@ -71,16 +71,16 @@ async fn session_stream_ends_with_status() {
 
 #[tokio::test]
 async fn complete_set_can_exceed_default_message_limit() {
-    let world = World::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     for number in 0..6 {
         let mut large = task(&format!("t{number}"), "n1", TaskState::Running);
         large.annotations = Some(Annotations {
             name: "x".repeat(1 << 20),
             ..Default::default()
         });
-        world.create(large).await;
+        harness.create(large).await;
     }
-    let mut client = connect(world.dispatcher.clone()).await;
+    let mut client = connect(harness.dispatcher.clone()).await;
     let request = SessionRequest::default();
     let mut session = client.session(request).await.unwrap().into_inner();
     let session_id = session.message().await.unwrap().unwrap().session_id;

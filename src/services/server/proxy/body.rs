@@ -30,18 +30,20 @@ pub async fn buffer(
     mut body: Body,
     quota: &Arc<Quota>,
 ) -> Result<(Bytes, Permit), Status> {
-    let full = || Status::resource_exhausted("too many buffered requests; try again");
+    let quota_exceeded = || Status::resource_exhausted("too many buffered requests; try again");
     let holder = parts.extensions.get::<Connection>().and_then(Holder::of);
     let head = head_bytes(parts);
     let kib = |bytes: usize| (head + bytes).div_ceil(1024);
-    let mut permit = quota.try_acquire(holder, kib(0)).ok_or_else(full)?;
+    let mut permit = quota
+        .try_acquire(holder, kib(0))
+        .ok_or_else(quota_exceeded)?;
     let mut buffered = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else {
             continue;
         };
         if !permit.grow_to(kib(buffered.len() + data.len())) {
-            return Err(full());
+            return Err(quota_exceeded());
         }
         buffered.extend_from_slice(&data);
         check_size(&buffered)?;
@@ -76,21 +78,21 @@ pub fn from_bytes(bytes: Bytes) -> Body {
 
 /// A response relayed from the leader. It ends with `UNAVAILABLE` if the connection breaks, the
 /// leader changes or this manager stops.
-pub struct Relayed {
+pub struct RelayedBody {
     inner: Option<Body>,
     deposed: Pin<Box<WaitForCancellationFutureOwned>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     _permits: CallPermits,
 }
 
-impl Relayed {
+impl RelayedBody {
     pub fn new(
         inner: Body,
         deposed: CancellationToken,
         stop: CancellationToken,
         permits: CallPermits,
-    ) -> Relayed {
-        Relayed {
+    ) -> RelayedBody {
+        RelayedBody {
             inner: Some(inner),
             deposed: Box::pin(deposed.cancelled_owned()),
             stop: Box::pin(stop.cancelled_owned()),
@@ -99,13 +101,13 @@ impl Relayed {
     }
 
     /// Ends the response with `status` as trailers.
-    fn end(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn end_with(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.inner = None;
         Poll::Ready(Some(streaming::trailers(status)))
     }
 }
 
-impl HttpBody for Relayed {
+impl HttpBody for RelayedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -117,7 +119,7 @@ impl HttpBody for Relayed {
             return Poll::Ready(None);
         };
         match Pin::new(inner).poll_frame(context) {
-            Poll::Ready(Some(Err(error))) => self.end(&Status::unavailable(format!(
+            Poll::Ready(Some(Err(error))) => self.end_with(&Status::unavailable(format!(
                 "lost connection to the leader: {}",
                 error.message()
             ))),
@@ -130,7 +132,7 @@ impl HttpBody for Relayed {
                 } else {
                     return Poll::Pending;
                 };
-                self.end(&Status::unavailable(reason))
+                self.end_with(&Status::unavailable(reason))
             }
         }
     }

@@ -25,7 +25,7 @@ use crate::identity::tls::connect::root_cause;
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 
 /// The outcome of one forwarding attempt.
-pub enum Sent {
+pub enum SendOutcome {
     /// Response headers arrived. The token is cancelled when the leader changes.
     Response(Response<Body>, CancellationToken),
     /// The request never reached the leader.
@@ -36,19 +36,20 @@ pub enum Sent {
 
 /// An open connection.
 #[derive(Clone)]
-struct Conn {
+struct LeaderConnection {
     peer: Peer,
     channel: Channel,
+    /// Cancelled when another member becomes the leader.
     deposed: CancellationToken,
     /// Cancelled when no leader is known. The connection is then not reused.
-    suspect: CancellationToken,
+    stale: CancellationToken,
 }
 
 /// A connection that follows the current leader.
 pub struct LeaderLink {
     security: Arc<SecurityConfig>,
     leader: LeaderLookup,
-    connection: Mutex<Option<Conn>>,
+    connection: Mutex<Option<LeaderConnection>>,
     /// Cancels in-flight calls when the link is dropped.
     shutdown: CancellationToken,
     _guard: DropGuard,
@@ -68,10 +69,10 @@ impl LeaderLink {
     }
 
     /// Sends one request to this leader.
-    pub async fn send(&self, peer: &Peer, request: Request<Body>) -> Sent {
+    pub async fn send(&self, peer: &Peer, request: Request<Body>) -> SendOutcome {
         let connection = match self.connection(peer).await {
             Ok(connection) => connection,
-            Err(reason) => return Sent::NotDelivered(reason),
+            Err(reason) => return SendOutcome::NotDelivered(reason),
         };
         let mut channel = connection.channel.clone();
         let response = async {
@@ -83,11 +84,11 @@ impl LeaderLink {
         let result = tokio::select! {
             result = response => result,
             () = deposed_with_grace(&connection.deposed) => {
-                return Sent::Unknown(format!("manager {} is no longer the leader", peer.addr));
+                return SendOutcome::Unknown(format!("manager {} is no longer the leader", peer.addr));
             }
         };
         match result {
-            Ok(response) => Sent::Response(response, connection.deposed),
+            Ok(response) => SendOutcome::Response(response, connection.deposed),
             Err(error) => {
                 self.discard(&connection).await;
                 let reason = format!(
@@ -96,21 +97,21 @@ impl LeaderLink {
                     root_cause(&error)
                 );
                 if maybe_delivered(&error) {
-                    Sent::Unknown(reason)
+                    SendOutcome::Unknown(reason)
                 } else {
-                    Sent::NotDelivered(reason)
+                    SendOutcome::NotDelivered(reason)
                 }
             }
         }
     }
 
     /// Returns the connection to `peer`. Concurrent callers share one dial.
-    async fn connection(&self, peer: &Peer) -> Result<Conn, String> {
+    async fn connection(&self, peer: &Peer) -> Result<LeaderConnection, String> {
         let mut slot = self.connection.lock().await;
         if let Some(connection) = &*slot
             && connection.peer == *peer
             && !connection.deposed.is_cancelled()
-            && !connection.suspect.is_cancelled()
+            && !connection.stale.is_cancelled()
         {
             return Ok(connection.clone());
         }
@@ -125,11 +126,11 @@ impl LeaderLink {
                 connected.map_err(|error| error.to_string())?
             }
         };
-        let connection = Conn {
+        let connection = LeaderConnection {
             peer: peer.clone(),
             channel,
             deposed: self.shutdown.child_token(),
-            suspect: CancellationToken::new(),
+            stale: CancellationToken::new(),
         };
         // In-flight calls to the same leader may still succeed.
         if let Some(old) = slot.replace(connection.clone())
@@ -141,15 +142,15 @@ impl LeaderLink {
             self.leader.clone(),
             connection.peer.raft_id,
             connection.deposed.clone(),
-            connection.suspect.clone(),
+            connection.stale.clone(),
         ));
         Ok(connection)
     }
 
     /// Drops a broken connection unless it has been replaced. Its other calls fail on their own.
-    async fn discard(&self, broken: &Conn) {
+    async fn discard(&self, broken: &LeaderConnection) {
         let mut slot = self.connection.lock().await;
-        let is_current = !broken.suspect.is_cancelled();
+        let is_current = !broken.stale.is_cancelled();
         if is_current
             && slot
                 .as_ref()
@@ -172,23 +173,23 @@ async fn leadership_lost(leader: &LeaderLookup, raft_id: u64) {
     while leader.leader() == Some(raft_id) && changes.changed().await.is_ok() {}
 }
 
-/// Cancels `deposed` when another member leads. While there is no leader it cancels only `suspect`,
+/// Cancels `deposed` when another member leads. While there is no leader it cancels only `stale`,
 /// since the same member may be re-elected.
 async fn watch_leader(
     leader: LeaderLookup,
     raft_id: u64,
     deposed: CancellationToken,
-    suspect: CancellationToken,
+    stale: CancellationToken,
 ) {
     let mut changes = leader.changes();
     loop {
         match leader.leader() {
-            Some(now) if now != raft_id => {
+            Some(current) if current != raft_id => {
                 deposed.cancel();
                 return;
             }
             Some(_) => {}
-            None => suspect.cancel(),
+            None => stale.cancel(),
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() {
@@ -204,24 +205,24 @@ async fn watch_leader(
 /// the connection closed before the write, or a graceful GOAWAY excluded the stream.
 fn maybe_delivered(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
-    while let Some(found) = cause {
-        if found.is::<tonic::ConnectError>() {
+    while let Some(source) = cause {
+        if source.is::<tonic::ConnectError>() {
             return false;
         }
-        if let Some(error) = found.downcast_ref::<hyper::Error>()
+        if let Some(error) = source.downcast_ref::<hyper::Error>()
             && error.is_canceled()
         {
             return false;
         }
         // Only streams above the GOAWAY's last stream ID fail this way.
-        if let Some(error) = found.downcast_ref::<h2::Error>()
+        if let Some(error) = source.downcast_ref::<h2::Error>()
             && error.is_go_away()
             && error.is_remote()
             && error.reason() == Some(h2::Reason::NO_ERROR)
         {
             return false;
         }
-        cause = found.source();
+        cause = source.source();
     }
     true
 }

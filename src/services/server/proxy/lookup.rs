@@ -49,18 +49,18 @@ impl Group for Handle {
         let status = self.status();
         // The member list may be newer than the status, which is published once per tick.
         let membership = self.configuration();
-        let members = membership.members().map(|known| {
-            let seen = status
+        let members = membership.members().map(|member| {
+            let peer = status
                 .members
                 .iter()
-                .find(|seen| seen.raft_id == known.raft_id);
+                .find(|peer| peer.raft_id == member.raft_id);
             Member {
-                raft_id: known.raft_id,
-                node_id: known.node_id.clone(),
-                addr: known.addr.clone(),
-                leader: status.leader == Some(known.raft_id),
-                learner: membership.is_learner(known.raft_id),
-                reachable: seen.is_some_and(|seen| seen.reachable),
+                raft_id: member.raft_id,
+                node_id: member.node_id.clone(),
+                addr: member.addr.clone(),
+                leader: status.leader == Some(member.raft_id),
+                learner: membership.is_learner(member.raft_id),
+                reachable: peer.is_some_and(|peer| peer.reachable),
             }
         });
         Some(members.collect())
@@ -92,7 +92,7 @@ struct Shared {
     group: Arc<dyn Group>,
     leadership: watch::Receiver<Leadership>,
     leaderless_since: Mutex<Option<Instant>>,
-    lost_after: Duration,
+    quorum_loss_delay: Duration,
     /// Maps a node ID to its display name.
     name_of: Box<dyn Fn(&str) -> String + Send + Sync>,
 }
@@ -109,7 +109,7 @@ impl LeaderLookup {
             group,
             leadership: leadership.clone(),
             leaderless_since: Mutex::new(None),
-            lost_after: LOST_QUORUM_MIN.max(tick * LOST_QUORUM_TICKS),
+            quorum_loss_delay: LOST_QUORUM_MIN.max(tick * LOST_QUORUM_TICKS),
             name_of: Box::new(name_of),
         });
         tokio::spawn(track_leadership(Arc::downgrade(&shared), leadership));
@@ -190,7 +190,7 @@ impl Shared {
                         addr: member.addr,
                     })
                 })),
-            None if self.is_quorum_lost() => Err(Status::unknown(quorum_loss(
+            None if self.is_quorum_lost() => Err(Status::unknown(no_leader_message(
                 &members,
                 &self.group.warnings(),
                 &*self.name_of,
@@ -210,7 +210,7 @@ impl Shared {
 
     fn is_quorum_lost(&self) -> bool {
         let since = *self.leaderless_since.lock();
-        since.is_some_and(|since| since.elapsed() > self.lost_after)
+        since.is_some_and(|since| since.elapsed() > self.quorum_loss_delay)
     }
 }
 
@@ -235,7 +235,7 @@ async fn track_leadership(
 pub const NO_LEADER: &str = "The swarm does not have a leader.";
 
 /// Formats the no-leader error with the missing managers, the quorum and the remedy.
-pub fn quorum_loss(
+pub fn no_leader_message(
     members: &[Member],
     warnings: &[String],
     name_of: &dyn Fn(&str) -> String,

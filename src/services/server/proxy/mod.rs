@@ -38,8 +38,8 @@ use crate::identity::SecurityConfig;
 use crate::identity::auth::forwarded;
 use crate::identity::tls::connect::Connection;
 use crate::services::members::{METADATA_READ, METADATA_RETRY_SAFE, ReadFrom};
-use body::Relayed;
-use link::{LeaderLink, Sent};
+use body::RelayedBody;
+use link::{LeaderLink, SendOutcome};
 
 pub use lookup::{Group, NO_LEADER};
 pub(crate) use lookup::{LeaderLookup, Route};
@@ -70,10 +70,11 @@ pub struct Proxy {
     buffered: Arc<Quota>,
     /// KiB of buffered requests from anonymous callers, which may never complete them.
     anonymous_buffered: Arc<Quota>,
+    /// Calls being forwarded, in total and for anonymous callers.
     forwards: Arc<Quota>,
     anonymous_forwards: Arc<Quota>,
     /// Ends forwarded streams when cancelled.
-    streams: CancellationToken,
+    cancel_streams: CancellationToken,
 }
 
 impl Proxy {
@@ -87,13 +88,13 @@ impl Proxy {
             anonymous_buffered: Quota::new(body::ANONYMOUS_KIB_MAX),
             forwards: Quota::new(FORWARDS_MAX),
             anonymous_forwards: Quota::new(ANONYMOUS_FORWARDS_MAX),
-            streams: CancellationToken::new(),
+            cancel_streams: CancellationToken::new(),
         })
     }
 
     /// Ends forwarded streams, such as agent sessions, which would otherwise delay shutdown.
     pub(crate) fn end_streams(&self) {
-        self.streams.cancel();
+        self.cancel_streams.cancel();
     }
 
     fn link_for(&self, method: &MethodAuth) -> &LeaderLink {
@@ -103,6 +104,8 @@ impl Proxy {
         }
     }
 
+    /// Wraps the leader's response so that it holds `permits` and fails once `deposed` is
+    /// cancelled.
     fn relay(
         &self,
         method: &MethodAuth,
@@ -111,19 +114,19 @@ impl Proxy {
         permits: CallPermits,
     ) -> Outcome {
         let stop = if method.server_stream {
-            self.streams.clone()
+            self.cancel_streams.clone()
         } else {
             // A unary response is about to complete anyway.
             CancellationToken::new()
         };
         Outcome::Response(
-            response.map(|body| Body::new(Relayed::new(body, deposed, stop, permits))),
+            response.map(|body| Body::new(RelayedBody::new(body, deposed, stop, permits))),
         )
     }
 
     /// Reserves capacity for one forwarded call.
     fn reserve(&self, connection: &Connection) -> Result<CallPermits, Status> {
-        let take = |quota: &Arc<Quota>| {
+        let acquire = |quota: &Arc<Quota>| {
             quota.try_acquire(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
                     "too many calls are being forwarded to the leader; try again",
@@ -133,10 +136,10 @@ impl Proxy {
         let anonymous = if is_authenticated(connection) {
             None
         } else {
-            Some(take(&self.anonymous_forwards)?)
+            Some(acquire(&self.anonymous_forwards)?)
         };
         Ok(CallPermits {
-            _total: take(&self.forwards)?,
+            _total: acquire(&self.forwards)?,
             _anonymous: anonymous,
         })
     }
@@ -297,10 +300,12 @@ impl Proxy {
             .send(&peer, call.outgoing(incoming))
             .await
         {
-            Sent::Response(response, deposed) => {
+            SendOutcome::Response(response, deposed) => {
                 Ok(self.relay(call.method, response, deposed, permits))
             }
-            Sent::NotDelivered(reason) | Sent::Unknown(reason) => Err(Status::unavailable(reason)),
+            SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
+                Err(Status::unavailable(reason))
+            }
         }
     }
 
@@ -325,7 +330,7 @@ impl Proxy {
             let request = call.outgoing(body::from_bytes(message.clone()));
             let mut changes = self.leader.changes();
             let reason = match self.link_for(call.method).send(&peer, request).await {
-                Sent::Response(response, _) if is_unknown_to_engine(path, &response) => {
+                SendOutcome::Response(response, _) if is_unknown_to_engine(path, &response) => {
                     return Err(Status::unimplemented(format!(
                         "{} is unavailable while a Docker Engine ({}) is the leader; finish the \
                          migration with `swarmctl migrate run`",
@@ -333,13 +338,15 @@ impl Proxy {
                         peer.addr
                     )));
                 }
-                Sent::Response(response, deposed) if !is_not_leader(&response) => {
+                SendOutcome::Response(response, deposed) if !is_from_non_leader(&response) => {
                     return Ok(self.relay(call.method, response, deposed, permits));
                 }
-                Sent::Response(..) => format!("manager {} is no longer the leader", peer.addr),
-                Sent::NotDelivered(reason) => reason,
-                Sent::Unknown(reason) if is_idempotent(path) => reason,
-                Sent::Unknown(reason) => {
+                SendOutcome::Response(..) => {
+                    format!("manager {} is no longer the leader", peer.addr)
+                }
+                SendOutcome::NotDelivered(reason) => reason,
+                SendOutcome::Unknown(reason) if is_idempotent(path) => reason,
+                SendOutcome::Unknown(reason) => {
                     return Err(Status::unavailable(format!(
                         "{reason}; the outcome of {} is not known: check before retrying",
                         rpc_name(path)
@@ -361,8 +368,8 @@ impl Proxy {
 
 /// Returns whether the target was not the leader and did nothing: it would have had to forward
 /// again, could not propose the write, or served a local read.
-fn is_not_leader(response: &Response<Body>) -> bool {
-    if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local(response) {
+fn is_from_non_leader(response: &Response<Body>) -> bool {
+    if response.headers().contains_key(METADATA_RETRY_SAFE) || is_local_read_response(response) {
         return true;
     }
     Status::from_header_map(response.headers()).is_some_and(|status| {
@@ -382,7 +389,7 @@ fn is_unknown_to_engine(path: &str, response: &Response<Body>) -> bool {
 }
 
 /// Returns whether the response is a local, possibly stale read.
-fn is_local(response: &Response<Body>) -> bool {
+fn is_local_read_response(response: &Response<Body>) -> bool {
     let from = response.headers().get(METADATA_READ);
     from.is_some_and(|from| from == READ_LOCAL)
 }
@@ -433,19 +440,19 @@ where
             return Either::Left(self.inner.call(request));
         };
         let is_leader = proxy.leader.is_leader();
-        let writes = is_leader && !is_read(method.path);
-        if writes && !needs_buffering(method, request.extensions().get()) {
+        let is_leader_write = is_leader && !is_read(method.path);
+        if is_leader_write && !needs_buffering(method, request.extensions().get()) {
             return Either::Left(self.inner.call(request));
         }
         let proxy = proxy.clone();
         // Take the service that was polled ready and leave a clone.
         let fresh = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, fresh);
-        if writes {
+        if is_leader_write {
             return Either::Right(Box::pin(buffer_and_call(proxy, method, request, inner)));
         }
         if is_leader {
-            return Either::Right(Box::pin(read(proxy, method, request, inner)));
+            return Either::Right(Box::pin(read_on_leader(proxy, method, request, inner)));
         }
         Either::Right(Box::pin(async move {
             match proxy.forward(method, request).await {
@@ -458,8 +465,8 @@ where
 }
 
 /// Returns whether a local request must be buffered under a quota, so that many incomplete requests
-/// cannot exhaust memory. Managers are trusted except on open methods, which a removed manager can
-/// still call. Unauthorized callers are rejected before their body is read.
+/// cannot exhaust memory. Managers are trusted, except on methods that need no certificate, which a
+/// removed manager can still call. Unauthorized callers are rejected before their body is read.
 fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let Some(caller) = caller.filter(|caller| !caller.local) else {
         return false;
@@ -492,7 +499,7 @@ where
 
 /// Serves a read on the leader. If leadership is lost meanwhile, retries on the next leader, so
 /// that only clients that opt in see stale data.
-async fn read<S>(
+async fn read_on_leader<S>(
     proxy: Arc<Proxy>,
     method: &'static MethodAuth,
     request: Request<Body>,
@@ -514,7 +521,7 @@ where
             Ok(Outcome::Local(request)) => inner.call(request).await?,
             Err(status) => return Ok(error_response(method, status)),
         };
-        if !is_local(&response) {
+        if !is_local_read_response(&response) {
             return Ok(response);
         }
     }

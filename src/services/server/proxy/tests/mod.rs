@@ -102,7 +102,7 @@ struct Behavior {
     /// Never respond.
     hang: bool,
     /// Send one message and keep the stream open.
-    open: bool,
+    keep_open: bool,
     /// Extra bytes after the message.
     extra_bytes: usize,
 }
@@ -110,14 +110,14 @@ struct Behavior {
 /// A stand-in for every service that records requests and responds with an empty message.
 #[derive(Clone)]
 struct Recorder {
-    seen: mpsc::UnboundedSender<Received>,
+    received: mpsc::UnboundedSender<Received>,
     behavior: Arc<Mutex<Behavior>>,
 }
 
 /// A body of fixed frames that can stay open afterwards.
 struct FakeBody {
     frames: Vec<Frame<Bytes>>,
-    open: bool,
+    keep_open: bool,
 }
 
 impl HttpBody for FakeBody {
@@ -130,14 +130,14 @@ impl HttpBody for FakeBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         match self.frames.pop() {
             Some(frame) => Poll::Ready(Some(Ok(frame))),
-            None if self.open => Poll::Pending,
+            None if self.keep_open => Poll::Pending,
             None => Poll::Ready(None),
         }
     }
 }
 
 impl Recorder {
-    async fn response(self, request: Request<Body>) -> Response<Body> {
+    async fn respond(self, request: Request<Body>) -> Response<Body> {
         let (parts, mut body) = request.into_parts();
         let mut bytes = 0;
         while let Some(Ok(frame)) =
@@ -145,7 +145,7 @@ impl Recorder {
         {
             bytes += frame.data_ref().map_or(0, Bytes::len);
         }
-        let _ = self.seen.send(Received {
+        let _ = self.received.send(Received {
             path: parts.uri.path().to_owned(),
             caller: parts.extensions.get::<Caller>().unwrap().clone(),
             headers: parts.headers,
@@ -158,12 +158,12 @@ impl Recorder {
         let mut trailers = HeaderMap::new();
         Status::ok("").add_header(&mut trailers).unwrap();
         let mut frames = vec![Frame::data(vec![0_u8; 5 + behavior.extra_bytes].into())];
-        if !behavior.open {
+        if !behavior.keep_open {
             frames.insert(0, Frame::trailers(trailers));
         }
         let body = FakeBody {
             frames,
-            open: behavior.open,
+            keep_open: behavior.keep_open,
         };
         let response = Response::builder().header("content-type", "application/grpc");
         response.body(Body::new(body)).unwrap()
@@ -190,7 +190,7 @@ macro_rules! named_recorder {
 
             fn call(&mut self, request: Request<Body>) -> Self::Future {
                 let recorder = self.0.clone();
-                Box::pin(async move { Ok(recorder.response(request).await) })
+                Box::pin(async move { Ok(recorder.respond(request).await) })
             }
         })+
     };
@@ -210,7 +210,7 @@ struct Manager {
     node: TestNode,
     address: String,
     socket: std::path::PathBuf,
-    seen: mpsc::UnboundedReceiver<Received>,
+    received: mpsc::UnboundedReceiver<Received>,
     behavior: Arc<Mutex<Behavior>>,
     proxy: Arc<Proxy>,
     stop: CancellationToken,
@@ -220,10 +220,10 @@ impl Manager {
     async fn start(cluster: &TestCluster, raft_id: u64) -> Manager {
         let node = cluster.node(&format!("node{raft_id}"), Role::Manager);
         let group = FakeGroup::new(raft_id);
-        let (sender, seen) = mpsc::unbounded_channel();
+        let (sender, received) = mpsc::unbounded_channel();
         let behavior = Arc::<Mutex<Behavior>>::default();
         let recorder = Recorder {
-            seen: sender,
+            received: sender,
             behavior: behavior.clone(),
         };
         let routes = Routes::new(DispatcherRecorder(recorder.clone()))
@@ -256,7 +256,7 @@ impl Manager {
             node,
             address,
             socket,
-            seen,
+            received,
             behavior,
             proxy,
             stop,
@@ -269,12 +269,12 @@ impl Manager {
     }
 
     async fn next_request(&mut self) -> Received {
-        self.seen.recv().await.unwrap()
+        self.received.recv().await.unwrap()
     }
 }
 
 /// Starts a leader (raft ID 1) and a follower (2).
-async fn pair() -> (TestCluster, Manager, Manager) {
+async fn leader_and_follower() -> (TestCluster, Manager, Manager) {
     let cluster = TestCluster::new();
     let leader = Manager::start(&cluster, 1).await;
     let follower = Manager::start(&cluster, 2).await;
@@ -293,21 +293,21 @@ fn heartbeat() -> HeartbeatRequest {
 // Covers unary, server-streaming and client-streaming calls.
 #[tokio::test]
 async fn forwarded_calls_keep_caller_identity() {
-    let (cluster, mut leader, follower) = pair().await;
+    let (cluster, mut leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     let channel = follower.dial(&worker).await;
 
     let mut dispatcher = DispatcherClient::new(channel.clone());
     dispatcher.heartbeat(heartbeat()).await.unwrap();
-    let seen = leader.next_request().await;
-    assert_eq!(seen.path, "/docker.swarmkit.v1.Dispatcher/Heartbeat");
-    assert_eq!(seen.caller.node_id, "worker");
-    assert_eq!(seen.caller.forwarded_by.as_deref(), Some("node2"));
+    let received = leader.next_request().await;
+    assert_eq!(received.path, "/docker.swarmkit.v1.Dispatcher/Heartbeat");
+    assert_eq!(received.caller.node_id, "worker");
+    assert_eq!(received.caller.forwarded_by.as_deref(), Some("node2"));
     assert_eq!(
-        seen.caller.remote_addr.unwrap().ip().to_string(),
+        received.caller.remote_addr.unwrap().ip().to_string(),
         "127.0.0.1"
     );
-    assert_eq!(seen.bytes, 5 + 3, "one message");
+    assert_eq!(received.bytes, 5 + 3, "one message");
 
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
     let mut messages = session.into_inner();
@@ -320,14 +320,17 @@ async fn forwarded_calls_keep_caller_identity() {
         .publish_logs(futures::stream::iter(logs))
         .await
         .unwrap();
-    let seen = leader.next_request().await;
-    assert_eq!((seen.caller.node_id.as_str(), seen.bytes), ("worker", 15));
+    let received = leader.next_request().await;
+    assert_eq!(
+        (received.caller.node_id.as_str(), received.bytes),
+        ("worker", 15)
+    );
 }
 
 // An anonymous caller must not inherit the follower's identity.
 #[tokio::test]
 async fn anonymous_caller_stays_anonymous() {
-    let (_cluster, mut leader, follower) = pair().await;
+    let (_cluster, mut leader, follower) = leader_and_follower().await;
     let clock = follower.node.security.clock().clone();
     let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
@@ -338,15 +341,18 @@ async fn anonymous_caller_stays_anonymous() {
     };
     let mut client = NodeCaClient::new(channel);
     client.issue_node_certificate(request).await.unwrap();
-    let seen = leader.next_request().await;
-    assert_eq!((seen.caller.role, seen.caller.node_id.as_str()), (None, ""));
-    assert_eq!(seen.caller.forwarded_by.as_deref(), Some("node2"));
+    let received = leader.next_request().await;
+    assert_eq!(
+        (received.caller.role, received.caller.node_id.as_str()),
+        (None, "")
+    );
+    assert_eq!(received.caller.forwarded_by.as_deref(), Some("node2"));
 }
 
 // Any client can start large requests and never finish them.
 #[tokio::test]
 async fn anonymous_callers_have_separate_buffer_quota() {
-    let (cluster, _leader, follower) = pair().await;
+    let (cluster, _leader, follower) = leader_and_follower().await;
     let clock = follower.node.security.clock().clone();
     let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&follower.address);
@@ -356,7 +362,7 @@ async fn anonymous_callers_have_separate_buffer_quota() {
     partial[1..5].copy_from_slice(&(4_u32 * 1024 * 1024).to_be_bytes());
     let body = FakeBody {
         frames: vec![Frame::data(partial.into())],
-        open: true,
+        keep_open: true,
     };
     let request = Request::post(HEARTBEAT)
         .header("content-type", "application/grpc")
@@ -394,7 +400,7 @@ fn start_incomplete_requests(
     for _ in 0..count {
         let body = FakeBody {
             frames: vec![Frame::data(partial.clone())],
-            open: true,
+            keep_open: true,
         };
         let request = Request::post(path)
             .header("content-type", "application/grpc")
@@ -416,7 +422,7 @@ async fn first_status(calls: &mut tokio::task::JoinSet<Status>) -> Status {
 
 #[tokio::test]
 async fn leader_bounds_incomplete_requests() {
-    let (cluster, leader, _follower) = pair().await;
+    let (cluster, leader, _follower) = leader_and_follower().await;
     let clock = leader.node.security.clock().clone();
     let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&leader.address);
@@ -445,7 +451,7 @@ async fn leader_bounds_incomplete_requests() {
 
 #[tokio::test]
 async fn one_worker_cannot_exhaust_buffer_quota() {
-    let (cluster, _leader, follower) = pair().await;
+    let (cluster, _leader, follower) = leader_and_follower().await;
     let [greedy, other] = ["greedy", "other"].map(|id| cluster.node(id, Role::Worker));
     let greedy = follower.dial(&greedy).await;
     let mut calls =
@@ -459,7 +465,7 @@ async fn one_worker_cannot_exhaust_buffer_quota() {
 
 #[tokio::test]
 async fn worker_cannot_escalate_through_follower() {
-    let (cluster, mut leader, follower) = pair().await;
+    let (cluster, mut leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     let join = || {
         let mut request = tonic::Request::new(JoinRequest::default());
@@ -474,8 +480,8 @@ async fn worker_cannot_escalate_through_follower() {
         }
         request
     };
-    let mut through = RaftMembershipClient::new(follower.dial(&worker).await);
-    let rejected = through.join(join()).await.unwrap_err();
+    let mut via_follower = RaftMembershipClient::new(follower.dial(&worker).await);
+    let rejected = via_follower.join(join()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::PermissionDenied);
     assert!(rejected.message().contains("unauthorized forwarded role"));
 
@@ -495,7 +501,7 @@ async fn worker_cannot_escalate_through_follower() {
 // Both on the leader and through a follower.
 #[tokio::test]
 async fn removed_node_is_denied() {
-    let (cluster, leader, follower) = pair().await;
+    let (cluster, leader, follower) = leader_and_follower().await;
     let removed = cluster.node("removed", Role::Worker);
     for manager in [&leader, &follower] {
         let mut dispatcher = DispatcherClient::new(manager.dial(&removed).await);
@@ -510,7 +516,7 @@ async fn removed_node_is_denied() {
 
 #[tokio::test]
 async fn call_is_not_forwarded_twice() {
-    let (cluster, mut leader, follower) = pair().await;
+    let (cluster, mut leader, follower) = leader_and_follower().await;
     let manager = cluster.node("node3", Role::Manager);
     let mut request = tonic::Request::new(JoinRequest::default());
     let redirect = "192.0.2.1:1".parse().unwrap();
@@ -529,28 +535,28 @@ async fn call_is_not_forwarded_twice() {
     follower.group.add_member(3, &third.address, true);
     follower.group.set_leader(Some(3));
     let call = tokio::spawn(async move { client.join(JoinRequest::default()).await });
-    let changes = follower.group.clone();
+    let group = follower.group.clone();
     tokio::time::sleep(Duration::from_millis(20)).await;
-    changes.set_leader(Some(1));
+    group.set_leader(Some(1));
     call.await.unwrap().unwrap();
-    let seen = leader.next_request().await;
-    assert_eq!(seen.caller.node_id, "node3");
+    let received = leader.next_request().await;
+    assert_eq!(received.caller.node_id, "node3");
 }
 
 // Control calls are local on the remote port and go to the leader from the control socket.
 #[tokio::test]
 async fn control_socket_calls_use_manager_identity() {
-    let (cluster, mut leader, mut follower) = pair().await;
+    let (cluster, mut leader, mut follower) = leader_and_follower().await;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
     let mut request = tonic::Request::new(UpdateNodeRequest::default());
     let forged = "true".parse().unwrap();
     request.metadata_mut().insert("forwarded_cert", forged);
     control.update_node(request).await.unwrap();
-    let seen = leader.next_request().await;
-    assert_eq!(seen.caller.node_id, "node2");
-    assert_eq!(seen.caller.forwarded_by, None);
-    assert!(!seen.headers.contains_key("redirect"));
+    let received = leader.next_request().await;
+    assert_eq!(received.caller.node_id, "node2");
+    assert_eq!(received.caller.forwarded_by, None);
+    assert!(!received.headers.contains_key("redirect"));
 
     let manager = cluster.node("node3", Role::Manager);
     let mut remote = ControlClient::new(follower.dial(&manager).await);
@@ -561,7 +567,7 @@ async fn control_socket_calls_use_manager_identity() {
     assert_eq!(follower.next_request().await.caller.node_id, "node3");
 
     // Only reads can opt out of forwarding.
-    let stale = |path: &str| {
+    let is_served_locally = |path: &str| {
         let mut request = Request::builder().uri(path).body(()).unwrap();
         request
             .headers_mut()
@@ -570,13 +576,13 @@ async fn control_socket_calls_use_manager_identity() {
         request.extensions_mut().insert(local);
         leader_method(&request).is_none()
     };
-    assert!(stale("/docker.swarmkit.v1.Control/ListNodes"));
-    assert!(!stale("/docker.swarmkit.v1.Control/UpdateNode"));
+    assert!(is_served_locally("/docker.swarmkit.v1.Control/ListNodes"));
+    assert!(!is_served_locally("/docker.swarmkit.v1.Control/UpdateNode"));
 }
 
 #[tokio::test]
 async fn idempotent_call_is_retried_on_next_leader() {
-    let (cluster, mut leader, mut follower) = pair().await;
+    let (cluster, mut leader, mut follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     leader.behavior.lock().hang = true;
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
@@ -585,14 +591,14 @@ async fn idempotent_call_is_retried_on_next_leader() {
     // The follower becomes the leader and serves the call itself.
     follower.group.become_leader();
     call.await.unwrap().unwrap();
-    let seen = follower.next_request().await;
-    assert_eq!(seen.caller.node_id, "worker");
-    assert_eq!(seen.caller.forwarded_by, None);
+    let received = follower.next_request().await;
+    assert_eq!(received.caller.node_id, "worker");
+    assert_eq!(received.caller.forwarded_by, None);
 }
 
 #[tokio::test]
 async fn write_with_unknown_outcome_is_not_retried() {
-    let (_cluster, mut leader, mut follower) = pair().await;
+    let (_cluster, mut leader, mut follower) = leader_and_follower().await;
     leader.behavior.lock().hang = true;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
@@ -605,12 +611,12 @@ async fn write_with_unknown_outcome_is_not_retried() {
         failed.message().contains("UpdateNode is not known"),
         "{failed}"
     );
-    assert!(follower.seen.try_recv().is_err(), "must not be retried");
+    assert!(follower.received.try_recv().is_err(), "must not be retried");
 }
 
 #[tokio::test]
 async fn call_is_retried_while_leader_is_unreachable() {
-    let (cluster, mut leader, follower) = pair().await;
+    let (cluster, mut leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     // A closed port.
     follower.group.add_member(4, "127.0.0.1:1", true);
@@ -625,7 +631,7 @@ async fn call_is_retried_while_leader_is_unreachable() {
 
 #[tokio::test]
 async fn hanging_dial_is_aborted_on_leader_change() {
-    let (cluster, _leader, follower) = pair().await;
+    let (cluster, _leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     // The kernel accepts connections, but no handshake follows.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -654,15 +660,15 @@ async fn tcp_relay(manager: &str, interrupted: CancellationToken) -> String {
     let address = listener.local_addr().unwrap().to_string();
     let manager = manager.to_owned();
     tokio::spawn(async move {
-        while let Ok((mut near, _)) = listener.accept().await {
-            let mut far = tokio::net::TcpStream::connect(&manager).await.unwrap();
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut upstream = tokio::net::TcpStream::connect(&manager).await.unwrap();
             let until = if interrupted.is_cancelled() {
                 CancellationToken::new()
             } else {
                 interrupted.clone()
             };
             tokio::spawn(async move {
-                let relaying = tokio::io::copy_bidirectional(&mut near, &mut far);
+                let relaying = tokio::io::copy_bidirectional(&mut client, &mut upstream);
                 if until.run_until_cancelled(relaying).await.is_none() {
                     std::future::pending::<()>().await;
                 }
@@ -675,7 +681,7 @@ async fn tcp_relay(manager: &str, interrupted: CancellationToken) -> String {
 // TCP retransmission backoff could stall the old connection for a long time.
 #[tokio::test]
 async fn reconnects_after_leaderless_period() {
-    let (cluster, leader, follower) = pair().await;
+    let (cluster, leader, follower) = leader_and_follower().await;
     let interrupted = CancellationToken::new();
     let address = tcp_relay(&leader.address, interrupted.clone()).await;
     follower.group.add_member(1, &address, true);
@@ -692,23 +698,23 @@ async fn reconnects_after_leaderless_period() {
 
 #[tokio::test]
 async fn call_for_old_leader_keeps_current_connection() {
-    let (cluster, leader, follower) = pair().await;
-    leader.behavior.lock().open = true;
+    let (cluster, leader, follower) = leader_and_follower().await;
+    leader.behavior.lock().keep_open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
     let mut messages = session.into_inner();
     assert!(messages.message().await.unwrap().is_some());
-    let before = Manager::start(&cluster, 3).await;
-    let before = lookup::Peer {
+    let old_leader = Manager::start(&cluster, 3).await;
+    let old_leader = lookup::Peer {
         raft_id: 3,
-        addr: before.address,
+        addr: old_leader.address,
     };
     let late = follower
         .proxy
         .link
-        .send(&before, Request::new(Body::empty()));
-    assert!(matches!(late.await, Sent::NotDelivered(_)));
+        .send(&old_leader, Request::new(Body::empty()));
+    assert!(matches!(late.await, SendOutcome::NotDelivered(_)));
     let next = tokio::time::timeout(Duration::from_millis(100), messages.message());
     assert!(next.await.is_err(), "the session stays open");
     leader.stop.cancel();
@@ -716,8 +722,8 @@ async fn call_for_old_leader_keeps_current_connection() {
 
 #[tokio::test]
 async fn stream_ends_on_leader_change() {
-    let (cluster, leader, follower) = pair().await;
-    leader.behavior.lock().open = true;
+    let (cluster, leader, follower) = leader_and_follower().await;
+    leader.behavior.lock().keep_open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
@@ -739,7 +745,7 @@ async fn stream_ends_on_leader_change() {
 // All calls share one connection to the leader.
 #[tokio::test]
 async fn stalled_readers_do_not_block_other_calls() {
-    let (cluster, leader, follower) = pair().await;
+    let (cluster, leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     leader.behavior.lock().extra_bytes = 8 * 1024 * 1024;
     let mut unread = Vec::new();
@@ -759,8 +765,8 @@ async fn stalled_readers_do_not_block_other_calls() {
 
 #[tokio::test]
 async fn shutdown_ends_streams_but_not_unary_calls() {
-    let (cluster, leader, follower) = pair().await;
-    leader.behavior.lock().open = true;
+    let (cluster, leader, follower) = leader_and_follower().await;
+    leader.behavior.lock().keep_open = true;
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
@@ -769,14 +775,14 @@ async fn shutdown_ends_streams_but_not_unary_calls() {
     follower.proxy.end_streams();
     let ended = messages.message().await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
-    leader.behavior.lock().open = false;
+    leader.behavior.lock().keep_open = false;
     dispatcher.heartbeat(heartbeat()).await.unwrap();
     leader.stop.cancel();
 }
 
 #[tokio::test]
 async fn oversized_message_is_rejected_early() {
-    let (_cluster, leader, follower) = pair().await;
+    let (_cluster, leader, follower) = leader_and_follower().await;
     let channel = connect::connect_control(&follower.socket).await.unwrap();
     let request = UpdateNodeRequest {
         node_id: "x".repeat(5 * 1024 * 1024),
@@ -878,16 +884,16 @@ async fn lookup_waits_for_ready_leader_with_address() {
     ));
     // This node is not a member.
     *group.members.lock() = None;
-    let outside = route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap_err();
-    assert_eq!(outside.code(), Code::Unavailable);
+    let rejected = route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::Unavailable);
     let join = "/docker.swarmkit.v1.RaftMembership/Join";
-    let outside = lookup
+    let rejected = lookup
         .route(join, Instant::now() + QUORUM_LOSS_DELAY)
         .await
         .unwrap_err();
-    assert_eq!(outside.code(), Code::FailedPrecondition);
+    assert_eq!(rejected.code(), Code::FailedPrecondition);
     assert_eq!(
-        outside.message(),
+        rejected.message(),
         "raft: node is not yet part of a raft cluster"
     );
 }

@@ -33,11 +33,11 @@ fn access_of(path: &str) -> Access {
 /// The certificate that a peer presents.
 #[derive(Clone, Copy)]
 enum PeerCert {
-    Nothing,
+    NoCert,
     /// A certificate with an incomplete subject.
     Nameless,
     /// Node ID, organizational unit, organization.
-    Names(&'static str, &'static str, &'static str),
+    Named(&'static str, &'static str, &'static str),
 }
 
 const WORKER: &str = "swarm-worker";
@@ -45,11 +45,11 @@ const MANAGER: &str = "swarm-manager";
 /// Placeholder for the cluster ID.
 const CLUSTER_ID: &str = "ours";
 
-struct Table {
+struct RequestFactory {
     cluster: TestCluster,
 }
 
-impl Table {
+impl RequestFactory {
     fn organization<'a>(&'a self, name: &'a str) -> &'a str {
         match name {
             CLUSTER_ID => &self.cluster.id,
@@ -59,7 +59,7 @@ impl Table {
 
     fn connection(&self, peer: PeerCert) -> Connection {
         let subject = match peer {
-            PeerCert::Names(node_id, unit, organization) => Some(Arc::new(Subject {
+            PeerCert::Named(node_id, unit, organization) => Some(Arc::new(Subject {
                 node_id: node_id.into(),
                 organization: self.organization(organization).into(),
                 role: Role::from_unit(unit),
@@ -68,7 +68,7 @@ impl Table {
             _ => None,
         };
         let chain: &[u8] = match peer {
-            PeerCert::Nothing => &[],
+            PeerCert::NoCert => &[],
             _ => &[0],
         };
         Connection {
@@ -94,7 +94,7 @@ impl Table {
             return request;
         };
         let (node_id, unit, organization) = match origin {
-            PeerCert::Names(node_id, unit, organization) => (node_id, unit, organization),
+            PeerCert::Named(node_id, unit, organization) => (node_id, unit, organization),
             _ => ("", "", ""),
         };
         let organization = self.organization(organization);
@@ -118,18 +118,18 @@ impl Table {
 }
 
 /// Builds the layers around a service that accepts every request.
-fn manager(
+fn layered_service(
     group: Arc<FakeGroup>,
     security: Arc<SecurityConfig>,
 ) -> impl Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone {
-    async fn reached(_request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn accept(_request: Request<Body>) -> Result<Response<Body>, Infallible> {
         Ok(Status::ok("").into_http())
     }
     let lookup = LeaderLookup::new(group, Duration::from_millis(100), str::to_owned);
     let proxy = Proxy::new(lookup, security.clone());
     let removed = |node_id: &str| node_id == "removed";
     let authorizer = Arc::new(Authorizer::new(security, removed));
-    let services = AuthorizeLayer::new(authorizer).layer(service_fn(reached));
+    let services = AuthorizeLayer::new(authorizer).layer(service_fn(accept));
     ProxyLayer::new(Some(proxy)).layer(services)
 }
 
@@ -144,23 +144,23 @@ async fn status_code(
 
 #[tokio::test]
 async fn every_method_and_every_caller() {
-    use Code::{Ok, PermissionDenied as No};
-    use PeerCert::{Nameless, Names, Nothing};
-    let worker = Names("worker", WORKER, CLUSTER_ID);
-    let manager = Names("manager", MANAGER, CLUSTER_ID);
-    let removed = [WORKER, MANAGER].map(|unit| Names("removed", unit, CLUSTER_ID));
-    let foreign = [WORKER, MANAGER].map(|unit| Names("peer", unit, "another"));
+    use Code::{Ok, PermissionDenied as Denied};
+    use PeerCert::{Named, Nameless, NoCert};
+    let worker = Named("worker", WORKER, CLUSTER_ID);
+    let manager = Named("manager", MANAGER, CLUSTER_ID);
+    let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
+    let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
     // Unauthenticated callers reach only open methods.
-    let open_only = [Ok, No, No];
+    let open_only = [Ok, Denied, Denied];
     // Name, peer, claimed origin, and the expected codes in the order of `Access`.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
-        ("anonymous", Nothing, None, open_only),
+        ("anonymous", NoCert, None, open_only),
         ("no names", Nameless, None, open_only),
-        ("worker", worker, None, [Ok, Ok, No]),
+        ("worker", worker, None, [Ok, Ok, Denied]),
         ("manager", manager, None, [Ok, Ok, Ok]),
         (
             "no role",
-            Names("a", "swarm-ca", CLUSTER_ID),
+            Named("a", "swarm-ca", CLUSTER_ID),
             None,
             open_only,
         ),
@@ -168,22 +168,32 @@ async fn every_method_and_every_caller() {
         ("foreign manager", foreign[1], None, open_only),
         ("removed worker", removed[0], None, open_only),
         ("removed manager", removed[1], None, open_only),
-        ("for a worker", manager, Some(worker), [Ok, Ok, No]),
+        ("for a worker", manager, Some(worker), [Ok, Ok, Denied]),
         ("for a manager", manager, Some(manager), [Ok, Ok, Ok]),
-        ("for anonymous", manager, Some(Nothing), open_only),
-        ("for a foreigner", manager, Some(foreign[1]), open_only),
-        ("for a removed one", manager, Some(removed[1]), open_only),
+        ("for anonymous", manager, Some(NoCert), open_only),
+        (
+            "for a foreign manager",
+            manager,
+            Some(foreign[1]),
+            open_only,
+        ),
+        (
+            "for a removed manager",
+            manager,
+            Some(removed[1]),
+            open_only,
+        ),
         ("worker for a manager", worker, Some(manager), open_only),
         ("worker for itself", worker, Some(worker), open_only),
-        ("anonymous for a manager", Nothing, Some(manager), open_only),
+        ("anonymous for a manager", NoCert, Some(manager), open_only),
         (
-            "foreigner for a manager",
+            "foreign manager for a manager",
             foreign[1],
             Some(manager),
             open_only,
         ),
         (
-            "removed one for a manager",
+            "removed manager for a manager",
             removed[1],
             Some(manager),
             open_only,
@@ -192,34 +202,34 @@ async fn every_method_and_every_caller() {
     ];
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
-    let table = Table { cluster };
+    let factory = RequestFactory { cluster };
     let group = FakeGroup::new(1);
     group.become_leader();
-    let leader = self::manager(group, node.security.clone());
+    let leader = layered_service(group, node.security.clone());
     let group = FakeGroup::new(2);
     group.add_member(1, "127.0.0.1:1", true);
     group.set_leader(Some(1));
-    let follower = self::manager(group, node.security.clone());
+    let follower = layered_service(group, node.security.clone());
 
     assert!(roles::all().len() > 60, "{}", roles::all().len());
     for method in roles::all() {
         for (name, peer, origin, codes) in callers {
-            let request = table.request(method.path, peer, origin);
+            let request = factory.request(method.path, peer, origin);
             let expected = codes[access_of(method.path) as usize];
             let code = status_code(leader.clone(), request).await;
             assert_eq!(code, expected, "{name}: {}", method.path);
         }
         // A forwarded request is never forwarded again.
         for origin in [worker, manager] {
-            let request = table.request(method.path, manager, Some(origin));
+            let request = factory.request(method.path, manager, Some(origin));
             let code = status_code(follower.clone(), request).await;
-            let is_manager = matches!(origin, Names(_, MANAGER, _));
+            let is_manager = matches!(origin, Named(_, MANAGER, _));
             let expected = if method.leader_remote {
                 Code::ResourceExhausted
             } else if is_manager {
                 Ok
             } else {
-                No
+                Denied
             };
             assert_eq!(code, expected, "forwarded twice: {}", method.path);
         }
@@ -229,7 +239,7 @@ async fn every_method_and_every_caller() {
 #[tokio::test]
 async fn expired_certificate_fails_handshake() {
     const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
-    let (cluster, mut leader, _follower) = pair().await;
+    let (cluster, mut leader, _follower) = leader_and_follower().await;
     let key = PrivateKey::generate().unwrap();
     let names = NodeNames {
         node_id: "late",
@@ -250,5 +260,5 @@ async fn expired_certificate_fails_handshake() {
         let call = DispatcherClient::new(channel).heartbeat(heartbeat()).await;
         assert_ne!(call.unwrap_err().code(), Code::PermissionDenied);
     }
-    assert!(leader.seen.try_recv().is_err(), "no call was served");
+    assert!(leader.received.try_recv().is_err(), "no call was served");
 }
