@@ -17,7 +17,7 @@ use swarm_manager::api::types::{
     Driver, EngineDescription, Network, NetworkAttachment, Node, NodeDescription, NodeSpec,
     NodeStatus, PluginDescription, Resources, Task, TaskSpec, TaskState, TaskStatus, node_status,
 };
-use swarm_manager::services::scheduler::commit::CommitOutcome;
+use swarm_manager::services::scheduler::commit::DecisionKind;
 use swarm_manager::services::scheduler::state::State;
 
 struct Case {
@@ -153,7 +153,7 @@ fn run(case: &Case) -> Run {
         passes += begin.elapsed();
         let assigned = decisions
             .iter()
-            .filter(|decision| matches!(decision.outcome, CommitOutcome::Assign(_)));
+            .filter(|decision| matches!(decision.kind, DecisionKind::Assign(_)));
         let assigned = assigned.count();
         assert!(
             assigned > 0,

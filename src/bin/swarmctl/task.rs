@@ -15,7 +15,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, print_text};
 use swarm_manager::cli::units::age;
 use swarm_manager::docker_api::container_of;
-use swarm_manager::services::orchestrator::task::sequence;
+use swarm_manager::services::orchestrator::task::slot_order_key;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -174,7 +174,7 @@ pub async fn list(
             names.service(&task.service_id),
             task.slot,
             short_task_name(task),
-            Reverse(sequence(task)),
+            Reverse(slot_order_key(task)),
         )
     });
     let mut rows: Vec<TaskRow> = Vec::with_capacity(tasks.len());

@@ -11,7 +11,7 @@ use crate::api::types::{
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::orchestrator::task::{IdSource, TaskFactory};
-use crate::services::scheduler::{Scheduler, Scheduling};
+use crate::services::scheduler::{Scheduler, SchedulerLoop};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use prost::Message as _;
@@ -58,7 +58,7 @@ fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
             nanos: 0,
         },
     };
-    let mut task = factory.make(service, slot, node_id);
+    let mut task = factory.new_task(service, slot, node_id);
     task.id = format!("{}{slot}", service.id);
     task.status.get_or_insert_default().state = state as i32;
     task
@@ -68,7 +68,7 @@ fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
 struct Fixture {
     store: TestStore,
     explainer: Explainer,
-    _scheduling: Scheduling,
+    _scheduling: SchedulerLoop,
 }
 
 impl Fixture {
@@ -86,7 +86,7 @@ impl Fixture {
         });
         created.await.unwrap();
         let scheduler = Scheduler::default();
-        let mut scheduling = Scheduling::sharing(scheduler.shared_view());
+        let mut scheduling = SchedulerLoop::with_view(scheduler.shared_view());
         let loaded = store.view(|view| scheduling.load(view, Now::system()));
         loaded.unwrap();
         Fixture {

@@ -85,7 +85,7 @@ fn service_claims(service: &Service) -> Vec<Claim> {
 }
 
 fn task_claims(task: &Task) -> Vec<Claim> {
-    let assigned = task::observed(task) >= ASSIGNED;
+    let assigned = task::observed_state(task) >= ASSIGNED;
     // A task that is shut down before it reaches a node never becomes terminal.
     if task::is_terminal(task) || (!assigned && task.desired_state > COMPLETE) {
         return Vec::new();

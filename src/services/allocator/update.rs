@@ -65,13 +65,15 @@ impl TaskInput {
 }
 
 fn needs_allocation(task: &Task) -> bool {
-    task::observed(task) == NEW && task.desired_state <= COMPLETE
+    task::observed_state(task) == NEW && task.desired_state <= COMPLETE
 }
 
 /// Returns whether a standalone container's task has been accepted by its node but not started.
 pub(super) fn awaits_start(task: &Task) -> bool {
     let accepted = TaskState::Accepted as i32;
-    task.service_id.is_empty() && task.desired_state == accepted && task::observed(task) == accepted
+    task.service_id.is_empty()
+        && task.desired_state == accepted
+        && task::observed_state(task) == accepted
 }
 
 /// The network ID and first address of an attachment; empty where missing.

@@ -323,7 +323,7 @@ impl Writer {
         let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
         let context = self.context(&is_down);
         let mut writes = writes.into_iter();
-        while let Some(write) = writes.next_flush() {
+        while let Some(write) = writes.next() {
             let result = self.store.update(|tx| write.apply(tx, &context)).await;
             let outcome = match result {
                 Ok(outcome) => outcome,

@@ -20,7 +20,7 @@ use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::predecessor;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
-use crate::services::orchestrator::updater::is_busy;
+use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::{Movable, Move};
 use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
@@ -155,14 +155,14 @@ pub(super) fn plan_drain(
     let mut steps = Vec::new();
     let tasks = context.view.find::<Task>(By::NodeId(node.id.clone()))?;
     let is_serving =
-        |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed(task) == RUNNING;
+        |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed_state(task) == RUNNING;
     for task in tasks.iter().filter(is_serving) {
         let service = context.view.get::<Service>(&task.service_id)?;
         let Some(service) = service.filter(|service| task::is_replicated(service)) else {
             continue;
         };
         let slot = SlotKey::of(task, &service).tasks(|by| context.view.find::<Task>(by))?;
-        if !is_busy(&service)
+        if !has_unfinished_update(&service)
             && slot
                 .iter()
                 .any(|other| other.id != task.id && task::is_runnable(other))
@@ -258,7 +258,7 @@ fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<A
 fn skip_reason(service: &Service) -> Option<&'static str> {
     if !task::is_replicated(service) {
         Some("only the tasks of replicated services can move")
-    } else if is_busy(service) {
+    } else if has_unfinished_update(service) {
         Some("its update is not complete")
     } else {
         None

@@ -123,7 +123,7 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
             return;
         }
         let slot = SlotKey::of(task, service);
-        if task::is_done(task) {
+        if task::is_completed_job_task(task) {
             scan.completed.insert(slot);
         } else if task::is_runnable(task) {
             scan.active.insert(slot);
@@ -132,7 +132,7 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
             && scan
                 .ended
                 .get(&slot)
-                .is_none_or(|last| task::sequence(last) < task::sequence(task))
+                .is_none_or(|last| task::slot_order_key(last) < task::slot_order_key(task))
         {
             scan.ended.insert(slot, Arc::clone(task));
         }
@@ -168,7 +168,7 @@ impl TaskScan {
         };
         let key = (
             stage,
-            task::observed(task),
+            task::observed_state(task),
             Failures::of(task).map_or_else(|| failures::cause(task), |failures| failures.error),
             task.spec_version.map(|version| version.index),
             silent,
@@ -183,7 +183,11 @@ impl TaskScan {
 }
 
 fn unfilled_reason(scan: &TaskScan) -> String {
-    let Some(last) = scan.ended.values().max_by_key(|task| task::age(task)) else {
+    let Some(last) = scan
+        .ended
+        .values()
+        .max_by_key(|task| task::status_time_key(task))
+    else {
         return "their tasks are being created".to_owned();
     };
     let cause = if has_exited(last) {

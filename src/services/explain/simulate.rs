@@ -102,7 +102,7 @@ fn tasks(
 ) -> ControlResult<Vec<Task>> {
     let factory = context.factory()?;
     let tasks = places.iter().map(|(slot, node_id)| {
-        let mut task = factory.make(service, *slot, node_id);
+        let mut task = factory.new_task(service, *slot, node_id);
         task.status.get_or_insert_default().state = PENDING;
         if let Some(endpoint) = &mut task.endpoint
             && let Some(spec) = &endpoint.spec

@@ -42,7 +42,7 @@ pub(super) enum Stage {
 
 impl Stage {
     pub(super) fn of(task: &Task, node: Option<&Node>) -> Stage {
-        let state = task::observed(task);
+        let state = task::observed_state(task);
         if task::is_terminal(task) {
             return Stage::Ended;
         }
@@ -89,7 +89,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
     let mut explanation = TaskExplanation {
         task_id: task.id.clone(),
         name: naming::short_task_name(task),
-        state: state_name(task::observed(task)),
+        state: state_name(task::observed_state(task)),
         desired_state: state_name(task.desired_state),
         stage: stage.name().to_owned(),
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
@@ -115,7 +115,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
             .push(format!("swarmctl service logs {}", task.service_id));
     }
     if let Some((reason, detail)) = reason_of(task)
-        && reason != StopReason::Ended.reason()
+        && reason != StopReason::Terminated.code()
     {
         explanation
             .summary
@@ -186,7 +186,7 @@ fn explain_scheduling(
             )
         });
         let is_serving =
-            |peer: &Arc<Task>| task::is_runnable(peer) && task::observed(peer) == RUNNING;
+            |peer: &Arc<Task>| task::is_runnable(peer) && task::observed_state(peer) == RUNNING;
         if lacks_capacity && let Some(old) = slot_peers(context, task)?.into_iter().find(is_serving)
         {
             explanation.help.insert(
@@ -214,7 +214,7 @@ fn explain_delay(
             predecessor = node.map(|node| (other, node));
         }
     }
-    let delay = task::own_delay(task);
+    let delay = task::start_delay(task);
     let created = task.meta().created_at;
     let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
     let left = delay.saturating_sub(waited.unwrap_or_default());
@@ -239,7 +239,7 @@ fn explain_delay(
 
 fn explain_node(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
     let message = task.status().message.as_str();
-    explanation.summary = match task::observed(task) {
+    explanation.summary = match task::observed_state(task) {
         ASSIGNED => format!("node {} has not accepted it yet", explanation.node_name),
         _ => format!("node {} is starting it: {message}", explanation.node_name),
     };
@@ -301,10 +301,10 @@ fn explain_end(
     let peers = slot_peers(context, task)?.into_iter();
     let successor = peers
         .filter(|other| other.desired_state <= COMPLETE)
-        .max_by_key(|other| task::creation(other));
+        .max_by_key(|other| task::creation_key(other));
     match successor {
         Some(successor) => {
-            let state = state_name(task::observed(&successor));
+            let state = state_name(task::observed_state(&successor));
             summary.push_str(&format!("; replaced by task {}: {state}", successor.id));
         }
         None => summary.push_str("; not replaced"),

@@ -257,7 +257,7 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
         if is_dirty(service, task, node.as_deref()) {
             return;
         }
-        if task::observed(task) == RUNNING {
+        if task::observed_state(task) == RUNNING {
             rollout.updated += 1;
         } else if rollout
             .waiting
@@ -266,7 +266,7 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
         {
             rollout.waiting = Some(WaitingTask {
                 name: naming::short_task_name(task),
-                state: TaskState::try_from(task::observed(task)).unwrap_or_default(),
+                state: TaskState::try_from(task::observed_state(task)).unwrap_or_default(),
                 age: age(task, now),
             });
         }
@@ -343,7 +343,7 @@ fn pending_reason(task: &Task) -> &'static str {
     {
         Some((reason, _)) => reason,
         None if error.is_empty() => QUEUED,
-        None if task::observed(task) == NEW => ALLOCATION,
+        None if task::observed_state(task) == NEW => ALLOCATION,
         None => "no_node",
     }
 }
@@ -353,7 +353,7 @@ fn error(task: &Task) -> &str {
 }
 
 fn age(task: &Task, now: i64) -> i64 {
-    task::creation(task).map_or(0, |(seconds, _)| now.saturating_sub(seconds))
+    task::creation_key(task).map_or(0, |(seconds, _)| now.saturating_sub(seconds))
 }
 
 fn state_age(task: &Task, now: i64) -> i64 {

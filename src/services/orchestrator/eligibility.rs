@@ -43,7 +43,7 @@ impl NodeRequirements {
     }
 
     /// Classifies a node. Missed heartbeats do not affect the result until the node is down.
-    pub fn place(&self, node: &Node) -> Eligibility {
+    pub fn eligibility(&self, node: &Node) -> Eligibility {
         let matches =
             constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
         if task::is_invalid_node(Some(node)) || !matches {
@@ -62,13 +62,13 @@ impl NodeRequirements {
     pub fn can_create_on(&self, node: &Node) -> bool {
         let state = node.status.as_ref().map(|status| status.state);
         let is_ready = state == Some(node_status::State::Ready as i32);
-        self.place(node) == Eligibility::Eligible && (is_ready || !self.is_job)
+        self.eligibility(node) == Eligibility::Eligible && (is_ready || !self.is_job)
     }
 }
 
 /// Returns true if the service may create tasks on the node.
 pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
-    NodeRequirements::of(service).place(node) == Eligibility::Eligible
+    NodeRequirements::of(service).eligibility(node) == Eligibility::Eligible
 }
 
 /// Returns whether the spec needs the process executor.

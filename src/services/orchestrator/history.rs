@@ -26,8 +26,8 @@ struct Entry {
     /// Restarts since the spec version last changed.
     total: u64,
     spec_version: Option<Version>,
-    /// When the replacements were created, as nanoseconds since 1970; only for policies with a window.
-    created_ns: VecDeque<i128>,
+    /// Unix times at which the replacements were created. Only kept for policies with a window.
+    restart_times_ns: VecDeque<i128>,
 }
 
 /// The fields of a task that are needed to rebuild its slot's history.
@@ -38,7 +38,7 @@ pub struct RestartRecord {
     /// The restart policy has a window.
     pub windowed: bool,
     /// The manager stopped the task, so its successor does not count as a restart.
-    pub moved: bool,
+    pub stopped_by_manager: bool,
 }
 
 impl RestartRecord {
@@ -52,7 +52,7 @@ impl RestartRecord {
             created: created.unwrap_or_default(),
             spec_version: task.spec_version?,
             windowed: window_ns(task).is_some(),
-            moved: !has_exited(task),
+            stopped_by_manager: !has_exited(task),
         })
     }
 }
@@ -61,7 +61,7 @@ impl RestartRecord {
 /// Only such tasks consume a restart attempt.
 pub fn has_exited(task: &Task) -> bool {
     let ended = matches!(
-        task::observed(task),
+        task::observed_state(task),
         task::COMPLETE | task::FAILED | task::REJECTED
     );
     ended && !was_evicted(task)
@@ -74,7 +74,7 @@ impl RestartHistory {
         if was_evicted(task) {
             return true;
         }
-        let complete = task::observed(task) == task::COMPLETE;
+        let complete = task::observed_state(task) == task::COMPLETE;
         let allowed = match task::restart_condition(task) {
             RestartCondition::None => false,
             RestartCondition::OnFailure => !complete,
@@ -101,14 +101,14 @@ impl RestartHistory {
         let reference_ns = timestamp_nanos(&reference);
         let since_ns = reference_ns - window_ns;
         while entry
-            .created_ns
+            .restart_times_ns
             .front()
             .is_some_and(|created| *created <= since_ns)
         {
-            entry.created_ns.pop_front();
+            entry.restart_times_ns.pop_front();
         }
         // If the clock was set back, timestamps may be unordered or in the future.
-        let created = entry.created_ns.iter();
+        let created = entry.restart_times_ns.iter();
         let within = created.filter(|created| **created > since_ns && **created < reference_ns);
         (within.count() as u64) < attempts_max
     }
@@ -119,20 +119,20 @@ impl RestartHistory {
             return;
         }
         let windowed = window_ns(replacement).is_some();
-        self.count(key, replacement.spec_version, now, windowed);
+        self.add_restart(key, replacement.spec_version, now, windowed);
     }
 
     /// Rebuilds a slot's history from its tasks of the newest spec version.
     pub fn rebuild(&mut self, key: &SlotKey, mut tasks: Vec<RestartRecord>) {
-        let Some(newest) = tasks.iter().map(|trace| trace.spec_version.index).max() else {
+        let Some(newest) = tasks.iter().map(|record| record.spec_version.index).max() else {
             return;
         };
-        tasks.retain(|trace| trace.spec_version.index == newest);
-        tasks.sort_by_key(|trace| timestamp_nanos(&trace.created));
-        for (before, trace) in tasks.iter().zip(tasks.iter().skip(1)) {
-            if !before.moved {
-                let version = Some(trace.spec_version);
-                self.count(key.clone(), version, trace.created, trace.windowed);
+        tasks.retain(|record| record.spec_version.index == newest);
+        tasks.sort_by_key(|record| timestamp_nanos(&record.created));
+        for (previous, record) in tasks.iter().zip(tasks.iter().skip(1)) {
+            if !previous.stopped_by_manager {
+                let version = Some(record.spec_version);
+                self.add_restart(key.clone(), version, record.created, record.windowed);
             }
         }
     }
@@ -142,7 +142,7 @@ impl RestartHistory {
         self.services.remove(service_id);
     }
 
-    fn count(
+    fn add_restart(
         &mut self,
         key: SlotKey,
         version: Option<Version>,
@@ -159,9 +159,9 @@ impl RestartHistory {
         }
         entry.total += 1;
         if windowed {
-            entry.created_ns.push_back(timestamp_nanos(&created));
-            if entry.created_ns.len() > RESTARTS_MAX {
-                entry.created_ns.pop_front();
+            entry.restart_times_ns.push_back(timestamp_nanos(&created));
+            if entry.restart_times_ns.len() > RESTARTS_MAX {
+                entry.restart_times_ns.pop_front();
             }
         }
     }
@@ -228,8 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn conditions() {
+    fn restart_condition_decides_by_final_state() {
         let mut history = RestartHistory::default();
+        // Condition, final state, whether the service is a job, whether the task is restarted.
         let cases = [
             (RestartCondition::None, task::FAILED, false, false),
             (RestartCondition::OnFailure, task::FAILED, false, true),
@@ -241,12 +242,12 @@ mod tests {
         for (condition, state, is_job, allowed) in cases {
             let mut task = task(1, 0, 0, policy(condition, 0, 0));
             task.status.get_or_insert_default().state = state;
-            let found = history.should_restart(&task, &key(), is_job);
-            assert_eq!(found, allowed, "{condition:?} {state} {is_job}");
+            let actual = history.should_restart(&task, &key(), is_job);
+            assert_eq!(actual, allowed, "{condition:?} {state} {is_job}");
         }
-        let mut without = task(1, 0, 0, policy(RestartCondition::None, 0, 0));
-        without.spec = None;
-        assert!(history.should_restart(&without, &key(), false));
+        let mut without_spec = task(1, 0, 0, policy(RestartCondition::None, 0, 0));
+        without_spec.spec = None;
+        assert!(history.should_restart(&without_spec, &key(), false));
     }
 
     #[test]
@@ -276,7 +277,7 @@ mod tests {
         assert!(!history.should_restart(&task(1, 0, 109, windowed()), &key(), false));
         assert!(history.should_restart(&task(1, 0, 110, windowed()), &key(), false));
         let entry = &history.services["web"][&key()];
-        assert!(entry.created_ns.is_empty(), "{entry:?}");
+        assert!(entry.restart_times_ns.is_empty(), "{entry:?}");
         assert_eq!(window_ns(&task(1, 0, 0, windowed())), Some(10 * SECOND));
     }
 
@@ -293,22 +294,23 @@ mod tests {
         assert!(!history.should_restart(&task(1, 105, 106, windowed()), &key(), false));
     }
 
-    /// Three restarts in ten minutes; of five tasks one has an old spec and one lies outside of the window.
+    /// The policy allows three restarts in ten minutes. Only the last two tasks count: the others
+    /// have an old spec or are outside the window.
     #[test]
     fn history_is_rebuilt_from_tasks() {
         let windowed = || policy(RestartCondition::Any, 3, 600);
         let now = 10_000;
-        let found = [
+        let tasks = [
             (1, now - 30),
             (2, now - 1_500),
             (2, now - 900),
             (2, now - 20),
             (2, now - 10),
         ];
-        let found = found.map(|(version, created_s)| task(version, created_s, 0, windowed()));
+        let tasks = tasks.map(|(version, created_s)| task(version, created_s, 0, windowed()));
         let mut history = RestartHistory::default();
-        let traces = found.iter().filter_map(RestartRecord::of).collect();
-        history.rebuild(&key(), traces);
+        let records = tasks.iter().filter_map(RestartRecord::of).collect();
+        history.rebuild(&key(), records);
         assert!(history.should_restart(&task(2, 0, now, windowed()), &key(), false));
         history.record(&task(2, now, 0, windowed()), key(), at(now));
         assert!(!history.should_restart(&task(2, 0, now + 1, windowed()), &key(), false));
@@ -317,16 +319,16 @@ mod tests {
     #[test]
     fn eviction_does_not_count_as_a_restart() {
         let once = || policy(RestartCondition::Any, 1, 0);
-        let mut moved = task(1, 0, 0, once());
-        let status = moved.status.get_or_insert_default();
+        let mut stopped_by_manager = task(1, 0, 0, once());
+        let status = stopped_by_manager.status.get_or_insert_default();
         status.state = task::REJECTED;
         status.message = task::EVICTED_MESSAGE.to_owned();
         let mut history = RestartHistory::default();
-        let found = [moved.clone(), task(1, 10, 0, once())];
-        history.rebuild(&key(), found.iter().filter_map(RestartRecord::of).collect());
-        assert!(history.should_restart(&found[1], &key(), false));
+        let tasks = [stopped_by_manager.clone(), task(1, 10, 0, once())];
+        history.rebuild(&key(), tasks.iter().filter_map(RestartRecord::of).collect());
+        assert!(history.should_restart(&tasks[1], &key(), false));
         history.record(&task(1, 20, 0, once()), key(), at(20));
         assert!(!history.should_restart(&task(1, 20, 30, once()), &key(), false));
-        assert!(history.should_restart(&moved, &key(), false));
+        assert!(history.should_restart(&stopped_by_manager, &key(), false));
     }
 }

@@ -9,7 +9,7 @@
 //! and [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are
 //! replaced by [`restart`] when they terminate or lose their node, by the [`updater`] when the spec
 //! changes, and by [`rebalance`] on request. A replacement is created with desired state READY, and
-//! [`start`] decides when it may run.
+//! is called *prepared* until [`start`] lets it run.
 //!
 //! The [`enforcer`] evicts tasks whose node no longer fits, and the [`reaper`] deletes old tasks.
 //!

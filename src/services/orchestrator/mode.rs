@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
-use super::start::{DelayedStart, Due};
+use super::start::{DelayedStart, DueStart};
 use super::task::{self, TaskFactory};
 use super::updater::{UpdatePass, UpdateResults};
 use crate::api::types::{Node, Service, Task};
@@ -18,17 +18,17 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for logs.
     const NAME: &'static str;
     /// Also removes the tasks of deleted services of any mode. Exactly one mode sets this.
-    const CLEARS_OWNERLESS: bool = false;
+    const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Tasks are bound to their nodes, and a change to a healthy node may require new tasks.
-    const FOLLOWS_NODES: bool = false;
+    const NODE_BOUND: bool = false;
     /// Supports [`super::rebalance`].
-    const MOVES: bool = false;
+    const SUPPORTS_REBALANCE: bool = false;
 
     /// Returns true if the service has this mode.
     fn owns(service: &Service) -> bool;
 
     /// Queues mode-specific work for a task event.
-    fn note_task(_pending: &mut Pending, _task: &Task, _action: Action) {}
+    fn queue_for_task(_pending: &mut Pending, _task: &Task, _action: Action) {}
 
     /// Forgets a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
@@ -44,7 +44,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     }
 
     /// Handles changed nodes. By default, queues their misplaced tasks for repair.
-    fn visit_nodes(
+    fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
         nodes: BTreeSet<String>,
@@ -87,23 +87,23 @@ impl Pending {
 }
 
 /// The input and working state of one pass.
-pub struct Pass<F> {
+pub struct Pass<M> {
     pub pending: Pending,
-    pub starts: Vec<Due>,
+    pub starts: Vec<DueStart>,
     pub history: RestartHistory,
-    pub mode: F,
+    pub mode: M,
     /// Update steps that are due.
     pub updates: UpdatePass,
     /// Results of update steps, and surveys of reconciled services.
-    pub updated: UpdateResults,
+    pub update_results: UpdateResults,
     pub factory: TaskFactory,
 }
 
 /// The result of a pass.
-pub struct PassResult<F> {
+pub struct PassResult<M> {
     pub history: RestartHistory,
-    pub mode: F,
-    pub updated: UpdateResults,
+    pub mode: M,
+    pub update_results: UpdateResults,
     /// Tasks whose start is delayed or blocked.
     pub waiting: Vec<DelayedStart>,
     /// Services that need another pass.
@@ -111,9 +111,9 @@ pub struct PassResult<F> {
 }
 
 /// Queues the tasks on `nodes` that need repair.
-async fn queue_tasks_on<F: ServiceMode>(
+async fn queue_tasks_on<M: ServiceMode>(
     store: &Store,
-    pass: &mut Pass<F>,
+    pass: &mut Pass<M>,
     nodes: BTreeSet<String>,
 ) -> Result<(), StoreError> {
     for node_id in nodes {

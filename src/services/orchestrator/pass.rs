@@ -21,23 +21,23 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 pub const CREATIONS_MAX: u64 = 10_000;
 
 /// Runs one pass.
-pub async fn run<F: ServiceMode>(
+pub async fn run<M: ServiceMode>(
     store: Store,
-    mut pass: Pass<F>,
-) -> Result<PassResult<F>, StoreError> {
+    mut pass: Pass<M>,
+) -> Result<PassResult<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
     let mut waiting = start_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
-    pass.updated = updates.run(&store, &pass.factory).await?;
+    pass.update_results = updates.run(&store, &pass.factory).await?;
 
     let nodes = std::mem::take(&mut pass.pending.nodes);
     if !nodes.is_empty() {
-        F::visit_nodes(&store, &mut pass, nodes).await?;
+        M::reconcile_nodes(&store, &mut pass, nodes).await?;
     }
     waiting.extend(repair_tasks(&store, &mut pass).await?);
     let mut unfinished = Vec::new();
     for service_id in std::mem::take(&mut pass.pending.services) {
-        if F::reconcile(&store, &mut pass, &service_id).await? {
+        if M::reconcile(&store, &mut pass, &service_id).await? {
             unfinished.push(service_id);
         }
     }
@@ -45,16 +45,16 @@ pub async fn run<F: ServiceMode>(
     Ok(PassResult {
         history: pass.history,
         mode: pass.mode,
-        updated: pass.updated,
+        update_results: pass.update_results,
         waiting,
         unfinished,
     })
 }
 
 /// Removes the tasks of deleted services.
-async fn remove_ownerless_tasks<F: ServiceMode>(
+async fn remove_ownerless_tasks<M: ServiceMode>(
     store: &Store,
-    pass: &mut Pass<F>,
+    pass: &mut Pass<M>,
 ) -> Result<(), StoreError> {
     let mut batch = store.batch();
     for service_id in &pass.pending.removed_services {
@@ -80,9 +80,9 @@ async fn remove_ownerless_tasks<F: ServiceMode>(
 }
 
 /// Tries the starts that are due and returns those that are blocked.
-async fn start_tasks<F>(
+async fn start_tasks<M>(
     store: &Store,
-    pass: &mut Pass<F>,
+    pass: &mut Pass<M>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut batch = store.batch();
     let now = pass.factory.now;
@@ -127,9 +127,9 @@ fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
 }
 
 /// Repairs tasks that have terminated or must leave their node.
-async fn repair_tasks<F: ServiceMode>(
+async fn repair_tasks<M: ServiceMode>(
     store: &Store,
-    pass: &mut Pass<F>,
+    pass: &mut Pass<M>,
 ) -> Result<Vec<DelayedStart>, StoreError> {
     let mut context = RestartContext {
         history: &mut pass.history,
@@ -137,15 +137,15 @@ async fn repair_tasks<F: ServiceMode>(
     };
     let mut batch = store.batch();
     let ids: Vec<&String> = pass.pending.tasks.iter().collect();
-    let started = update_items(&mut batch, "replace a task", &ids, |tx, id| {
-        repair_if_needed::<F>(tx, id, &mut context)
+    let replacements = update_items(&mut batch, "replace a task", &ids, |tx, id| {
+        repair_if_needed::<M>(tx, id, &mut context)
     });
-    let started = started.await?;
+    let replacements = replacements.await?;
     batch.commit().await?;
-    Ok(started.into_iter().flatten().flatten().collect())
+    Ok(replacements.into_iter().flatten().flatten().collect())
 }
 
-fn repair_if_needed<F: ServiceMode>(
+fn repair_if_needed<M: ServiceMode>(
     tx: &mut Tx,
     id: &str,
     context: &mut RestartContext<'_>,
@@ -153,19 +153,22 @@ fn repair_if_needed<F: ServiceMode>(
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
-    if F::MOVES && rebalance::is_decided(&task) && rebalance::settle(tx, &task)? {
+    if M::SUPPORTS_REBALANCE
+        && rebalance::is_ready_to_finish(&task)
+        && rebalance::finish(tx, &task)?
+    {
         return Ok(None);
     }
     let misplaced = match task.node_id.as_str() {
         "" => false,
-        id if F::FOLLOWS_NODES => task::is_invalid_node(tx.get::<Node>(id)?.as_deref()),
+        id if M::NODE_BOUND => task::is_invalid_node(tx.get::<Node>(id)?.as_deref()),
         id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
     };
     if !task::needs_repair(&task, misplaced) {
         return Ok(None);
     }
     let service = tx.get::<Service>(&task.service_id)?;
-    let Some(service) = service.filter(|service| F::owns(service)) else {
+    let Some(service) = service.filter(|service| M::owns(service)) else {
         return Ok(None);
     };
     debug!(
@@ -177,16 +180,16 @@ fn repair_if_needed<F: ServiceMode>(
     if task::is_stale_iteration(&task, &service) {
         return task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration).map(|_| None);
     }
-    F::repair_task(tx, &task, &service, context)
+    M::repair_task(tx, &task, &service, context)
 }
 
 /// A slot that needs a task. Identified by its service ID in logs.
-pub struct Vacant<'a> {
+pub struct VacantSlot<'a> {
     pub service_id: &'a str,
     pub slot: u64,
 }
 
-impl AsRef<str> for Vacant<'_> {
+impl AsRef<str> for VacantSlot<'_> {
     fn as_ref(&self) -> &str {
         self.service_id
     }
@@ -209,10 +212,10 @@ pub fn create_in_slot(
         service_id: service.id.clone(),
         slot,
     })?;
-    let is_there =
+    let occupies_slot =
         |task: &Task| task::is_runnable(task) && !task::is_stale_iteration(task, &service);
-    if !in_slot.iter().any(|task| is_there(task)) {
-        let task = factory.make(&service, slot, "");
+    if !in_slot.iter().any(|task| occupies_slot(task)) {
+        let task = factory.new_task(&service, slot, "");
         start::create(tx, &service, task, &in_slot, factory.now)?;
     }
     Ok(())

@@ -7,11 +7,11 @@
 use super::slots::{MOVED_TASK_LABEL, predecessor};
 use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskFactory};
-use super::updater::{is_busy, is_dirty};
+use super::updater::{has_unfinished_update, is_dirty};
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{By, StoreError, Tx};
 
-/// Label of a move's new task with the ID of the old task's node.
+/// Label on the new task of a move. Its value is the ID of the old task's node.
 const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 
 /// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced.
@@ -29,8 +29,8 @@ pub fn begin(
         return Ok(false);
     };
     let node = tx.get::<Node>(&old.node_id)?;
-    let runs = old.desired_state == RUNNING && task::observed(&old) == RUNNING;
-    if !runs || is_busy(&service) || is_dirty(&service, &old, node.as_deref()) {
+    let is_running = old.desired_state == RUNNING && task::observed_state(&old) == RUNNING;
+    if !is_running || has_unfinished_update(&service) || is_dirty(&service, &old, node.as_deref()) {
         return Ok(false);
     }
     let in_slot = tx.find::<Task>(By::Slot {
@@ -44,7 +44,7 @@ pub fn begin(
             return Ok(false);
         }
     }
-    let mut new = factory.make(&service, old.slot, "");
+    let mut new = factory.new_task(&service, old.slot, "");
     let labels = [
         (MOVED_TASK_LABEL, &old.id),
         (MOVED_NODE_LABEL, &old.node_id),
@@ -64,19 +64,18 @@ pub fn begin(
 
 /// Returns true if the task is the target of a move and is not running yet.
 pub fn is_in_progress(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed(task) < RUNNING && predecessor(task).is_some()
+    task::is_runnable(task) && task::observed_state(task) < RUNNING && predecessor(task).is_some()
 }
 
 /// Returns true if the task is the target of a move and is running, terminated or unschedulable.
-pub fn is_decided(task: &Task) -> bool {
-    let refused = |status: &crate::api::types::TaskStatus| !status.err.is_empty();
-    let state = task::observed(task);
-    let stuck = state == PENDING && task.status.as_ref().is_some_and(refused);
-    task::is_runnable(task) && (state >= RUNNING || stuck) && predecessor(task).is_some()
+pub fn is_ready_to_finish(task: &Task) -> bool {
+    let state = task::observed_state(task);
+    let unschedulable = state == PENDING && !task.status().err.is_empty();
+    task::is_runnable(task) && (state >= RUNNING || unschedulable) && predecessor(task).is_some()
 }
 
 /// Completes or abandons the move to `new`. Returns `false` if the old task is already gone.
-pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
+pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old) = predecessor(new) else {
         return Ok(false);
     };
@@ -86,12 +85,12 @@ pub fn settle(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     };
     let node = tx.get::<Node>(&new.node_id)?;
     let misplaced = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
-    if task::observed(new) == RUNNING && !misplaced {
+    if task::observed_state(new) == RUNNING && !misplaced {
         task::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
         let reason = match new.node_id.as_str() {
             "" => StopReason::Surplus,
-            _ => task::loss_reason(tx, new)?,
+            _ => task::stop_reason(tx, new)?,
         };
         let state = if task::is_inactive(new) {
             REMOVE

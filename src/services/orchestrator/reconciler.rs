@@ -28,38 +28,38 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
 
-/// The leader service that runs the orchestrator of mode `F`.
+/// The leader service that runs the orchestrator of mode `M`.
 #[derive(Debug)]
-pub struct OrchestratorService<F>(PhantomData<fn() -> F>);
+pub struct OrchestratorService<M>(PhantomData<fn() -> M>);
 
-impl<F> Default for OrchestratorService<F> {
-    fn default() -> OrchestratorService<F> {
+impl<M> Default for OrchestratorService<M> {
+    fn default() -> OrchestratorService<M> {
         OrchestratorService(PhantomData)
     }
 }
 
-impl<F: ServiceMode> LeaderService for OrchestratorService<F> {
+impl<M: ServiceMode> LeaderService for OrchestratorService<M> {
     fn name(&self) -> &'static str {
-        F::NAME
+        M::NAME
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, Orchestrator::<F>::default()).boxed()
+        drive(term, ready, Orchestrator::<M>::default()).boxed()
     }
 }
 
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
-pub struct Orchestrator<F> {
+pub struct Orchestrator<M> {
     ids: IdSource,
     cluster: Option<Arc<Cluster>>,
-    nodes: HashMap<String, Retains>,
+    nodes: HashMap<String, TasksAllowed>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
     delays: DelayedStarts,
     /// Moved into the running pass and back, like `mode`.
     history: RestartHistory,
-    mode: F,
+    mode: M,
     updates: Updates,
     pending: Pending,
     /// The time at which `pending` became non-empty.
@@ -68,31 +68,31 @@ pub struct Orchestrator<F> {
 
 /// The tasks that may stay on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Retains {
+enum TasksAllowed {
     All,
     /// Only tasks that the agent has accepted.
     Accepted,
     None,
 }
 
-impl Retains {
-    fn of(node: &Node) -> Retains {
+impl TasksAllowed {
+    fn of(node: &Node) -> TasksAllowed {
         if task::is_invalid_node(Some(node)) {
-            Retains::None
-        } else if task::is_late(node) {
-            Retains::Accepted
+            TasksAllowed::None
+        } else if task::is_disconnected(node) {
+            TasksAllowed::Accepted
         } else {
-            Retains::All
+            TasksAllowed::All
         }
     }
 }
 
-impl<F: ServiceMode> Reconciler for Orchestrator<F> {
-    type Work = Pass<F>;
-    type Outcome = PassResult<F>;
+impl<M: ServiceMode> Reconciler for Orchestrator<M> {
+    type Work = Pass<M>;
+    type Outcome = PassResult<M>;
 
     fn name(&self) -> &'static str {
-        F::NAME
+        M::NAME
     }
 
     fn interests(&self) -> Vec<Interest> {
@@ -105,28 +105,30 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         self.cluster = default_cluster(view)?;
         let nodes = view.find::<Node>(By::All)?.into_iter();
         self.nodes = nodes
-            .map(|node| (node.id.clone(), Retains::of(&node)))
+            .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
-        let findings = repair::check_tasks(view, now, F::owns, F::CLEARS_OWNERLESS, |task| {
-            self.needs_repair(task) || (F::MOVES && rebalance::is_decided(task))
-        })?;
-        self.history = findings.history;
-        self.mode = F::default();
-        self.services = findings.services.iter().cloned().collect();
-        for start in findings.waiting {
+        let unfinished =
+            repair::find_unfinished_work(view, now, M::owns, M::REMOVES_OWNERLESS_TASKS, |task| {
+                self.needs_repair(task)
+                    || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
+            })?;
+        self.history = unfinished.history;
+        self.mode = M::default();
+        self.services = unfinished.services.iter().cloned().collect();
+        for start in unfinished.waiting {
             if !self.delays.is_delayed(&start.task_id) {
-                self.delays.arm(start, now.instant);
+                self.delays.schedule(start, now.instant);
             }
         }
         self.updates.reload(view, now)?;
         self.pending = Pending {
-            services: findings.services,
-            ownerless: findings.ownerless,
-            tasks: findings.to_fix,
+            services: unfinished.services,
+            ownerless: unfinished.ownerless,
+            tasks: unfinished.to_repair,
             ..Pending::default()
         };
         self.pending_since = None;
-        self.note_pending(now);
+        self.update_pending_since(now);
         Ok(())
     }
 
@@ -151,7 +153,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
                 _ => {}
             }
         }
-        self.note_pending(now);
+        self.update_pending_since(now);
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -160,13 +162,13 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
         timed.chain(self.pending_since).min()
     }
 
-    fn plan(&mut self, now: Now) -> Option<Pass<F>> {
+    fn plan(&mut self, now: Now) -> Option<Pass<M>> {
         let starts = self.delays.take_due(now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
         // A task that fails before its start is replaced only after its delay. Otherwise a task
         // that is rejected immediately would be replaced in a tight loop.
-        pending.tasks.retain(|id| !self.delays.restart_after(id));
+        pending.tasks.retain(|id| !self.delays.defer_restart(id));
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
@@ -183,7 +185,7 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
             history: std::mem::take(&mut self.history),
             mode: std::mem::take(&mut self.mode),
             updates: self.updates.plan(now),
-            updated: UpdateResults::default(),
+            update_results: UpdateResults::default(),
             factory: TaskFactory {
                 cluster: self.cluster.clone(),
                 ids: self.ids,
@@ -194,25 +196,25 @@ impl<F: ServiceMode> Reconciler for Orchestrator<F> {
 
     fn perform(
         store: Store,
-        work: Pass<F>,
-    ) -> BoxFuture<'static, Result<PassResult<F>, StoreError>> {
+        work: Pass<M>,
+    ) -> BoxFuture<'static, Result<PassResult<M>, StoreError>> {
         pass::run(store, work).boxed()
     }
 
-    fn settle(&mut self, passed: PassResult<F>, now: Now) {
-        self.history = passed.history;
-        self.mode = passed.mode;
-        self.delays.settle(passed.waiting, now.instant);
-        self.updates.settle(passed.updated, now);
-        self.pending.services.extend(passed.unfinished);
-        self.note_pending(now);
+    fn settle(&mut self, result: PassResult<M>, now: Now) {
+        self.history = result.history;
+        self.mode = result.mode;
+        self.delays.settle(result.waiting, now.instant);
+        self.updates.settle(result.update_results, now);
+        self.pending.services.extend(result.unfinished);
+        self.update_pending_since(now);
     }
 }
 
-impl<F: ServiceMode> Orchestrator<F> {
+impl<M: ServiceMode> Orchestrator<M> {
     /// Creates an orchestrator that takes task IDs from `ids`.
     #[cfg(test)]
-    pub fn new(ids: IdSource) -> Orchestrator<F> {
+    pub fn new(ids: IdSource) -> Orchestrator<M> {
         Orchestrator {
             ids,
             ..Orchestrator::default()
@@ -220,13 +222,13 @@ impl<F: ServiceMode> Orchestrator<F> {
     }
 
     fn observe_service(&mut self, service: &Service, action: Action) {
-        let owns = F::owns(service);
+        let owns = M::owns(service);
         match action {
             Action::Create | Action::Update if owns => {
                 self.services.insert(service.id.clone());
                 self.pending.services.insert(service.id.clone());
             }
-            Action::Remove if owns || F::CLEARS_OWNERLESS => {
+            Action::Remove if owns || M::REMOVES_OWNERLESS_TASKS => {
                 self.services.remove(&service.id);
                 self.pending.services.remove(&service.id);
                 self.pending.removed_services.insert(service.id.clone());
@@ -239,7 +241,7 @@ impl<F: ServiceMode> Orchestrator<F> {
         if task.service_id.is_empty() {
             return;
         }
-        F::note_task(&mut self.pending, task, action);
+        M::queue_for_task(&mut self.pending, task, action);
         self.delays.wake(&task.id, now.instant);
         if action == Action::Remove {
             self.delays.cancel(&task.id);
@@ -253,12 +255,12 @@ impl<F: ServiceMode> Orchestrator<F> {
             && !self.delays.is_delayed(&task.id)
         {
             self.delays
-                .arm(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
+                .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
         }
         if self.needs_repair(task) {
             self.pending.tasks.insert(task.id.clone());
         }
-        if F::MOVES && rebalance::is_decided(task) {
+        if M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task) {
             self.pending.tasks.insert(task.id.clone());
             // If the old task was restarted meanwhile, the slot has a surplus task.
             self.pending.services.insert(task.service_id.clone());
@@ -266,21 +268,21 @@ impl<F: ServiceMode> Orchestrator<F> {
     }
 
     fn observe_node(&mut self, node: &Node, old: Option<&Node>, action: Action) {
-        let gone = action == Action::Remove;
-        let retains = Retains::of(node);
-        if gone {
+        let removed = action == Action::Remove;
+        let allowed = TasksAllowed::of(node);
+        if removed {
             self.nodes.remove(&node.id);
         } else {
-            self.nodes.insert(node.id.clone(), retains);
+            self.nodes.insert(node.id.clone(), allowed);
         }
 
         let changed = old.is_none_or(|old| task::eligibility_changed(old, node));
-        let lost = match retains {
-            Retains::None => true,
-            Retains::Accepted => !F::FOLLOWS_NODES && changed,
-            Retains::All => false,
+        let loses_tasks = match allowed {
+            TasksAllowed::None => true,
+            TasksAllowed::Accepted => !M::NODE_BOUND && changed,
+            TasksAllowed::All => false,
         };
-        if gone || lost || (F::FOLLOWS_NODES && changed) {
+        if removed || loses_tasks || (M::NODE_BOUND && changed) {
             self.pending.nodes.insert(node.id.clone());
         }
     }
@@ -293,17 +295,17 @@ impl<F: ServiceMode> Orchestrator<F> {
 
     /// Returns true if a runnable task has terminated or must leave its node.
     fn needs_repair(&self, task: &Task) -> bool {
-        let retains = self.nodes.get(&task.node_id).copied();
-        let misplaced = match retains.unwrap_or(Retains::None) {
+        let allowed = self.nodes.get(&task.node_id).copied();
+        let misplaced = match allowed.unwrap_or(TasksAllowed::None) {
             _ if task.node_id.is_empty() => false,
-            Retains::None => true,
-            Retains::Accepted => !F::FOLLOWS_NODES && task::observed(task) == ASSIGNED,
-            Retains::All => false,
+            TasksAllowed::None => true,
+            TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
+            TasksAllowed::All => false,
         };
         task::needs_repair(task, misplaced)
     }
 
-    fn note_pending(&mut self, now: Now) {
+    fn update_pending_since(&mut self, now: Now) {
         if self.pending_since.is_none() && !self.pending.is_empty() {
             self.pending_since = Some(now.instant);
         }
@@ -311,6 +313,5 @@ impl<F: ServiceMode> Orchestrator<F> {
 }
 
 fn is_default(cluster: &Cluster) -> bool {
-    let annotations = cluster.spec().annotations.as_ref();
-    annotations.is_some_and(|annotations| annotations.name == DEFAULT_CLUSTER)
+    cluster.spec().annotations().name == DEFAULT_CLUSTER
 }

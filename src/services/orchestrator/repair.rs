@@ -17,78 +17,80 @@ use crate::storage::{By, ReadTx, StoreError};
 
 /// The unfinished work for one service mode.
 #[derive(Debug, Default)]
-pub struct Findings {
+pub struct UnfinishedWork {
     /// All services of the mode.
     pub services: BTreeSet<String>,
     /// Tasks whose service does not exist.
     pub ownerless: BTreeSet<String>,
     /// Tasks that need repair.
-    pub to_fix: BTreeSet<String>,
+    pub to_repair: BTreeSet<String>,
     /// Replacements that wait for their start.
     pub waiting: Vec<DelayedStart>,
     pub history: RestartHistory,
 }
 
-/// Scans the tasks of the services that satisfy `is_related`. With `ownerless`, also finds tasks
+/// Scans the tasks of the services that satisfy `owns`. With `find_ownerless`, also finds tasks
 /// without a service.
-pub fn check_tasks(
+pub fn find_unfinished_work(
     view: &ReadTx,
     now: Now,
-    is_related: impl Fn(&Service) -> bool,
-    ownerless: bool,
-    needs_fix: impl Fn(&Task) -> bool,
-) -> Result<Findings, StoreError> {
+    owns: impl Fn(&Service) -> bool,
+    find_ownerless: bool,
+    needs_repair: impl Fn(&Task) -> bool,
+) -> Result<UnfinishedWork, StoreError> {
     let services: HashMap<String, _> = view
         .find::<Service>(By::All)?
         .into_iter()
         .map(|service| (service.id.clone(), service))
         .collect();
-    let related = services.values().filter(|service| is_related(service));
-    let mut findings = Findings {
-        services: related.map(|service| service.id.clone()).collect(),
-        ..Findings::default()
+    let owned = services.values().filter(|service| owns(service));
+    let mut unfinished = UnfinishedWork {
+        services: owned.map(|service| service.id.clone()).collect(),
+        ..UnfinishedWork::default()
     };
 
     let mut waiting = Vec::new();
-    let mut traces: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
-    let mut examine = |findings: &mut Findings, task: &Task| {
+    let mut records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
+    let mut examine = |unfinished: &mut UnfinishedWork, task: &Task| {
         let Some(service) = services.get(&task.service_id) else {
             if !task.service_id.is_empty() {
-                findings.ownerless.insert(task.id.clone());
+                unfinished.ownerless.insert(task.id.clone());
             }
             return;
         };
-        if !findings.services.contains(&service.id) {
+        if !unfinished.services.contains(&service.id) {
             return;
         }
-        if let Some(trace) = RestartRecord::of(task) {
+        if let Some(record) = RestartRecord::of(task) {
             let key = SlotKey::of(task, service);
-            traces.entry(key).or_default().push(trace);
+            records.entry(key).or_default().push(record);
         }
-        if needs_fix(task) {
-            findings.to_fix.insert(task.id.clone());
+        if needs_repair(task) {
+            unfinished.to_repair.insert(task.id.clone());
         }
-        if task.desired_state == READY && task::observed(task) <= COMPLETE {
-            let delay = task::own_delay(task).saturating_sub(task::time_in_state(task, now.wall));
+        if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
+            let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
             waiting.push((SlotKey::of(task, service), task.id.clone(), delay));
         }
     };
-    if ownerless {
-        view.each::<Task>(By::All, |task| examine(&mut findings, task))?;
+    if find_ownerless {
+        view.each::<Task>(By::All, |task| examine(&mut unfinished, task))?;
     } else {
-        for id in findings.services.clone() {
-            view.each::<Task>(By::ServiceId(id), |task| examine(&mut findings, task))?;
+        for id in unfinished.services.clone() {
+            view.each::<Task>(By::ServiceId(id), |task| examine(&mut unfinished, task))?;
         }
     }
     for (key, task_id, mut delay) in waiting {
         // The restart delay does not apply to a task that an update created.
-        if vacancy(view, &key)? == Vacancy::Cleared {
+        if vacancy(view, &key)? == Vacancy::Stopped {
             delay = Duration::ZERO;
         }
-        findings.waiting.push(DelayedStart::after(&task_id, delay));
+        unfinished
+            .waiting
+            .push(DelayedStart::after(&task_id, delay));
     }
-    for (key, traces) in traces {
-        findings.history.rebuild(&key, traces);
+    for (key, records) in records {
+        unfinished.history.rebuild(&key, records);
     }
-    Ok(findings)
+    Ok(unfinished)
 }

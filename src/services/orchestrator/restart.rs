@@ -43,7 +43,7 @@ pub fn restart(
     if task.desired_state > COMPLETE {
         return Ok(None);
     }
-    let reason = task::loss_reason(tx, task)?;
+    let reason = task::stop_reason(tx, task)?;
     task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
     let node = if task.node_id.is_empty() {
@@ -108,7 +108,7 @@ fn replacement(task: &Task, service: &Service, factory: &TaskFactory) -> Option<
             return None;
         }
     };
-    let mut new = factory.make(service, slot, node_id);
+    let mut new = factory.new_task(service, slot, node_id);
     new.desired_state = READY;
     Some(new)
 }
@@ -117,39 +117,36 @@ fn replacement(task: &Task, service: &Service, factory: &TaskFactory) -> Option<
 /// once a task has run for the maximum delay.
 fn next_backoff(task: &Task, service: &Service) -> Option<Duration> {
     let annotations = service.spec.as_ref()?.annotations.as_ref();
-    let longest = time::duration_label(annotations, DELAY_MAX_LABEL)?;
-    if !has_exited(task) || task::observed(task) == COMPLETE {
+    let delay_max = time::duration_label(annotations, DELAY_MAX_LABEL)?;
+    if !has_exited(task) || task::observed_state(task) == COMPLETE {
         return None;
     }
-    let usual = task::restart_delay(task);
-    let Some(last) = task::backoff(task) else {
-        return Some(usual);
+    let policy_delay = task::restart_delay(task);
+    let Some(previous_delay) = task::backoff(task) else {
+        return Some(policy_delay);
     };
-    if lifetime(task) >= longest {
-        return Some(usual);
+    if lifetime(task) >= delay_max {
+        return Some(policy_delay);
     }
-    let twice = last.max(BACKOFF_BASE).saturating_mul(2);
-    Some(twice.min(longest).max(usual))
+    let doubled = previous_delay.max(BACKOFF_BASE).saturating_mul(2);
+    Some(doubled.min(delay_max).max(policy_delay))
 }
 
 /// Returns the time from the end of a task's restart delay to its last status.
 fn lifetime(task: &Task) -> Duration {
-    let created = task
-        .meta
-        .and_then(|meta| meta.created_at)
-        .unwrap_or_default();
+    let created = task.meta().created_at.unwrap_or_default();
     let ended = task::status_time(task).unwrap_or_default();
     time::to_std_or_zero(Some(&time::between(&created, &ended)))
-        .saturating_sub(task::own_delay(task))
+        .saturating_sub(task::start_delay(task))
 }
 
-/// Returns true if the slot has a candidate or an up-to-date task, so that a replacement would be
-/// surplus.
+/// Returns true if the slot has a task that is starting or up to date, so that a replacement would
+/// be surplus.
 fn has_successor(tx: &Tx, service: &Service, key: &SlotKey) -> Result<bool, StoreError> {
     Ok(key.tasks(|by| tx.find::<Task>(by))?.iter().any(|task| {
         task::is_runnable(task)
             && !task::is_terminal(task)
             && !task::is_stale_iteration(task, service)
-            && (task::observed(task) < RUNNING || !is_dirty(service, task, None))
+            && (task::observed_state(task) < RUNNING || !is_dirty(service, task, None))
     }))
 }

@@ -1,6 +1,6 @@
 //! Slot occupancy and scale-down order for replicated services.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::task::{self, REMOVE, RUNNING};
@@ -12,7 +12,7 @@ pub struct Slots {
     /// Slots that count as a replica, with their [`occupants`].
     pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
     /// Slots that hold only history.
-    pub dead: BTreeMap<u64, Vec<Arc<Task>>>,
+    pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
 /// Groups tasks by slot. A stopped task occupies its slot unless it `may_restart` or `refill` is
@@ -30,17 +30,17 @@ pub fn group(
     for (slot, tasks) in by_slot {
         match occupants(tasks, |last| !refill && !may_restart(last)) {
             Ok(tasks) => slots.occupied.insert(slot, tasks),
-            Err(history) => slots.dead.insert(slot, history),
+            Err(history) => slots.unused.insert(slot, history),
         };
     }
     slots
 }
 
-/// Returns the tasks that occupy a slot: the runnable ones, or else the last one if it `holds` the
-/// slot. For a free slot, returns its history as `Err`.
+/// Returns the tasks that occupy a slot: the runnable ones, or else the last one if `keeps_slot`
+/// returns true for it. For a free slot, returns its history as `Err`.
 pub fn occupants(
     tasks: Vec<Arc<Task>>,
-    holds: impl FnOnce(&Task) -> bool,
+    keeps_slot: impl FnOnce(&Task) -> bool,
 ) -> Result<Vec<Arc<Task>>, Vec<Arc<Task>>> {
     let (live, history): (Vec<_>, Vec<_>) =
         tasks.into_iter().partition(|task| task::is_runnable(task));
@@ -51,9 +51,9 @@ pub fn occupants(
     let last = history
         .iter()
         .filter(|task| task.desired_state < REMOVE)
-        .max_by_key(|task| task::sequence(task));
+        .max_by_key(|task| task::slot_order_key(task));
     match last.cloned() {
-        Some(last) if holds(&last) => Ok(vec![last]),
+        Some(last) if keeps_slot(&last) => Ok(vec![last]),
         _ => Err(history),
     }
 }
@@ -66,7 +66,11 @@ pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
         .map(|(slot, tasks)| (*slot, tasks.as_slice()))
         .collect();
     // Stable, so ties stay in ascending order of slots; `false` sorts first.
-    order.sort_by_key(|(_, tasks)| !tasks.iter().any(|task| task::observed(task) == RUNNING));
+    order.sort_by_key(|(_, tasks)| {
+        !tasks
+            .iter()
+            .any(|task| task::observed_state(task) == RUNNING)
+    });
 
     let mut seen_on_node: HashMap<&str, u64> = HashMap::new();
     let mut ranked: Vec<(u64, u64)> = Vec::with_capacity(order.len());
@@ -87,11 +91,10 @@ pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
 
 /// Returns the unoccupied slot numbers, ascending from 1.
 pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Item = u64> {
-    let taken: BTreeSet<u64> = occupied.keys().copied().collect();
-    (1u64..).filter(move |slot| !taken.contains(slot))
+    (1u64..).filter(|slot| !occupied.contains_key(slot))
 }
 
-/// Label of a move's new task with the ID of the old task.
+/// Label that [`super::rebalance`] sets on a new task. Its value is the ID of the task being moved.
 pub(super) const MOVED_TASK_LABEL: &str = "swarmmanager.moved-task";
 
 /// Returns the ID of the task that this one replaces in a move.
@@ -100,12 +103,12 @@ pub(crate) fn predecessor(task: &Task) -> Option<&String> {
 }
 
 /// Drops the target of a move in progress from a slot's tasks.
-pub fn without_successor(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
-    let takes_over = |new: &Arc<Task>| {
+pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+    let is_move_target = |new: &Arc<Task>| {
         let old = predecessor(new);
         old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
     };
-    match tasks.iter().position(takes_over) {
+    match tasks.iter().position(is_move_target) {
         Some(at) if tasks.len() == 2 => vec![Arc::clone(&tasks[1 - at])],
         _ => tasks,
     }
@@ -152,12 +155,12 @@ mod tests {
         };
         let slots = group(tasks(), false, |_| true);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
-        assert_eq!(ids(&slots.dead), [(2, vec!["b1"]), (3, vec!["c1"])]);
+        assert_eq!(ids(&slots.unused), [(2, vec!["b1"]), (3, vec!["c1"])]);
         // A task that may not restart occupies its slot, unless it is being removed or a rollback
         // refills.
         let slots = group(tasks(), false, |_| false);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
-        assert_eq!(ids(&slots.dead), [(3, vec!["c1"])]);
+        assert_eq!(ids(&slots.unused), [(3, vec!["c1"])]);
         let slots = group(tasks(), true, |_| false);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
     }

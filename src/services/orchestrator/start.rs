@@ -75,7 +75,7 @@ pub fn try_start(
     task::start_now(tx, id).map(|_| None)
 }
 
-/// Stores the first task of a free slot that holds the stopped tasks `slot`. If one of them is
+/// Stores a new task in a free slot, whose stopped tasks are in `slot`. If one of them is
 /// still shutting down, the new task is only prepared.
 pub fn create(
     tx: &mut Tx,
@@ -90,6 +90,7 @@ pub fn create(
     tx.create(task).map(|_| ())
 }
 
+/// Returns what `task` must wait for because of the other tasks in its `slot`, if anything.
 fn blocked_until(
     tx: &Tx,
     service: &Service,
@@ -108,7 +109,8 @@ fn blocked_until(
             running.push(Arc::clone(other));
         }
     }
-    // A move is only prepared if it must not overlap, whatever the update order.
+    // The new task of a rebalance move gets here only if the move is stop-first, which overrides
+    // the update order.
     let may_overlap = Policy::of(service, 1).start_first && !rebalance::is_in_progress(task);
     if running.len() > usize::from(may_overlap) {
         return Ok(Some(Until::Changed(running)));
@@ -133,7 +135,7 @@ fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
 
 /// A task whose start should be tried now.
 #[derive(Debug)]
-pub struct Due {
+pub struct DueStart {
     pub task_id: String,
     /// The task failed or lost its node while waiting, and must be replaced.
     pub restart: bool,
@@ -142,7 +144,7 @@ pub struct Due {
 /// The schedule of start attempts.
 #[derive(Debug, Default)]
 pub struct DelayedStarts {
-    waiting: BTreeMap<String, Waiting>,
+    waiting: BTreeMap<String, ScheduledStart>,
     by_time: BTreeSet<(Instant, String)>,
     /// Pairs of an object ID and the ID of a task that is blocked on that object.
     by_blocker: BTreeSet<(String, String)>,
@@ -152,7 +154,7 @@ pub struct DelayedStarts {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct ScheduledStart {
     due: Option<Instant>,
     blockers: Vec<String>,
     restart: bool,
@@ -160,11 +162,11 @@ struct Waiting {
 
 impl DelayedStarts {
     /// Schedules a start attempt, replacing any earlier one for the task.
-    pub fn arm(&mut self, start: DelayedStart, now: Instant) {
+    pub fn schedule(&mut self, start: DelayedStart, now: Instant) {
         let id = start.task_id;
-        let mut waiting = Waiting {
+        let mut waiting = ScheduledStart {
             restart: self.remove(&id).is_some_and(|old| old.restart),
-            ..Waiting::default()
+            ..ScheduledStart::default()
         };
         match start.until {
             Until::Elapsed(delay) => {
@@ -193,7 +195,7 @@ impl DelayedStarts {
     }
 
     /// Defers the restart of a task until its delay ends. Returns `false` if it has no delay.
-    pub fn restart_after(&mut self, task_id: &str) -> bool {
+    pub fn defer_restart(&mut self, task_id: &str) -> bool {
         let delayed = self
             .waiting
             .get_mut(task_id)
@@ -213,7 +215,7 @@ impl DelayedStarts {
             .map(|(_, task_id)| DelayedStart::after(task_id, Duration::ZERO))
             .collect();
         for start in blocked {
-            self.arm(start, now);
+            self.schedule(start, now);
         }
     }
 
@@ -229,12 +231,12 @@ impl DelayedStarts {
 
     /// Takes the start attempts that are due, oldest first. Their results go to
     /// [`DelayedStarts::settle`].
-    pub fn take_due(&mut self, now: Instant) -> Vec<Due> {
+    pub fn take_due(&mut self, now: Instant) -> Vec<DueStart> {
         let mut taken = Vec::new();
         while let Some((_, task_id)) = self.by_time.first().filter(|(due, _)| *due <= now).cloned()
         {
             let restart = self.remove(&task_id).is_some_and(|waiting| waiting.restart);
-            taken.push(Due { task_id, restart });
+            taken.push(DueStart { task_id, restart });
         }
         self.changed = (!taken.is_empty()).then(HashSet::new);
         taken
@@ -244,14 +246,14 @@ impl DelayedStarts {
     /// are due at once.
     pub fn settle(&mut self, deferred: Vec<DelayedStart>, now: Instant) {
         for start in deferred {
-            self.arm(start, now);
+            self.schedule(start, now);
         }
         for object_id in self.changed.take().unwrap_or_default() {
             self.wake(&object_id, now);
         }
     }
 
-    fn remove(&mut self, task_id: &str) -> Option<Waiting> {
+    fn remove(&mut self, task_id: &str) -> Option<ScheduledStart> {
         let mut waiting = self.waiting.remove(task_id)?;
         if let Some(due) = waiting.due {
             self.by_time.remove(&(due, task_id.to_owned()));
@@ -294,7 +296,7 @@ mod tests {
     fn start_is_due_after_its_delay() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
-        delays.arm(DelayedStart::after("new", 5 * SECOND), now);
+        delays.schedule(DelayedStart::after("new", 5 * SECOND), now);
         assert_eq!(delays.next_due(), Some(now + 5 * SECOND));
         assert!(due(&mut delays, now + 4 * SECOND).is_empty());
         assert_eq!(due(&mut delays, now + 5 * SECOND), ["new"]);
@@ -305,8 +307,8 @@ mod tests {
     fn blocked_start_is_retried_only_when_a_blocker_changes() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
-        delays.arm(blocked("first", "old1", "node1"), now);
-        delays.arm(blocked("second", "old2", "node1"), now);
+        delays.schedule(blocked("first", "old1", "node1"), now);
+        delays.schedule(blocked("second", "old2", "node1"), now);
         assert_eq!(delays.next_due(), None);
         delays.wake("old1", now);
         assert_eq!(due(&mut delays, now), ["first"]);
@@ -321,7 +323,7 @@ mod tests {
     fn blocker_that_changes_during_the_attempt_wakes_the_start() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
-        delays.arm(DelayedStart::after("new", Duration::ZERO), now);
+        delays.schedule(DelayedStart::after("new", Duration::ZERO), now);
         assert_eq!(due(&mut delays, now), ["new"]);
         delays.wake("old", now);
         delays.settle(vec![blocked("new", "old", "node")], now);
@@ -334,9 +336,9 @@ mod tests {
     fn restart_is_deferred_until_the_delay_ends() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
-        delays.arm(DelayedStart::after("new", SECOND), now);
-        assert!(delays.restart_after("new"));
-        assert!(!delays.restart_after("other"));
+        delays.schedule(DelayedStart::after("new", SECOND), now);
+        assert!(delays.defer_restart("new"));
+        assert!(!delays.defer_restart("other"));
         let due = delays.take_due(now + SECOND);
         assert!(due.len() == 1 && due[0].restart);
     }
@@ -345,13 +347,13 @@ mod tests {
     fn start_can_be_rescheduled_and_cancelled() {
         let now = Instant::now();
         let mut delays = DelayedStarts::default();
-        delays.arm(DelayedStart::after("new", SECOND), now);
-        delays.arm(DelayedStart::after("new", 3 * SECOND), now);
+        delays.schedule(DelayedStart::after("new", SECOND), now);
+        delays.schedule(DelayedStart::after("new", 3 * SECOND), now);
         assert!(due(&mut delays, now + 2 * SECOND).is_empty());
         delays.cancel("new");
         assert!(!delays.is_delayed("new"));
         assert!(due(&mut delays, now + 100 * SECOND).is_empty());
-        delays.arm(DelayedStart::after("never", Duration::MAX), now);
+        delays.schedule(DelayedStart::after("never", Duration::MAX), now);
         assert!(delays.next_due().is_some());
     }
 

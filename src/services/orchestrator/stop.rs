@@ -24,20 +24,20 @@ pub enum StopReason {
     /// The task is moving to another node.
     Rebalance,
     /// The task ended by itself, or could not be run.
-    Ended,
+    Terminated,
     /// Holds a description of the node and its outage.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
     /// The node misses heartbeats and has not accepted the task.
-    NodeSilent(String),
+    NodeDisconnected(String),
     /// The node no longer offers what the task needs.
     Constraint(String),
 }
 
 impl StopReason {
     /// Returns the value of [`REASON_LABEL`].
-    pub fn reason(&self) -> &'static str {
+    pub fn code(&self) -> &'static str {
         match self {
             StopReason::Update => "update",
             StopReason::Rollback => "rollback",
@@ -46,11 +46,11 @@ impl StopReason {
             StopReason::NextIteration => "next-iteration",
             StopReason::Surplus => "surplus",
             StopReason::Rebalance => "rebalance",
-            StopReason::Ended => "ended",
+            StopReason::Terminated => "ended",
             StopReason::NodeDown(_) => "node-down",
             StopReason::NodeDrained(_) => "node-drained",
             StopReason::NodeRemoved(_) => "node-removed",
-            StopReason::NodeSilent(_) => "node-silent",
+            StopReason::NodeDisconnected(_) => "node-silent",
             StopReason::Constraint(_) => "constraint",
         }
     }
@@ -65,11 +65,11 @@ impl StopReason {
             StopReason::NextIteration => "its job was restarted".to_owned(),
             StopReason::Surplus => "another task has its slot".to_owned(),
             StopReason::Rebalance => "it was moved to another node".to_owned(),
-            StopReason::Ended => "it terminated".to_owned(),
+            StopReason::Terminated => "it terminated".to_owned(),
             StopReason::NodeDown(node) => format!("node {node}"),
             StopReason::NodeDrained(node) => format!("node {node} is drained"),
             StopReason::NodeRemoved(node) => format!("node {node} was removed"),
-            StopReason::NodeSilent(node) => {
+            StopReason::NodeDisconnected(node) => {
                 format!("node {node} missed heartbeats before accepting it")
             }
             StopReason::Constraint(node) => format!("node {node} no longer meets its requirements"),
@@ -77,13 +77,13 @@ impl StopReason {
     }
 
     /// Records the reason in the task's labels, unless it already has one.
-    pub fn note(&self, task: &mut Task) {
+    pub fn record(&self, task: &mut Task) {
         let annotations = task.annotations.get_or_insert_default();
         if annotations.labels.contains_key(REASON_LABEL) {
             return;
         }
         let labels = [
-            (REASON_LABEL, self.reason().to_owned()),
+            (REASON_LABEL, self.code().to_owned()),
             (DETAIL_LABEL, self.detail()),
         ];
         let labels = labels.map(|(key, value)| (key.to_owned(), value));

@@ -35,13 +35,13 @@ pub const REMOVE: i32 = TaskState::Remove as i32;
 pub(crate) const ORPHANED: i32 = TaskState::Orphaned as i32;
 
 /// Returns the last reported state.
-pub fn observed(task: &Task) -> i32 {
+pub fn observed_state(task: &Task) -> i32 {
     task.status.as_ref().map_or(NEW, |status| status.state)
 }
 
 /// Returns true if the observed state is past RUNNING.
 pub fn is_terminal(task: &Task) -> bool {
-    observed(task) > RUNNING
+    observed_state(task) > RUNNING
 }
 
 /// Status message of an evicted task, as in SwarmKit.
@@ -65,22 +65,22 @@ pub fn is_runnable(task: &Task) -> bool {
 
 /// Returns true if the task failed or was rejected.
 pub fn has_failed(task: &Task) -> bool {
-    matches!(observed(task), FAILED | REJECTED)
+    matches!(observed_state(task), FAILED | REJECTED)
 }
 
 /// Returns true for a job task that has completed.
-pub fn is_done(task: &Task) -> bool {
-    task.job_iteration.is_some() && observed(task) == COMPLETE
+pub fn is_completed_job_task(task: &Task) -> bool {
+    task.job_iteration.is_some() && observed_state(task) == COMPLETE
 }
 
 /// Returns true if a runnable task has terminated, or is `misplaced` and must leave its node.
 pub(crate) fn needs_repair(task: &Task, misplaced: bool) -> bool {
-    is_runnable(task) && !is_done(task) && (is_terminal(task) || misplaced)
+    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || misplaced)
 }
 
 /// Returns true if no agent runs the task: it has terminated or was never assigned.
 pub fn is_inactive(task: &Task) -> bool {
-    is_terminal(task) || observed(task) < ASSIGNED
+    is_terminal(task) || observed_state(task) < ASSIGNED
 }
 
 /// Returns true if the task is running, or may be without the manager knowing yet.
@@ -93,11 +93,11 @@ pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
 
 /// Returns true if the scheduler has assigned the task. A global task has a node ID before that.
 pub fn is_placed(task: &Task) -> bool {
-    !task.node_id.is_empty() && observed(task) >= ASSIGNED
+    !task.node_id.is_empty() && observed_state(task) >= ASSIGNED
 }
 
 /// Returns [`status_time`] as a sort key.
-pub fn age(task: &Task) -> Option<(i64, i32)> {
+pub fn status_time_key(task: &Task) -> Option<(i64, i32)> {
     status_time(task).map(|time| (time.seconds, time.nanos))
 }
 
@@ -114,15 +114,15 @@ pub fn time_in_state(task: &Task, now: Timestamp) -> Duration {
 }
 
 /// Returns the creation time as a sort key.
-pub(crate) fn creation(task: &Task) -> Option<(i64, i32)> {
+pub(crate) fn creation_key(task: &Task) -> Option<(i64, i32)> {
     let created = task.meta().created_at?;
     Some((created.seconds, created.nanos))
 }
 
 /// Returns the sort key of a task within its slot. Status time only breaks ties, because an older
 /// task may report last when its node reconnects.
-pub fn sequence(task: &Task) -> [Option<(i64, i32)>; 2] {
-    [creation(task), age(task)]
+pub fn slot_order_key(task: &Task) -> [Option<(i64, i32)>; 2] {
+    [creation_key(task), status_time_key(task)]
 }
 
 /// Returns the service's mode.
@@ -180,11 +180,11 @@ pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
 
 /// Returns true if the task is assigned to a disconnected node that has not accepted it.
 pub(crate) fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
-    observed(task) == ASSIGNED && node.is_some_and(is_late)
+    observed_state(task) == ASSIGNED && node.is_some_and(is_disconnected)
 }
 
 /// Returns true if the node has missed a heartbeat but is not down yet.
-pub(crate) fn is_late(node: &Node) -> bool {
+pub(crate) fn is_disconnected(node: &Node) -> bool {
     node.status().state == node_status::State::Disconnected as i32
 }
 
@@ -197,9 +197,7 @@ pub fn is_drained(node: &Node) -> bool {
 }
 
 pub(crate) fn is_paused(node: &Node) -> bool {
-    node.spec
-        .as_ref()
-        .is_some_and(|spec| spec.availability() == Availability::Pause)
+    node.spec().availability == Availability::Pause as i32
 }
 
 /// Returns true if a node's state or scheduling attributes changed.
@@ -243,7 +241,7 @@ pub fn restart_delay(task: &Task) -> Duration {
 pub(crate) const DELAY_LABEL: &str = "swarmmanager.restart-delay";
 
 /// Returns the delay before this replacement task starts.
-pub(crate) fn own_delay(task: &Task) -> Duration {
+pub(crate) fn start_delay(task: &Task) -> Duration {
     backoff(task).unwrap_or_else(|| restart_delay(task))
 }
 
@@ -261,9 +259,9 @@ pub fn restart_attempts_max(spec: Option<&TaskSpec>) -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotKey {
     pub service_id: String,
-    /// 0 for global services and jobs.
+    /// 0 for global services and global jobs.
     pub slot: u64,
-    /// Empty for replicated services and jobs.
+    /// Empty for replicated services and replicated jobs.
     pub node_id: String,
 }
 
@@ -322,7 +320,7 @@ pub struct TaskFactory {
 impl TaskFactory {
     /// Builds a task from the current spec, for `slot` or, if not empty, `node_id`. Its desired
     /// state is RUNNING, or COMPLETE for a job.
-    pub fn make(&self, service: &Service, slot: u64, node_id: &str) -> Task {
+    pub fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
         let log_driver = spec
             .task
@@ -366,14 +364,14 @@ fn default_log_driver(cluster: Option<&Cluster>) -> Option<crate::api::types::Dr
 
 /// The outcome of [`edit`].
 #[derive(Debug)]
-pub enum Edited {
+pub enum EditOutcome {
     Written,
     /// The closure found nothing to change.
     Unchanged,
     /// There is no such task.
-    Gone,
+    NotFound,
     /// The change would have lowered the desired or the observed state.
-    Refused,
+    WouldLowerState,
 }
 
 /// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
@@ -382,27 +380,28 @@ pub fn edit(
     tx: &mut Tx,
     id: &str,
     change: impl FnOnce(&mut Task) -> bool,
-) -> Result<Edited, StoreError> {
+) -> Result<EditOutcome, StoreError> {
     let Some(stored) = tx.get::<Task>(id)? else {
-        return Ok(Edited::Gone);
+        return Ok(EditOutcome::NotFound);
     };
     let mut task = Task::clone(&stored);
     if !change(&mut task) {
-        return Ok(Edited::Unchanged);
+        return Ok(EditOutcome::Unchanged);
     }
-    if task.desired_state < stored.desired_state || observed(&task) < observed(&stored) {
+    if task.desired_state < stored.desired_state || observed_state(&task) < observed_state(&stored)
+    {
         warn!(
             task = id,
             desired = stored.desired_state,
-            desired_asked = task.desired_state,
-            observed = observed(&stored),
-            observed_asked = observed(&task),
+            requested_desired = task.desired_state,
+            observed = observed_state(&stored),
+            requested_observed = observed_state(&task),
             "ignoring task update that would lower its state"
         );
-        return Ok(Edited::Refused);
+        return Ok(EditOutcome::WouldLowerState);
     }
     tx.update(task)?;
-    Ok(Edited::Written)
+    Ok(EditOutcome::Written)
 }
 
 /// Raises a task's desired state to `desired` and records the reason.
@@ -411,19 +410,19 @@ pub(crate) fn raise_desired(
     id: &str,
     desired: i32,
     reason: &StopReason,
-) -> Result<Edited, StoreError> {
+) -> Result<EditOutcome, StoreError> {
     edit(tx, id, |task| {
         let raises = task.desired_state < desired;
         if raises {
             task.desired_state = desired;
-            reason.note(task);
+            reason.record(task);
         }
         raises
     })
 }
 
 /// Raises a prepared task's desired state to RUNNING, or COMPLETE for a job.
-pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
+pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError> {
     edit(tx, id, |task| {
         if task.desired_state >= RUNNING {
             return false;
@@ -438,31 +437,31 @@ pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<Edited, StoreError> {
 }
 
 /// Returns the stop reason for a runnable task that has terminated or must leave its node.
-pub(crate) fn loss_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
+pub(crate) fn stop_reason(tx: &Tx, task: &Task) -> Result<StopReason, StoreError> {
     let id = task.node_id.clone();
     if was_evicted(task) {
         return Ok(StopReason::Constraint(id));
     }
-    if is_terminal(task) && observed(task) != ORPHANED {
-        return Ok(StopReason::Ended);
+    if is_terminal(task) && observed_state(task) != ORPHANED {
+        return Ok(StopReason::Terminated);
     }
     let Some(node) = tx.get::<Node>(&id)? else {
         return Ok(StopReason::NodeRemoved(id));
     };
     Ok(if is_down(&node) {
-        StopReason::NodeDown(down_since(&node))
+        StopReason::NodeDown(describe_outage(&node))
     } else if is_drained(&node) {
         StopReason::NodeDrained(id)
-    } else if is_late(&node) {
-        StopReason::NodeSilent(id)
+    } else if is_disconnected(&node) {
+        StopReason::NodeDisconnected(id)
     } else {
         StopReason::Constraint(id)
     })
 }
 
-fn down_since(node: &Node) -> String {
-    let written = node.meta().updated_at;
-    let since = written.map_or(String::new(), |at| {
+fn describe_outage(node: &Node) -> String {
+    let updated_at = node.meta().updated_at;
+    let since = updated_at.map_or(String::new(), |at| {
         format!(" since {}", time::rfc3339_nano(&at))
     });
     let message = node.status().message.as_str();
@@ -518,10 +517,10 @@ mod tests {
             ids: IdSource::default(),
             now: NOW,
         };
-        let task = factory.make(&service, 3, "");
+        let task = factory.new_task(&service, 3, "");
         let spec = service.spec.clone().unwrap_or_default();
         assert!(crate::api::ids::is_valid_id(&task.id));
-        assert_eq!((observed(&task), task.desired_state), (NEW, RUNNING));
+        assert_eq!((observed_state(&task), task.desired_state), (NEW, RUNNING));
         assert_eq!(
             task.status.as_ref().map(|status| status.message.as_str()),
             Some("created")
@@ -546,12 +545,12 @@ mod tests {
             .task
             .get_or_insert_default();
         task_spec.log_driver = driver("own");
-        assert_eq!(factory.make(&service, 1, "").log_driver, driver("own"));
+        assert_eq!(factory.new_task(&service, 1, "").log_driver, driver("own"));
         let bare = TaskFactory {
             cluster: None,
             ..factory
         };
-        let task = bare.make(&Service::default(), 0, "node");
+        let task = bare.new_task(&Service::default(), 0, "node");
         assert_eq!(task.endpoint, Some(Endpoint::default()));
         assert_eq!((task.node_id.as_str(), task.log_driver), ("node", None));
     }
@@ -609,10 +608,10 @@ mod tests {
     }
 
     #[test]
-    fn ages_prefer_the_manager_and_unknown_comes_first() {
-        let aged = |applied: Option<i64>, reported: Option<i64>| {
+    fn status_time_prefers_manager_clock_and_missing_sorts_first() {
+        let key = |applied: Option<i64>, reported: Option<i64>| {
             let at = |seconds| Timestamp { seconds, nanos: 0 };
-            age(&Task {
+            status_time_key(&Task {
                 status: Some(TaskStatus {
                     applied_at: applied.map(at),
                     timestamp: reported.map(at),
@@ -621,8 +620,8 @@ mod tests {
                 ..Task::default()
             })
         };
-        assert!(aged(None, None) < aged(None, Some(i64::MIN)));
-        assert!(aged(Some(5), Some(1)) > aged(None, Some(4)));
+        assert!(key(None, None) < key(None, Some(i64::MIN)));
+        assert!(key(Some(5), Some(1)) > key(None, Some(4)));
     }
 
     #[tokio::test]
@@ -637,40 +636,43 @@ mod tests {
             }),
             ..Task::default()
         };
-        let done: Result<(), StoreError> = store
+        let result: Result<(), StoreError> = store
             .update(|tx: &mut Tx| {
                 tx.create(task)?;
                 assert!(matches!(
                     raise_desired(tx, "gone", REMOVE, &StopReason::Scale)?,
-                    Edited::Gone
+                    EditOutcome::NotFound
                 ));
                 assert!(matches!(
                     raise_desired(tx, "task", RUNNING, &StopReason::Scale)?,
-                    Edited::Unchanged
+                    EditOutcome::Unchanged
                 ));
-                assert!(matches!(start_now(tx, "task")?, Edited::Unchanged));
+                assert!(matches!(start_now(tx, "task")?, EditOutcome::Unchanged));
                 let lower = edit(tx, "task", |task| {
                     task.desired_state = RUNNING;
                     true
                 })?;
-                assert!(matches!(lower, Edited::Refused));
+                assert!(matches!(lower, EditOutcome::WouldLowerState));
                 let lower = edit(tx, "task", |task| {
                     task.status.get_or_insert_default().state = READY;
                     true
                 })?;
-                assert!(matches!(lower, Edited::Refused));
+                assert!(matches!(lower, EditOutcome::WouldLowerState));
                 assert!(matches!(
                     raise_desired(tx, "task", REMOVE, &StopReason::Scale)?,
-                    Edited::Written
+                    EditOutcome::Written
                 ));
                 Ok(())
             })
             .await;
-        done.expect("transaction");
+        result.expect("transaction");
         let stored = store
             .view(|view| view.get::<Task>("task"))
             .expect("read")
             .expect("task");
-        assert_eq!((stored.desired_state, observed(&stored)), (REMOVE, RUNNING));
+        assert_eq!(
+            (stored.desired_state, observed_state(&stored)),
+            (REMOVE, RUNNING)
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Commits scheduling decisions, revalidating the task and the node in each transaction.
 //!
-//! The task may have been withdrawn or the node drained since the decision. A stale decision is
+//! The task may have been told to stop or the node drained since the decision. A stale decision is
 //! rejected and returned with the current task.
 
 use std::sync::Arc;
@@ -10,7 +10,9 @@ use prost_types::Timestamp;
 use super::requirements::Requirements;
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
 use crate::services::leader::reconcile::each_in_batches;
-use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, Edited, PENDING, SHUTDOWN};
+use crate::services::orchestrator::task::{
+    self, ASSIGNED, COMPLETE, EditOutcome, PENDING, SHUTDOWN,
+};
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -20,7 +22,7 @@ const CONFIRMED_MESSAGE: &str = "scheduler confirmed task can run on preassigned
 #[derive(Debug, Clone)]
 pub struct Decision {
     pub task_id: Arc<str>,
-    pub outcome: CommitOutcome,
+    pub kind: DecisionKind,
 }
 
 impl AsRef<str> for Decision {
@@ -30,15 +32,16 @@ impl AsRef<str> for Decision {
     }
 }
 
+/// The change that a decision makes to its task.
 #[derive(Debug, Clone)]
-pub enum CommitOutcome {
+pub enum DecisionKind {
     /// Assign the task to this node.
     Assign(Placement),
     /// Confirm the task's preassigned node.
     Confirm(Placement),
     /// Record why the task is pending. `node_id` is its preassigned node, if any.
     Explain { node_id: String, reason: String },
-    /// Shut down a task that was withdrawn before it was placed.
+    /// Shut down a task that was told to stop before it was placed.
     ShutDown,
 }
 
@@ -52,7 +55,7 @@ pub struct Placement {
 
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
-pub enum Written {
+pub enum CommitResult {
     /// The decision is stored.
     Done,
     /// The decision is stale. Holds the current task, if it still exists.
@@ -64,28 +67,28 @@ pub async fn write(
     store: Store,
     decisions: Vec<Decision>,
     now: Timestamp,
-) -> Result<Vec<(Arc<str>, Written)>, StoreError> {
+) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
     let what = "write a scheduling decision";
-    let done = each_in_batches(&store, decisions, what, move |tx, decision| {
+    let outcomes = each_in_batches(&store, decisions, what, move |tx, decision| {
         apply(tx, decision, now)
     })
     .await?;
-    let mut written = Vec::with_capacity(done.len());
-    for (decision, outcome) in done {
+    let mut results = Vec::with_capacity(outcomes.len());
+    for (decision, outcome) in outcomes {
         let id = decision.task_id;
         let outcome = match outcome {
             Some(outcome) => outcome,
-            None => Written::Rejected(store.view(|view| view.get::<Task>(&id))?),
+            None => CommitResult::Rejected(store.view(|view| view.get::<Task>(&id))?),
         };
-        written.push((id, outcome));
+        results.push((id, outcome));
     }
-    Ok(written)
+    Ok(results)
 }
 
-fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, StoreError> {
+fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {
     let id = &decision.task_id;
-    let edited = match &decision.outcome {
-        CommitOutcome::Assign(placement) => {
+    let edited = match &decision.kind {
+        DecisionKind::Assign(placement) => {
             if !is_still_valid(tx, placement)? {
                 return rejected(tx, id);
             }
@@ -97,7 +100,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
                 }
             })?
         }
-        CommitOutcome::Confirm(placement) => {
+        DecisionKind::Confirm(placement) => {
             if !is_still_valid(tx, placement)? {
                 return rejected(tx, id);
             }
@@ -108,11 +111,11 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
                 }
             })?
         }
-        CommitOutcome::Explain { node_id, reason } => {
+        DecisionKind::Explain { node_id, reason } => {
             edit_pending(tx, id, node_id, |task| explain(task, reason, now))?;
-            return Ok(Written::Done);
+            return Ok(CommitResult::Done);
         }
-        CommitOutcome::ShutDown => {
+        DecisionKind::ShutDown => {
             edit_pending(tx, id, "", |task| {
                 task.desired_state >= SHUTDOWN && {
                     let status = task.status.get_or_insert_default();
@@ -122,12 +125,14 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<Written, St
                     true
                 }
             })?;
-            return Ok(Written::Done);
+            return Ok(CommitResult::Done);
         }
     };
     match edited {
-        Edited::Written => Ok(Written::Done),
-        Edited::Unchanged | Edited::Gone | Edited::Refused => rejected(tx, id),
+        EditOutcome::Written => Ok(CommitResult::Done),
+        EditOutcome::Unchanged | EditOutcome::NotFound | EditOutcome::WouldLowerState => {
+            rejected(tx, id)
+        }
     }
 }
 
@@ -143,9 +148,9 @@ fn edit_pending(
     id: &str,
     node_id: &str,
     change: impl FnOnce(&mut Task) -> bool,
-) -> Result<Edited, StoreError> {
+) -> Result<EditOutcome, StoreError> {
     task::edit(tx, id, |task| {
-        task::observed(task) == PENDING && task.node_id == node_id && change(task)
+        task::observed_state(task) == PENDING && task.node_id == node_id && change(task)
     })
 }
 
@@ -171,6 +176,6 @@ fn explain(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     true
 }
 
-fn rejected(tx: &Tx, id: &str) -> Result<Written, StoreError> {
-    Ok(Written::Rejected(tx.get::<Task>(id)?))
+fn rejected(tx: &Tx, id: &str) -> Result<CommitResult, StoreError> {
+    Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }

@@ -51,7 +51,7 @@ impl Debounce {
     }
 
     /// Records a change.
-    pub fn changed(&mut self, now: Instant) {
+    pub fn record_change(&mut self, now: Instant) {
         self.burst = Some(match self.burst {
             None => (now, now + self.quiet),
             Some((first, _)) if now.duration_since(first) > self.burst_max => (first, now),
@@ -78,7 +78,7 @@ mod tests {
     fn single_change_waits_for_quiet_period() {
         let start = Instant::now();
         let mut debounce = Debounce::default();
-        debounce.changed(start);
+        debounce.record_change(start);
         assert_eq!(debounce.due(), Some(start + QUIET));
         debounce.clear();
         assert_eq!(debounce.due(), None);
@@ -95,7 +95,7 @@ mod tests {
                 fired = debounce.due();
                 break;
             }
-            debounce.changed(now);
+            debounce.record_change(now);
         }
         let waited = fired.expect("a pass during the burst") - start;
         assert!(waited > BURST_MAX, "{waited:?}");

@@ -26,7 +26,7 @@ pub type ServiceVersion = (Arc<str>, u64);
 #[derive(Debug, Default, Clone)]
 pub struct Failures {
     versions: HashMap<ServiceVersion, HashMap<Arc<str>, VecDeque<Instant>>>,
-    purged: Option<Instant>,
+    last_purge: Option<Instant>,
 }
 
 impl Failures {
@@ -66,11 +66,11 @@ impl Failures {
 
     /// Drops expired failures, at most once per [`WINDOW`].
     fn purge(&mut self, now: Instant) {
-        let purged = *self.purged.get_or_insert(now);
-        if now.duration_since(purged) < WINDOW {
+        let last_purge = *self.last_purge.get_or_insert(now);
+        if now.duration_since(last_purge) < WINDOW {
             return;
         }
-        self.purged = Some(now);
+        self.last_purge = Some(now);
         self.versions.retain(|_, nodes| {
             nodes.retain(|_, failures| {
                 drop_expired(failures, now);

@@ -43,7 +43,7 @@ use super::leader::reconcile::{Now, Reconciler, drive};
 use super::leader::{LeaderService, Ready, Term};
 use crate::api::types::{Node, Service, Task, TaskState};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
-use commit::{Decision, Written};
+use commit::{CommitResult, Decision};
 use debounce::Debounce;
 use state::State;
 
@@ -96,27 +96,27 @@ impl LeaderService for Scheduler {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let scheduling = Scheduling::sharing(self.shared_view());
-        scheduling.state.lock().debounce = Debounce::eager();
-        drive(term, ready, scheduling).boxed()
+        let scheduler = SchedulerLoop::with_view(self.shared_view());
+        scheduler.state.lock().debounce = Debounce::eager();
+        drive(term, ready, scheduler).boxed()
     }
 }
 
 /// The scheduler's reconciler.
 #[derive(Debug, Default)]
-pub struct Scheduling {
+pub struct SchedulerLoop {
     /// Not shared between terms: an old term's load may still be running beside its successor.
     state: Arc<Mutex<State>>,
     /// The time of the next pass if nothing changes.
-    more_at: Option<Instant>,
+    next_pass_at: Option<Instant>,
 }
 
-impl Scheduling {
+impl SchedulerLoop {
     /// Creates a reconciler whose model is visible through `view`.
-    pub(crate) fn sharing(view: SchedulerView) -> Scheduling {
-        let scheduling = Scheduling::default();
-        *view.0.lock() = Arc::downgrade(&scheduling.state);
-        scheduling
+    pub(crate) fn with_view(view: SchedulerView) -> SchedulerLoop {
+        let scheduler = SchedulerLoop::default();
+        *view.0.lock() = Arc::downgrade(&scheduler.state);
+        scheduler
     }
 }
 
@@ -126,9 +126,9 @@ pub struct Pass {
     now: Timestamp,
 }
 
-impl Reconciler for Scheduling {
+impl Reconciler for SchedulerLoop {
     type Work = Pass;
-    type Outcome = Vec<(Arc<str>, Written)>;
+    type Outcome = Vec<(Arc<str>, CommitResult)>;
 
     fn name(&self) -> &'static str {
         NAME
@@ -155,7 +155,7 @@ impl Reconciler for Scheduling {
             state.observe_node(node, false);
         })?;
         state.loaded = true;
-        self.more_at = Some(now.instant);
+        self.next_pass_at = Some(now.instant);
         Ok(())
     }
 
@@ -168,18 +168,18 @@ impl Reconciler for Scheduling {
 
     fn next_due(&self) -> Option<Instant> {
         let changes = self.state.lock().debounce.due();
-        changes.into_iter().chain(self.more_at).min()
+        changes.into_iter().chain(self.next_pass_at).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
         let mut state = self.state.lock();
         state.debounce.clear();
         debug_assert!(
-            state.is_balanced(),
+            state.usage_matches_recount(),
             "node usage differs from the sum of its tasks"
         );
-        let (decisions, more_at) = state.pass(now.instant);
-        self.more_at = more_at;
+        let (decisions, next_pass_at) = state.pass(now.instant);
+        self.next_pass_at = next_pass_at;
         (!decisions.is_empty()).then_some(Pass {
             decisions,
             now: now.wall,
@@ -189,14 +189,14 @@ impl Reconciler for Scheduling {
     fn perform(
         store: Store,
         work: Pass,
-    ) -> BoxFuture<'static, Result<Vec<(Arc<str>, Written)>, StoreError>> {
+    ) -> BoxFuture<'static, Result<Vec<(Arc<str>, CommitResult)>, StoreError>> {
         commit::write(store, work.decisions, work.now).boxed()
     }
 
-    fn settle(&mut self, written: Vec<(Arc<str>, Written)>, now: Now) {
+    fn settle(&mut self, results: Vec<(Arc<str>, CommitResult)>, now: Now) {
         let mut state = self.state.lock();
-        for (task_id, written) in written {
-            if let Written::Rejected(task) = written {
+        for (task_id, result) in results {
+            if let CommitResult::Rejected(task) = result {
                 state.reject(&task_id, task.as_deref(), now.instant);
             }
         }

@@ -10,7 +10,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::order::Order;
+use super::order::IdOrder;
 use crate::api::generic;
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
@@ -97,7 +97,7 @@ pub struct NodeInfo {
     generic_assigned: BTreeMap<Arc<str>, Vec<GenericResource>>,
     host_ports: BTreeMap<HostPort, u32>,
     /// Number of tasks that hold resources.
-    holding: u32,
+    tasks: u32,
     /// Number of those that are desired to run.
     active: u32,
 }
@@ -113,7 +113,7 @@ impl NodeInfo {
             generic_left: Vec::new(),
             generic_assigned: BTreeMap::new(),
             host_ports: BTreeMap::new(),
-            holding: 0,
+            tasks: 0,
             active: 0,
         }
     }
@@ -125,13 +125,15 @@ impl NodeInfo {
 
     /// Returns the unreserved CPU, which is negative if the node has shrunk below its reservations.
     pub fn nano_cpus_left(&self) -> i128 {
-        let described = self.described().map_or(0, |all| all.nano_cpus);
-        i128::from(described) - self.nano_cpus_reserved
+        let capacity = self.capacity().map_or(0, |resources| resources.nano_cpus);
+        i128::from(capacity) - self.nano_cpus_reserved
     }
 
     pub fn memory_bytes_left(&self) -> i128 {
-        let described = self.described().map_or(0, |all| all.memory_bytes);
-        i128::from(described) - self.memory_bytes_reserved
+        let capacity = self
+            .capacity()
+            .map_or(0, |resources| resources.memory_bytes);
+        i128::from(capacity) - self.memory_bytes_reserved
     }
 
     pub fn generic_left(&self) -> &[GenericResource] {
@@ -154,25 +156,25 @@ impl NodeInfo {
     /// Returns whether the node's usage equals the sum over these tasks.
     pub fn is_sum_of(&self, usages: &[&TaskUsage]) -> bool {
         let sum = |of: fn(&TaskUsage) -> i64| -> i128 {
-            usages.iter().map(|hold| i128::from(of(hold))).sum()
+            usages.iter().map(|usage| i128::from(of(usage))).sum()
         };
-        let active = usages.iter().filter(|hold| hold.active).count();
-        sum(|hold| hold.nano_cpus) == self.nano_cpus_reserved
-            && sum(|hold| hold.memory_bytes) == self.memory_bytes_reserved
-            && (usages.len(), active) == (self.holding as usize, self.active as usize)
+        let active = usages.iter().filter(|usage| usage.active).count();
+        sum(|usage| usage.nano_cpus) == self.nano_cpus_reserved
+            && sum(|usage| usage.memory_bytes) == self.memory_bytes_reserved
+            && (usages.len(), active) == (self.tasks as usize, self.active as usize)
     }
 
-    fn described(&self) -> Option<&Resources> {
+    fn capacity(&self) -> Option<&Resources> {
         self.node.as_ref()?.description.as_ref()?.resources.as_ref()
     }
 
-    fn described_generic(&self) -> &[GenericResource] {
-        self.described().map_or(&[], |all| &all.generic)
+    fn generic_capacity(&self) -> &[GenericResource] {
+        self.capacity().map_or(&[], |resources| &resources.generic)
     }
 
     /// Recomputes the unassigned generic resources.
     fn recount_generic(&mut self) {
-        let mut left = self.described_generic().to_vec();
+        let mut left = self.generic_capacity().to_vec();
         for assigned in self.generic_assigned.values() {
             generic::consume(&mut left, assigned);
         }
@@ -186,13 +188,13 @@ pub struct Nodes {
     infos: Vec<Option<NodeInfo>>,
     free: Vec<NodeIndex>,
     by_id: HashMap<Arc<str>, NodeIndex>,
-    order: Order,
+    order: IdOrder,
     /// Known nodes, best first.
     ranking: BTreeSet<Rank>,
     /// Non-zero active task counts by service and node.
     services: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
-    /// Nodes changed since the last [`Nodes::take_touched`].
-    touched: BTreeSet<NodeIndex>,
+    /// Nodes changed since the last [`Nodes::take_changed`].
+    changed_nodes: BTreeSet<NodeIndex>,
     /// Number of filter evaluations.
     evaluations: AtomicU64,
 }
@@ -200,16 +202,16 @@ pub struct Nodes {
 impl Nodes {
     /// Returns a copy for simulation that has the task counts of only one service.
     pub fn copy_for(&self, service: &str) -> Nodes {
-        let known = self.services.get_key_value(service);
-        let known = known.map(|(service, nodes)| (Arc::clone(service), nodes.clone()));
+        let counts = self.services.get_key_value(service);
+        let counts = counts.map(|(service, nodes)| (Arc::clone(service), nodes.clone()));
         Nodes {
             infos: self.infos.clone(),
             free: self.free.clone(),
             by_id: self.by_id.clone(),
             order: self.order.clone(),
             ranking: self.ranking.clone(),
-            services: known.into_iter().collect(),
-            touched: BTreeSet::new(),
+            services: counts.into_iter().collect(),
+            changed_nodes: BTreeSet::new(),
             evaluations: AtomicU64::new(0),
         }
     }
@@ -236,7 +238,7 @@ impl Nodes {
     }
 
     /// Returns a node and its usage, if the node object is known.
-    pub fn known(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
+    pub fn node_and_info(&self, index: NodeIndex) -> Option<(&Arc<Node>, &NodeInfo)> {
         let info = self.info(index)?;
         Some((info.node()?, info))
     }
@@ -257,7 +259,7 @@ impl Nodes {
     }
 
     /// Iterates over the nodes that rank after `rank`, best first.
-    pub fn ranked_behind<'a>(
+    pub fn ranked_after<'a>(
         &'a self,
         rank: Option<&Rank>,
     ) -> impl Iterator<Item = &'a Rank> + use<'a> {
@@ -266,7 +268,7 @@ impl Nodes {
     }
 
     /// Returns the number of active tasks of a service on a node.
-    pub fn of_service(&self, service: &str, index: NodeIndex) -> u32 {
+    pub fn service_tasks(&self, service: &str, index: NodeIndex) -> u32 {
         let nodes = self.services.get(service);
         nodes
             .and_then(|nodes| nodes.get(&index))
@@ -284,8 +286,8 @@ impl Nodes {
     }
 
     /// Returns the nodes that have changed since the last call.
-    pub fn take_touched(&mut self) -> BTreeSet<NodeIndex> {
-        std::mem::take(&mut self.touched)
+    pub fn take_changed(&mut self) -> BTreeSet<NodeIndex> {
+        std::mem::take(&mut self.changed_nodes)
     }
 
     /// Adds or updates a node.
@@ -352,14 +354,14 @@ impl Nodes {
         &mut self,
         index: NodeIndex,
         task_id: &Arc<str>,
-        hold: &TaskUsage,
+        usage: &TaskUsage,
         assigned: &[GenericResource],
     ) {
         self.unrank(index);
         if let Some(info) = self.info_mut(index) {
-            info.nano_cpus_reserved += i128::from(hold.nano_cpus);
-            info.memory_bytes_reserved += i128::from(hold.memory_bytes);
-            for port in &hold.host_ports {
+            info.nano_cpus_reserved += i128::from(usage.nano_cpus);
+            info.memory_bytes_reserved += i128::from(usage.memory_bytes);
+            for port in &usage.host_ports {
                 *info.host_ports.entry(*port).or_default() += 1;
             }
             if !assigned.is_empty() {
@@ -367,21 +369,21 @@ impl Nodes {
                 info.generic_assigned
                     .insert(Arc::clone(task_id), assigned.to_vec());
             }
-            info.holding += 1;
+            info.tasks += 1;
         }
-        if hold.active {
-            self.count_active(index, &hold.service, true);
+        if usage.active {
+            self.adjust_active_count(index, &usage.service, true);
         }
         self.rank(index);
     }
 
     /// Reverses [`Nodes::add`].
-    pub fn remove(&mut self, index: NodeIndex, task_id: &str, hold: &TaskUsage) {
+    pub fn remove(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
         self.unrank(index);
         if let Some(info) = self.info_mut(index) {
-            info.nano_cpus_reserved -= i128::from(hold.nano_cpus);
-            info.memory_bytes_reserved -= i128::from(hold.memory_bytes);
-            for port in &hold.host_ports {
+            info.nano_cpus_reserved -= i128::from(usage.nano_cpus);
+            info.memory_bytes_reserved -= i128::from(usage.memory_bytes);
+            for port in &usage.host_ports {
                 if let Some(users) = info.host_ports.get_mut(port) {
                     *users -= 1;
                     if *users == 0 {
@@ -393,10 +395,10 @@ impl Nodes {
                 // Recompute instead of adding back: the node may have shrunk.
                 info.recount_generic();
             }
-            info.holding = info.holding.saturating_sub(1);
+            info.tasks = info.tasks.saturating_sub(1);
         }
-        if hold.active {
-            self.count_active(index, &hold.service, false);
+        if usage.active {
+            self.adjust_active_count(index, &usage.service, false);
         }
         self.rank(index);
         self.release_if_empty(index);
@@ -406,16 +408,16 @@ impl Nodes {
     pub fn set_active(
         &mut self,
         index: NodeIndex,
-        hold: &mut TaskUsage,
+        usage: &mut TaskUsage,
         desired_state: i32,
     ) -> bool {
         let active = desired_state <= COMPLETE;
-        if active == hold.active {
+        if active == usage.active {
             return false;
         }
-        hold.active = active;
+        usage.active = active;
         self.unrank(index);
-        self.count_active(index, &hold.service, active);
+        self.adjust_active_count(index, &usage.service, active);
         self.rank(index);
         !active
     }
@@ -436,11 +438,11 @@ impl Nodes {
     }
 
     fn info_mut(&mut self, index: NodeIndex) -> Option<&mut NodeInfo> {
-        self.touched.insert(index);
+        self.changed_nodes.insert(index);
         self.infos.get_mut(index.position())?.as_mut()
     }
 
-    fn count_active(&mut self, index: NodeIndex, service: &Arc<str>, increment: bool) {
+    fn adjust_active_count(&mut self, index: NodeIndex, service: &Arc<str>, increment: bool) {
         let Some(info) = self.info_mut(index) else {
             return;
         };
@@ -479,12 +481,12 @@ impl Nodes {
     }
 
     fn rank_of(&self, index: NodeIndex) -> Option<Rank> {
-        let (_, info) = self.known(index)?;
+        let (_, info) = self.node_and_info(index)?;
         Some((info.active, info.order, index))
     }
 
     fn release_if_empty(&mut self, index: NodeIndex) {
-        let unused = |info: &NodeInfo| info.node.is_none() && info.holding == 0;
+        let unused = |info: &NodeInfo| info.node.is_none() && info.tasks == 0;
         if let Some(info) = self.info(index).filter(|info| unused(info)) {
             let id = Arc::clone(&info.id);
             self.by_id.remove(&id);
@@ -512,7 +514,7 @@ impl Nodes {
                     info.nano_cpus_left(),
                     info.memory_bytes_left(),
                     info.host_ports,
-                    info.holding,
+                    info.tasks,
                     info.active,
                 )
             })
@@ -524,7 +526,7 @@ impl Nodes {
             }
         }
         let ranks = self.ranking.iter().filter_map(|(active, _, index)| {
-            let (_, info) = self.known(*index)?;
+            let (_, info) = self.node_and_info(*index)?;
             Some(format!("rank {active} {}", info.id))
         });
         lines.extend(ranks);

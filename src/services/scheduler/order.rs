@@ -12,11 +12,11 @@ const STEP: u64 = 1 << 32;
 
 /// An order-preserving map from IDs to integers.
 #[derive(Debug, Default, Clone)]
-pub struct Order {
+pub struct IdOrder {
     numbers: BTreeMap<Arc<str>, u64>,
 }
 
-impl Order {
+impl IdOrder {
     /// Numbers a new ID. Returns `None` if there is no gap left, which requires a renumbering.
     pub fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
         let mut below = self.numbers.range::<str, _>((Unbounded, Excluded(&**id)));
@@ -53,7 +53,7 @@ mod tests {
     proptest! {
         #[test]
         fn numbers_follow_the_ids(ids in proptest::collection::vec("[a-c]{1,70}", 1..200)) {
-            let mut order = Order::default();
+            let mut order = IdOrder::default();
             for id in ids {
                 let id: Arc<str> = id.into();
                 if order.numbers.contains_key(&id) {
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn exhausted_gap_requires_renumbering() {
-        let mut order = Order::default();
+        let mut order = IdOrder::default();
         let (first, last) = ("a".into(), "b".into());
         assert!(order.insert(&first).is_some());
         assert!(order.insert(&last).is_some());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::commit::{CommitOutcome, Decision, Placement};
+use super::commit::{Decision, DecisionKind, Placement};
 use super::nodes::NodeIndex;
 use super::placement::{Candidates, Ranking};
 use super::queue::{Blocked, Group};
@@ -26,34 +26,34 @@ struct Budget {
     placements: usize,
     explanations: usize,
     /// The time of the next pass, if work remains.
-    more_at: Option<Instant>,
+    next_pass_at: Option<Instant>,
 }
 
 impl Budget {
-    fn more_at(&mut self, at: Instant) {
-        self.more_at = Some(self.more_at.map_or(at, |earlier| earlier.min(at)));
+    fn request_pass_at(&mut self, at: Instant) {
+        self.next_pass_at = Some(self.next_pass_at.map_or(at, |earlier| earlier.min(at)));
     }
 }
 
 impl State {
     /// Runs a pass. Returns its decisions and, if work remains, the time of the next pass.
     pub fn pass(&mut self, now: Instant) -> (Vec<Decision>, Option<Instant>) {
-        let touched = self.nodes.take_touched();
+        let changed_nodes = self.nodes.take_changed();
         let mut decisions = Vec::new();
         let mut budget = Budget {
             placements: PLACEMENTS_MAX.max(self.nodes.slots()),
             explanations: EXPLANATIONS_MAX,
-            more_at: None,
+            next_pass_at: None,
         };
         self.shut_down_outdated(&mut decisions);
         self.confirm(now, &mut budget, &mut decisions);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
-                self.schedule_group(&mut group, &touched, now, &mut budget, &mut decisions);
+                self.schedule_group(&mut group, &changed_nodes, now, &mut budget, &mut decisions);
                 self.queue.put_back(id, group);
             }
         }
-        (decisions, budget.more_at)
+        (decisions, budget.next_pass_at)
     }
 
     /// Shuts down withdrawn, unplaced tasks of old spec versions, which would stay pending forever.
@@ -68,7 +68,7 @@ impl State {
             self.forget(&task_id);
             decisions.push(Decision {
                 task_id,
-                outcome: CommitOutcome::ShutDown,
+                kind: DecisionKind::ShutDown,
             });
         }
     }
@@ -78,7 +78,7 @@ impl State {
         while let Some(task_id) = self.unconfirmed.due.pop_first() {
             if budget.placements == 0 {
                 self.unconfirmed.due.insert(task_id);
-                budget.more_at(now);
+                budget.request_pass_at(now);
                 return;
             }
             budget.placements -= 1;
@@ -87,31 +87,32 @@ impl State {
     }
 
     fn confirm_one(&mut self, task_id: Arc<str>) -> Option<Decision> {
-        let waiting = self.unconfirmed.get_mut(&task_id)?;
-        let index = self.nodes.find(&waiting.node_id)?;
-        let requirements = &waiting.requirements;
-        let (info, rejected) = requirements.run_filters(&self.nodes, index, &waiting.service)?;
+        let preassigned = self.unconfirmed.get_mut(&task_id)?;
+        let index = self.nodes.find(&preassigned.node_id)?;
+        let requirements = &preassigned.requirements;
+        let (info, rejected) =
+            requirements.run_filters(&self.nodes, index, &preassigned.service)?;
         if let Some(filter) = rejected {
-            if waiting.reported.replace(filter) == Some(filter) {
+            if preassigned.reported.replace(filter) == Some(filter) {
                 return None;
             }
-            let node_id = waiting.node_id.clone();
+            let node_id = preassigned.node_id.clone();
             let reason = FilterCounts::from(filter).to_string();
             return Some(Decision {
                 task_id,
-                outcome: CommitOutcome::Explain { node_id, reason },
+                kind: DecisionKind::Explain { node_id, reason },
             });
         }
-        let hold = requirements.usage(Arc::clone(&waiting.service), waiting.desired_state);
+        let usage = requirements.usage(Arc::clone(&preassigned.service), preassigned.desired_state);
         let placement = Placement {
             node_id: Arc::clone(&info.id),
             requirements: Arc::clone(requirements),
             generic: self.nodes.claim(index, &requirements.generic)?,
         };
-        self.decide(&task_id, index, hold, &placement.generic);
+        self.place_tentatively(&task_id, index, usage, &placement.generic);
         Some(Decision {
             task_id,
-            outcome: CommitOutcome::Confirm(placement),
+            kind: DecisionKind::Confirm(placement),
         })
     }
 
@@ -119,13 +120,13 @@ impl State {
     fn schedule_group(
         &mut self,
         group: &mut Group,
-        touched: &BTreeSet<NodeIndex>,
+        changed_nodes: &BTreeSet<NodeIndex>,
         now: Instant,
         budget: &mut Budget,
         decisions: &mut Vec<Decision>,
     ) {
         let still_blocked = group.blocked.as_mut().is_some_and(|blocked| {
-            blocked.still_blocked(&self.nodes, touched, &group.key, &group.requirements)
+            blocked.still_blocked(&self.nodes, changed_nodes, &group.key, &group.requirements)
         });
         if !still_blocked {
             group.blocked = None;
@@ -143,8 +144,8 @@ impl State {
         }
         let explanations = group.explain(now, budget.explanations);
         budget.explanations -= explanations.tasks.len();
-        if let Some(more_at) = explanations.more_at {
-            budget.more_at(more_at);
+        if let Some(next_pass_at) = explanations.next_pass_at {
+            budget.request_pass_at(next_pass_at);
         }
         decisions.extend(
             explanations
@@ -152,7 +153,7 @@ impl State {
                 .into_iter()
                 .map(|(task_id, reason)| Decision {
                     task_id,
-                    outcome: CommitOutcome::Explain {
+                    kind: DecisionKind::Explain {
                         node_id: String::new(),
                         reason,
                     },
@@ -171,7 +172,7 @@ impl State {
         let mut reasons: Vec<Option<Filter>> = vec![None; self.nodes.slots()];
         while !group.tasks.is_empty() {
             if budget.placements == 0 {
-                budget.more_at(now);
+                budget.request_pass_at(now);
                 return;
             }
             let found = self.best_node(&mut candidates, group, &mut reasons);
@@ -183,12 +184,12 @@ impl State {
                 return;
             };
             budget.placements -= 1;
-            let hold = group.requirements.usage(Arc::clone(&group.key.0), RUNNING);
-            self.decide(&task_id, index, hold, &placement.generic);
-            candidates.placed(&self.nodes, index);
+            let usage = group.requirements.usage(Arc::clone(&group.key.0), RUNNING);
+            self.place_tentatively(&task_id, index, usage, &placement.generic);
+            candidates.requeue(&self.nodes, index);
             decisions.push(Decision {
                 task_id,
-                outcome: CommitOutcome::Assign(placement),
+                kind: DecisionKind::Assign(placement),
             });
         }
     }
@@ -205,7 +206,7 @@ impl State {
         let faulty = self.failures.faulty(&version, now).into_iter();
         let faulty = faulty.filter_map(|(node_id, count)| {
             let index = self.nodes.find(&node_id)?;
-            self.nodes.known(index).map(|_| (index, count))
+            self.nodes.node_and_info(index).map(|_| (index, count))
         });
         Ranking {
             service: Arc::clone(service),

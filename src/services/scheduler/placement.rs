@@ -19,10 +19,10 @@ use super::requirements::SpreadLabel;
 
 /// A node's sort key for one service. Lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    /// 0 below the threshold.
+struct SortKey {
+    /// Recent failures of the service on the node, or 0 if they are below the threshold.
     failures: usize,
-    of_service: u32,
+    service_tasks: u32,
     active: u32,
     /// Sorts like the node ID.
     order: u64,
@@ -38,11 +38,11 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<Key> {
-        let (_, info) = nodes.known(index)?;
-        Some(Key {
+    fn key(&self, nodes: &Nodes, index: NodeIndex) -> Option<SortKey> {
+        let (_, info) = nodes.node_and_info(index)?;
+        Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
-            of_service: nodes.of_service(&self.service, index),
+            service_tasks: nodes.service_tasks(&self.service, index),
             active: info.active(),
             order: info.order(),
             index,
@@ -54,41 +54,41 @@ impl Ranking {
 /// behind its peers, so only the exceptions go into a heap.
 #[derive(Debug, Default)]
 struct NodeQueue {
-    in_order: VecDeque<Key>,
-    others: BinaryHeap<Reverse<Key>>,
+    in_order: VecDeque<SortKey>,
+    out_of_order: BinaryHeap<Reverse<SortKey>>,
 }
 
 impl NodeQueue {
-    fn push(&mut self, key: Key) {
+    fn push(&mut self, key: SortKey) {
         match self.in_order.back() {
-            Some(last) if *last > key => self.others.push(Reverse(key)),
+            Some(last) if *last > key => self.out_of_order.push(Reverse(key)),
             _ => self.in_order.push_back(key),
         }
     }
 
-    fn pop(&mut self) -> Option<Key> {
-        let other = self.others.peek().map(|Reverse(key)| *key);
+    fn pop(&mut self) -> Option<SortKey> {
+        let other = self.out_of_order.peek().map(|Reverse(key)| *key);
         match (self.in_order.front(), other) {
             (Some(first), Some(other)) if other > *first => self.in_order.pop_front(),
-            (_, Some(_)) => self.others.pop().map(|Reverse(key)| key),
+            (_, Some(_)) => self.out_of_order.pop().map(|Reverse(key)| key),
             (_, None) => self.in_order.pop_front(),
         }
     }
 }
 
-impl FromIterator<Key> for NodeQueue {
-    fn from_iter<I: IntoIterator<Item = Key>>(keys: I) -> NodeQueue {
-        let mut keys: Vec<Key> = keys.into_iter().collect();
+impl FromIterator<SortKey> for NodeQueue {
+    fn from_iter<I: IntoIterator<Item = SortKey>>(keys: I) -> NodeQueue {
+        let mut keys: Vec<SortKey> = keys.into_iter().collect();
         keys.sort_unstable();
         NodeQueue {
             in_order: keys.into(),
-            others: BinaryHeap::new(),
+            out_of_order: BinaryHeap::new(),
         }
     }
 }
 
 /// An iterator over candidate nodes, best first. A node is yielded again only after
-/// [`Candidates::placed`].
+/// [`Candidates::requeue`].
 #[derive(Debug)]
 pub enum Candidates {
     Flat(Flat),
@@ -113,10 +113,10 @@ impl Candidates {
     }
 
     /// Requeues the last candidate after a task has been added to it.
-    pub fn placed(&mut self, nodes: &Nodes, index: NodeIndex) {
+    pub fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
         match self {
-            Candidates::Flat(flat) => flat.placed(nodes, index),
-            Candidates::Tree(tree) => tree.placed(nodes, index),
+            Candidates::Flat(flat) => flat.requeue(nodes, index),
+            Candidates::Tree(tree) => tree.requeue(nodes, index),
         }
     }
 }
@@ -158,14 +158,13 @@ impl Flat {
 
     fn next_without_service(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         let ranking = &self.ranking;
-        let mut rest = nodes.ranked_behind(self.cursor.as_ref());
+        let mut rest = nodes.ranked_after(self.cursor.as_ref());
         let found = rest.find(|(_, _, index)| {
-            !ranking.faulty.contains_key(index) && nodes.of_service(&ranking.service, *index) == 0
+            !ranking.faulty.contains_key(index)
+                && nodes.service_tasks(&ranking.service, *index) == 0
         });
-        let found = *found?;
-        let index = found.2;
-        self.cursor = Some(found);
-        Some(index)
+        self.cursor = Some(*found?);
+        self.cursor.map(|(_, _, index)| index)
     }
 
     fn collect_rest(&mut self, nodes: &Nodes) {
@@ -179,7 +178,7 @@ impl Flat {
         self.faulty = keys.collect();
     }
 
-    fn placed(&mut self, nodes: &Nodes, index: NodeIndex) {
+    fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
         let Some(with_service) = &mut self.with_service else {
             return;
         };
@@ -208,7 +207,7 @@ struct Vertex {
     /// The label value of this branch.
     label: String,
     /// Active tasks of the service on all nodes below, whether or not they can take another.
-    of_service: u64,
+    service_tasks: u64,
     /// Children that may accept a task, as (tasks of the service, label value, vertex).
     open: BTreeSet<(u64, String, usize)>,
     /// The nodes of a leaf.
@@ -226,7 +225,7 @@ impl Tree {
         };
         let mut children: BTreeMap<(usize, &str), usize> = BTreeMap::new();
         for (_, _, index) in nodes.ranking() {
-            let Some((node, _)) = nodes.known(*index) else {
+            let Some((node, _)) = nodes.node_and_info(*index) else {
                 continue;
             };
             let mut vertex = ROOT;
@@ -257,12 +256,12 @@ impl Tree {
         let Some(key) = self.ranking.key(nodes, index) else {
             return;
         };
-        let count = u64::from(key.of_service);
+        let count = u64::from(key.service_tasks);
         self.vertices[leaf].queue.push(key);
         self.leaf_of.insert(index, leaf);
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
-            self.vertices[at].of_service += count;
+            self.vertices[at].service_tasks += count;
             vertex = self.vertices[at].parent;
         }
     }
@@ -283,7 +282,7 @@ impl Tree {
         }
     }
 
-    fn placed(&mut self, nodes: &Nodes, index: NodeIndex) {
+    fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
         let Some(leaf) = self.leaf_of.get(&index).copied() else {
             return;
         };
@@ -293,7 +292,7 @@ impl Tree {
         let mut vertex = Some(leaf);
         while let Some(at) = vertex {
             self.close(at);
-            self.vertices[at].of_service += 1;
+            self.vertices[at].service_tasks += 1;
             self.open(at);
             vertex = self.vertices[at].parent;
         }
@@ -312,13 +311,14 @@ impl Tree {
         }
     }
 
+    /// Returns the parent of a branch and the branch's entry in the parent's `open` set.
     fn entry(&self, vertex: usize) -> Option<(usize, (u64, String, usize))> {
         let Vertex {
             parent,
             label,
-            of_service,
+            service_tasks,
             ..
         } = &self.vertices[vertex];
-        Some(((*parent)?, (*of_service, label.clone(), vertex)))
+        Some(((*parent)?, (*service_tasks, label.clone(), vertex)))
     }
 }

@@ -38,16 +38,16 @@ pub struct Group {
     pub requirements: Arc<Requirements>,
     pub tasks: BTreeMap<Arrival, Arc<str>>,
     pub blocked: Option<Blocked>,
-    reported: Reported,
+    explanation: WrittenExplanation,
 }
 
 /// The explanation last written to a blocked group's tasks.
 #[derive(Debug, Default)]
-struct Reported {
+struct WrittenExplanation {
     /// Empty if the tasks have different explanations.
     text: String,
-    /// Tasks that still need it.
-    missing: BTreeSet<Arrival>,
+    /// Tasks to which `text` has not been written yet.
+    unwritten: BTreeSet<Arrival>,
     /// The earliest time at which it may be rewritten.
     next_rewrite: Option<Instant>,
 }
@@ -81,7 +81,7 @@ impl Blocked {
     pub(crate) fn still_blocked(
         &mut self,
         nodes: &Nodes,
-        touched: &BTreeSet<NodeIndex>,
+        changed_nodes: &BTreeSet<NodeIndex>,
         key: &GroupKey,
         requirements: &Requirements,
     ) -> bool {
@@ -89,7 +89,7 @@ impl Blocked {
             return false;
         };
         reasons.resize(nodes.slots(), None);
-        for index in touched {
+        for index in changed_nodes {
             let reason = match requirements.run_filters(nodes, *index, &key.0) {
                 Some((_, None)) => return false,
                 Some((_, rejected)) => rejected,
@@ -111,7 +111,7 @@ impl Blocked {
 #[derive(Debug, Default)]
 pub struct Explanations {
     pub tasks: Vec<(Arc<str>, String)>,
-    pub more_at: Option<Instant>,
+    pub next_pass_at: Option<Instant>,
 }
 
 impl Group {
@@ -126,34 +126,34 @@ impl Group {
             none if none.is_empty() => "no suitable node".to_owned(),
             reasons => format!("no suitable node ({reasons})"),
         };
-        if text != self.reported.text {
-            match self.reported.next_rewrite {
+        if text != self.explanation.text {
+            match self.explanation.next_rewrite {
                 Some(next_rewrite) if now < next_rewrite => {
-                    explanations.more_at = Some(next_rewrite)
+                    explanations.next_pass_at = Some(next_rewrite)
                 }
                 _ => {
                     let tasks = u32::try_from(self.tasks.len()).unwrap_or(u32::MAX);
                     let interval =
                         REWRITE_INTERVAL_MIN + REWRITE_INTERVAL_PER_TASK.saturating_mul(tasks);
-                    self.reported.text.clone_from(&text);
-                    self.reported.missing = self.tasks.keys().copied().collect();
-                    self.reported.next_rewrite = Some(now + interval);
+                    self.explanation.text.clone_from(&text);
+                    self.explanation.unwritten = self.tasks.keys().copied().collect();
+                    self.explanation.next_rewrite = Some(now + interval);
                 }
             }
         }
         while explanations.tasks.len() < limit
-            && let Some(arrival) = self.reported.missing.pop_first()
+            && let Some(arrival) = self.explanation.unwritten.pop_first()
         {
             if let Some(task_id) = self.tasks.get(&arrival) {
                 explanations.tasks.push((Arc::clone(task_id), text.clone()));
             }
         }
-        if !explanations.tasks.is_empty() && text != self.reported.text {
+        if !explanations.tasks.is_empty() && text != self.explanation.text {
             // The tasks now disagree, so force a rewrite even if the reason reverts.
-            self.reported.text.clear();
+            self.explanation.text.clear();
         }
-        if !self.reported.missing.is_empty() {
-            explanations.more_at = Some(now);
+        if !self.explanation.unwritten.is_empty() {
+            explanations.next_pass_at = Some(now);
         }
         explanations
     }
@@ -194,7 +194,7 @@ impl Queue {
         self.next_arrival += 1;
         if let Some(group) = self.groups.get_mut(&id) {
             group.tasks.insert(arrival, Arc::clone(task_id));
-            group.reported.missing.insert(arrival);
+            group.explanation.unwritten.insert(arrival);
         }
         (id, arrival)
     }
@@ -205,7 +205,7 @@ impl Queue {
             return;
         };
         group.tasks.remove(&arrival);
-        group.reported.missing.remove(&arrival);
+        group.explanation.unwritten.remove(&arrival);
         if group.tasks.is_empty() {
             self.take(id);
         }
@@ -257,7 +257,7 @@ impl Queue {
             requirements: Arc::new(requirements),
             tasks: BTreeMap::new(),
             blocked: None,
-            reported: Reported::default(),
+            explanation: WrittenExplanation::default(),
         };
         self.by_key.entry(key.clone()).or_default().push(id);
         self.groups.insert(id, group);

@@ -40,10 +40,10 @@ type SpreadScore = (Vec<u64>, u32, u32);
 impl SchedulerView {
     /// Plans up to `moves_max` moves, service by service. Returns `None` if no model is loaded.
     pub fn rebalance(&self, services: Vec<Movable>, moves_max: usize) -> Option<Vec<Move>> {
-        let known = self.state();
-        let known = known.lock();
-        let mut state = known.loaded.then(|| known.copy())?;
-        drop(known);
+        let live = self.state();
+        let live = live.lock();
+        let mut state = live.loaded.then(|| live.copy())?;
+        drop(live);
         let now = Instant::now();
         let mut moves = Vec::new();
         for mut service in services {
@@ -60,36 +60,36 @@ impl SchedulerView {
 impl State {
     fn next_move(&mut self, service: &mut Movable, now: Instant) -> Option<Move> {
         let example = Arc::clone(&service.example);
-        let id: Arc<str> = example.service_id.as_str().into();
+        let service_id: Arc<str> = example.service_id.as_str().into();
         let requirements = Requirements::of(&example);
-        let from = self.most_loaded(service, &id, &requirements.spread)?;
+        let from = self.most_loaded(service, &service_id, &requirements.spread)?;
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
         let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
-        let hold = TaskUsage::of(Arc::clone(&id), &example);
-        self.nodes.remove(from, &task_id, &hold);
+        let usage = TaskUsage::of(Arc::clone(&service_id), &example);
+        self.nodes.remove(from, &task_id, &usage);
 
         let version = example.spec_version.map_or(0, |version| version.index);
-        let ranking = self.ranking(&id, version, now);
+        let ranking = self.ranking(&service_id, version, now);
         let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
         let mut found = None;
         while let Some(index) = candidates.next(&self.nodes) {
-            let result = requirements.run_filters(&self.nodes, index, &id);
+            let result = requirements.run_filters(&self.nodes, index, &service_id);
             let fits = result.is_some_and(|(_, rejected)| rejected.is_none());
             if fits && let Some(generic) = self.nodes.claim(index, &requirements.generic) {
                 found = Some((index, generic));
                 break;
             }
         }
-        let branches = Branches::count(&self.nodes, &id, &requirements.spread);
-        let score = |index| branches.score(&self.nodes, &id, &requirements.spread, index);
+        let branches = BranchCounts::count(&self.nodes, &service_id, &requirements.spread);
+        let score = |index| branches.score(&self.nodes, &service_id, &requirements.spread, index);
         let better = found.filter(|(to, _)| *to != from && score(*to) < score(from));
         let Some((to, generic)) = better else {
             let generic = self.nodes.claim(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
-            self.nodes.add(from, &task_id, &hold, &generic);
+            self.nodes.add(from, &task_id, &usage, &generic);
             return None;
         };
-        self.nodes.add(to, &task_id, &hold, &generic);
+        self.nodes.add(to, &task_id, &usage, &generic);
         Some(Move {
             task_id,
             from: from_id,
@@ -101,35 +101,40 @@ impl State {
     fn most_loaded(
         &self,
         service: &Movable,
-        id: &str,
+        service_id: &str,
         spread: &[SpreadLabel],
     ) -> Option<NodeIndex> {
-        let branches = Branches::count(&self.nodes, id, spread);
+        let branches = BranchCounts::count(&self.nodes, service_id, spread);
         let nodes = service.tasks.iter().filter_map(|(node_id, tasks)| {
             let index = self.nodes.find(node_id)?;
-            self.nodes.known(index)?;
+            self.nodes.node_and_info(index)?;
             let may_move = !tasks.is_empty();
-            may_move.then(|| (branches.score(&self.nodes, id, spread, index), index))
+            may_move.then(|| {
+                (
+                    branches.score(&self.nodes, service_id, spread, index),
+                    index,
+                )
+            })
         });
         nodes.max().map(|(_, index)| index)
     }
 }
 
 /// Task counts of a service by branch, keyed by the path of label values.
-struct Branches(BTreeMap<Vec<String>, u64>);
+struct BranchCounts(BTreeMap<Vec<String>, u64>);
 
-impl Branches {
-    fn count(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> Branches {
+impl BranchCounts {
+    fn count(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> BranchCounts {
         let mut counts = BTreeMap::new();
         if !spread.is_empty() {
             for index in nodes.with_service(service) {
                 for branch in branches_of(nodes, spread, index) {
-                    let count = u64::from(nodes.of_service(service, index));
+                    let count = u64::from(nodes.service_tasks(service, index));
                     *counts.entry(branch).or_default() += count;
                 }
             }
         }
-        Branches(counts)
+        BranchCounts(counts)
     }
 
     fn score(
@@ -142,13 +147,17 @@ impl Branches {
         let branches = branches_of(nodes, spread, index).into_iter();
         let counts = branches.map(|branch| self.0.get(&branch).copied().unwrap_or(0));
         let active = nodes.info(index).map_or(0, |info| info.active());
-        (counts.collect(), nodes.of_service(service, index), active)
+        (
+            counts.collect(),
+            nodes.service_tasks(service, index),
+            active,
+        )
     }
 }
 
 /// Returns the branches that contain a node, outermost first.
 fn branches_of(nodes: &Nodes, spread: &[SpreadLabel], index: NodeIndex) -> Vec<Vec<String>> {
-    let Some((node, _)) = nodes.known(index) else {
+    let Some((node, _)) = nodes.node_and_info(index) else {
         return Vec::new();
     };
     let values = spread.iter().map(|label| label.value(node).to_owned());

@@ -1,8 +1,9 @@
 //! The scheduler's model of tasks and nodes.
 //!
 //! Every task from `PENDING` to `RUNNING` is queued, awaiting confirmation on its preassigned node,
-//! withdrawn, or holding resources. A decision counts against its node immediately and is tentative
-//! until its own event arrives. Until then, older events for that task are ignored.
+//! withdrawn (told to stop while still pending), or holding resources. A decision counts against
+//! its node immediately and is tentative until its own event arrives. Until then, older events for
+//! that task are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, PENDING, REJECTED, RUNNING};
 use crate::storage::{Action, AnyObject, Change};
 
-/// Maximum number of tasks that [`State::is_balanced`] recounts.
+/// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
 const RECOUNT_MAX: usize = 1000;
 
 /// The scheduler's model.
@@ -54,7 +55,7 @@ enum Stage {
     Withdrawn(Arc<str>),
     Holding {
         index: NodeIndex,
-        hold: TaskUsage,
+        usage: TaskUsage,
         /// Placed by a decision whose event has not arrived yet.
         tentative: bool,
     },
@@ -86,7 +87,7 @@ impl Unconfirmed {
     }
 
     /// Schedules the tasks of a changed node for reevaluation. Returns whether there are any.
-    pub(crate) fn touch(&mut self, node_id: &str) -> bool {
+    pub(crate) fn recheck_node(&mut self, node_id: &str) -> bool {
         let Some(on_node) = self.by_node.get(node_id) else {
             return false;
         };
@@ -146,15 +147,15 @@ impl State {
     /// Applies one store change.
     pub fn observe(&mut self, change: &Change, now: Instant) {
         let removed = change.action == Action::Remove;
-        let dirty = match &change.object {
+        let needs_pass = match &change.object {
             AnyObject::Task(task) if removed => self.forget(&task.id),
             AnyObject::Task(task) => self.observe_task(task, now),
             AnyObject::Node(node) => self.observe_node(node, removed),
             AnyObject::Service(service) => self.observe_service(service, removed),
             _ => false,
         };
-        if dirty {
-            self.debounce.changed(now);
+        if needs_pass {
+            self.debounce.record_change(now);
         }
     }
 
@@ -166,7 +167,7 @@ impl State {
             return !self.queue.is_empty();
         }
         self.nodes.set_node(node);
-        self.unconfirmed.touch(&node.id) || !self.queue.is_empty()
+        self.unconfirmed.recheck_node(&node.id) || !self.queue.is_empty()
     }
 
     /// Applies a service change. Returns whether a pass is needed.
@@ -185,7 +186,7 @@ impl State {
 
     /// Applies a task creation or update. Returns whether a pass is needed.
     pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
-        let state = task::observed(task);
+        let state = task::observed_state(task);
         if state < PENDING {
             return false;
         }
@@ -198,7 +199,7 @@ impl State {
         if self.is_tentative(&task.id) && (state == PENDING || task.node_id.is_empty()) {
             return false;
         }
-        let id = self.shared_id(&task.id);
+        let id = self.intern_task_id(&task.id);
         if state == PENDING && task.desired_state > COMPLETE {
             return self.withdraw(&id, task);
         }
@@ -238,24 +239,24 @@ impl State {
                 }
                 false
             }
-            Stage::Holding { index, hold, .. } => {
+            Stage::Holding { index, usage, .. } => {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
-                self.nodes.remove(index, task_id, &hold);
-                let waiting = node.is_some_and(|node| self.unconfirmed.touch(&node));
+                self.nodes.remove(index, task_id, &usage);
+                let waiting = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
                 waiting || !self.queue.is_empty()
             }
         }
     }
 
     /// Checks node usage against a recount, for assertions. Skipped if there are many tasks.
-    pub(crate) fn is_balanced(&self) -> bool {
+    pub(crate) fn usage_matches_recount(&self) -> bool {
         if self.tasks.len() > RECOUNT_MAX {
             return true;
         }
         let mut on_nodes: BTreeMap<NodeIndex, Vec<&TaskUsage>> = BTreeMap::new();
         for tracked in self.tasks.values() {
-            if let Stage::Holding { index, hold, .. } = &tracked.stage {
-                on_nodes.entry(*index).or_default().push(hold);
+            if let Stage::Holding { index, usage, .. } = &tracked.stage {
+                on_nodes.entry(*index).or_default().push(usage);
             }
         }
         on_nodes.iter().all(|(index, usages)| {
@@ -265,17 +266,17 @@ impl State {
     }
 
     /// Tentatively places a task on a node.
-    pub(crate) fn decide(
+    pub(crate) fn place_tentatively(
         &mut self,
         task_id: &Arc<str>,
         index: NodeIndex,
-        hold: TaskUsage,
+        usage: TaskUsage,
         generic: &[GenericResource],
     ) {
-        self.nodes.add(index, task_id, &hold, generic);
+        self.nodes.add(index, task_id, &usage, generic);
         let stage = Stage::Holding {
             index,
-            hold,
+            usage,
             tentative: true,
         };
         let preassigned = self
@@ -296,7 +297,7 @@ impl State {
         if let Some(task) = task {
             self.observe_task(task, now);
         }
-        self.debounce.changed(now);
+        self.debounce.record_change(now);
     }
 
     /// Forgets a task of a removed service, after it was taken from its group.
@@ -379,7 +380,7 @@ impl State {
             stage:
                 Stage::Holding {
                     index,
-                    hold,
+                    usage,
                     tentative,
                 },
             ..
@@ -387,7 +388,7 @@ impl State {
             && *index == on_node
         {
             *tentative = false;
-            let deactivated = self.nodes.set_active(on_node, hold, task.desired_state);
+            let deactivated = self.nodes.set_active(on_node, usage, task.desired_state);
             return deactivated && !self.queue.is_empty();
         }
         let preassigned = self
@@ -397,12 +398,12 @@ impl State {
         // Forgetting the task may release the node's slot, so look it up again.
         self.forget(id);
         let index = self.nodes.index_of(&task.node_id);
-        let hold = TaskUsage::of(self.shared_service(&task.service_id), task);
+        let usage = TaskUsage::of(self.intern_service_id(&task.service_id), task);
         self.nodes
-            .add(index, id, &hold, &task.assigned_generic_resources);
+            .add(index, id, &usage, &task.assigned_generic_resources);
         let stage = Stage::Holding {
             index,
-            hold,
+            usage,
             tentative: false,
         };
         self.insert(id, stage, preassigned);
@@ -413,7 +414,7 @@ impl State {
         let Some(tracked) = self.tasks.get(task.id.as_str()) else {
             return;
         };
-        let Stage::Holding { index, hold, .. } = &tracked.stage else {
+        let Stage::Holding { index, usage, .. } = &tracked.stage else {
             return;
         };
         if tracked.preassigned {
@@ -421,7 +422,7 @@ impl State {
         }
         if let Some(info) = self.nodes.info(*index) {
             let version = task.spec_version.map_or(0, |version| version.index);
-            let version = (Arc::clone(&hold.service), version);
+            let version = (Arc::clone(&usage.service), version);
             self.failures.record(version, &info.id, now);
         }
     }
@@ -431,12 +432,12 @@ impl State {
             .insert(Arc::clone(id), TrackedTask { stage, preassigned });
     }
 
-    fn shared_id(&self, id: &str) -> Arc<str> {
+    fn intern_task_id(&self, id: &str) -> Arc<str> {
         let tracked = self.tasks.get_key_value(id);
         tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 
-    fn shared_service(&self, id: &str) -> Arc<str> {
+    fn intern_service_id(&self, id: &str) -> Arc<str> {
         let tracked = self.services.get_key_value(id);
         tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }

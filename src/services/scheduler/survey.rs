@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::SchedulerView;
-use super::commit::CommitOutcome;
+use super::commit::DecisionKind;
 use super::nodes::Nodes;
 use super::requirements::rejection::{Reason, Shortage};
 use super::requirements::{Filter, Requirements};
@@ -58,28 +58,28 @@ impl Example {
 }
 
 impl SchedulerView {
-    /// Evaluates all nodes, or only the preassigned `own_node`. Returns `None` if no model is
-    /// loaded.
+    /// Evaluates all nodes, or only the preassigned `preassigned_node`. Returns `None` if no model
+    /// is loaded.
     pub fn survey(
         &self,
         service: &str,
         requirements: &Requirements,
-        own_node: Option<&str>,
+        preassigned_node: Option<&str>,
     ) -> Option<Survey> {
         let state = self.state();
         let state = state.lock();
         state.loaded.then(|| {
-            let skip = |id: &str| own_node.is_some_and(|own| own != id);
+            let skip = |id: &str| preassigned_node.is_some_and(|own| own != id);
             survey(&state.nodes, service, requirements, skip)
         })
     }
 
     /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
     pub fn trial(&self, service: &Service) -> Option<Trial> {
-        let known = self.state();
-        let known = known.lock();
-        let mut state = known.loaded.then(|| known.copy_for(&service.id))?;
-        drop(known);
+        let live = self.state();
+        let live = live.lock();
+        let mut state = live.loaded.then(|| live.copy_for(&service.id))?;
+        drop(live);
         state.observe_service(service, false);
         Some(Trial(state))
     }
@@ -98,11 +98,11 @@ impl Trial {
         let (decisions, _) = self.0.pass(now);
         let placed = decisions
             .into_iter()
-            .filter_map(|decision| match decision.outcome {
-                CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
+            .filter_map(|decision| match decision.kind {
+                DecisionKind::Assign(placement) | DecisionKind::Confirm(placement) => {
                     Some((decision.task_id, placement.node_id))
                 }
-                CommitOutcome::Explain { .. } | CommitOutcome::ShutDown => None,
+                DecisionKind::Explain { .. } | DecisionKind::ShutDown => None,
             });
         placed.collect()
     }
@@ -121,15 +121,16 @@ impl Trial {
 
     /// Returns a node and its number of active tasks.
     pub fn node(&self, id: &str) -> Option<(&Arc<Node>, u32)> {
-        let (node, info) = self.0.nodes.known(self.0.nodes.find(id)?)?;
+        let (node, info) = self.0.nodes.node_and_info(self.0.nodes.find(id)?)?;
         Some((node, info.active()))
     }
 
     /// Iterates over the node IDs, best first.
     pub fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
         let nodes = &self.0.nodes;
-        let known = nodes.ranking().filter_map(|rank| nodes.known(rank.2));
-        known.map(|(_, info)| &info.id)
+        nodes
+            .ranking()
+            .filter_map(|(_, _, index)| Some(&nodes.info(*index)?.id))
     }
 }
 

@@ -42,7 +42,8 @@ fn cost_of_update(replicas: u64) -> Duration {
     let tasks = world.tasks();
     let new = tasks.iter().filter(|task| {
         let spec = task.spec.as_ref();
-        task::observed(task) == task::RUNNING && spec.is_some_and(|spec| spec.force_update == 1)
+        task::observed_state(task) == task::RUNNING
+            && spec.is_some_and(|spec| spec.force_update == 1)
     });
     assert_eq!(new.count() as u64, replicas);
     cost

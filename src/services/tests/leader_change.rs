@@ -55,7 +55,7 @@ impl Scenario {
             let tasks = world.tasks();
             let running: Vec<&Arc<Task>> = tasks
                 .iter()
-                .filter(|task| task::observed(task) == RUNNING)
+                .filter(|task| task::observed_state(task) == RUNNING)
                 .collect();
             let nodes = running.iter().map(|task| &task.node_id);
             let fullest = nodes
@@ -96,7 +96,13 @@ fn nodes_of(world: &World, state: i32) -> Vec<String> {
     let mut nodes = Vec::new();
     for task in world.tasks() {
         if task::is_runnable(&task) {
-            assert_eq!(task::observed(&task), state, "{}\n{}", task.id, world.trace);
+            assert_eq!(
+                task::observed_state(&task),
+                state,
+                "{}\n{}",
+                task.id,
+                world.trace
+            );
             nodes.push(task.node_id.clone());
         }
     }
@@ -138,7 +144,9 @@ fn job_converges() {
         running_per_node_max: 2,
         ends: |world| {
             let tasks = world.tasks();
-            let complete = tasks.iter().filter(|task| task::observed(task) == COMPLETE);
+            let complete = tasks
+                .iter()
+                .filter(|task| task::observed_state(task) == COMPLETE);
             let slots: Vec<u64> = complete.map(|task| task.slot).collect();
             let distinct: BTreeSet<u64> = slots.iter().copied().collect();
             assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.trace);

@@ -162,7 +162,7 @@ fn global_services_scale_with_nodes_and_services() {
         println!("one node more: {:?}", begin.elapsed());
         let tasks = fixture.tasks(By::All);
         assert_eq!(tasks.len(), services * (nodes + 1));
-        assert!(tasks.iter().all(|task| task::observed(task) == NEW));
+        assert!(tasks.iter().all(|task| task::observed_state(task) == NEW));
     }
 }
 

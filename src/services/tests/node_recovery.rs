@@ -20,7 +20,7 @@ use crate::api::types::{
     Config, ContainerSpec, GlobalService, Node, ReplicatedService, ResourceRequirements, Resources,
     RestartPolicy, Secret, Service, Task, TaskSpec, UpdateConfig, Version,
 };
-use crate::services::dispatcher::assignments::{AssignmentSet, Payloads};
+use crate::services::dispatcher::assignments::{AssignmentSet, DependencySource};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::services::orchestrator::task::{self, DELAY_LABEL, FAILED, READY, RUNNING};
@@ -55,7 +55,7 @@ fn running_on(world: &World, id: &str) -> usize {
     let tasks = world.tasks();
     let there = tasks
         .iter()
-        .filter(|task| task.node_id == id && task::observed(task) == RUNNING);
+        .filter(|task| task.node_id == id && task::observed_state(task) == RUNNING);
     there.count()
 }
 
@@ -78,7 +78,7 @@ fn a_returned_node_gets_its_share() {
 
 struct NoDependencies;
 
-impl Payloads for NoDependencies {
+impl DependencySource for NoDependencies {
     fn secret(&self, _id: &str) -> Result<Option<Arc<Secret>>, StoreError> {
         Ok(None)
     }
@@ -369,7 +369,7 @@ fn update_survives_node_removal() {
         // The Control API orphans its tasks in the same transaction.
         world.update(|tx| {
             for task in tx.find::<Task>(By::NodeId(lost.clone()))? {
-                if task::observed(&task) < task::COMPLETE {
+                if task::observed_state(&task) < task::COMPLETE {
                     let mut task = Task::clone(&task);
                     task.status.get_or_insert_default().state = task::ORPHANED;
                     tx.update(task)?;
@@ -509,7 +509,7 @@ fn node_loss_does_not_consume_restart_attempts() {
     let mut world = start_world(&["n1", "n2"], service);
     let running = |world: &World| {
         let mut tasks = world.tasks();
-        tasks.retain(|task| task::is_runnable(task) && task::observed(task) == RUNNING);
+        tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) == RUNNING);
         tasks.pop().expect("a task that runs")
     };
     let first = running(&world).id.clone();
@@ -601,7 +601,9 @@ fn replacement_waits_for_slow_stopping_task() {
 /// Counts running tasks with this image, or with the default image for `None`.
 fn running_with(world: &World, desired: Option<&str>) -> usize {
     let tasks = world.tasks();
-    let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
+    let running = tasks
+        .iter()
+        .filter(|task| task::observed_state(task) == RUNNING);
     running
         .filter(|task| crate::services::testutil::image(task) == desired)
         .count()

@@ -18,7 +18,7 @@ use crate::api::types::{
 };
 use crate::services::control::service::update::{begin_iteration, revise};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
-use crate::services::scheduler::{SchedulerView, Scheduling};
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{Running, World, scaled};
 use crate::storage::{By, StoreError};
@@ -71,7 +71,7 @@ impl EventGenerator {
             // The Control API orphans its tasks in the same transaction.
             world.update(|tx| {
                 for task in tx.find::<Task>(By::NodeId(id.to_owned()))? {
-                    if task::observed(&task) < COMPLETE {
+                    if task::observed_state(&task) < COMPLETE {
                         let mut task = Task::clone(&task);
                         task.status.get_or_insert_default().state = TaskState::Orphaned as i32;
                         tx.update(task)?;
@@ -147,7 +147,7 @@ impl EventGenerator {
 
     fn end_task(&mut self, world: &World) -> String {
         let mut tasks = world.tasks();
-        tasks.retain(|task| (ASSIGNED..=RUNNING).contains(&task::observed(task)));
+        tasks.retain(|task| (ASSIGNED..=RUNNING).contains(&task::observed_state(task)));
         let Some(task) = self.pick(&tasks) else {
             return String::new();
         };
@@ -170,7 +170,7 @@ fn check_indexes(world: &World) {
         for selector in [
             By::ServiceId(task.service_id.clone()),
             By::NodeId(task.node_id.clone()),
-            By::TaskState(state(task::observed(task))),
+            By::TaskState(state(task::observed_state(task))),
             By::DesiredState(state(task.desired_state)),
             By::Slot {
                 service_id: task.service_id.clone(),
@@ -196,7 +196,7 @@ fn check_indexes(world: &World) {
 /// Checks the scheduler's counts against a freshly loaded scheduler.
 fn check_scheduler(world: &World) {
     let fresh = SchedulerView::default();
-    let machine = Scheduling::sharing(fresh.clone());
+    let machine = SchedulerLoop::with_view(fresh.clone());
     let _running = Running::start(machine, &world.store.store(), world.now());
     assert_eq!(world.scheduler.counts(), fresh.counts());
 }
@@ -213,7 +213,7 @@ fn check_end(world: &mut World) {
     for id in SERVICES {
         let live = tasks
             .iter()
-            .filter(|task| task.service_id == id && task::observed(task) == RUNNING);
+            .filter(|task| task.service_id == id && task::observed_state(task) == RUNNING);
         let desired = world.get::<Service>(id).map_or(0, |service| match id {
             "agent" => NODES.len() as u64,
             "import" => 0,

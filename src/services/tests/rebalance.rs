@@ -38,7 +38,9 @@ fn per_node(world: &World) -> [usize; 3] {
     let tasks = world.tasks();
     ["n1", "n2", "n3"].map(|id| {
         let there = tasks.iter().filter(|task| task.node_id == id);
-        there.filter(|task| task::observed(task) == RUNNING).count()
+        there
+            .filter(|task| task::observed_state(task) == RUNNING)
+            .count()
     })
 }
 

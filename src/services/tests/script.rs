@@ -214,8 +214,8 @@ impl World {
         };
         // A non-numeric slot is the node ID of a global task.
         let mut task = match slot.parse() {
-            Ok(slot) => factory.make(&owner, slot, node_id),
-            Err(_) => factory.make(&owner, 0, slot),
+            Ok(slot) => factory.new_task(&owner, slot, node_id),
+            Err(_) => factory.new_task(&owner, 0, slot),
         };
         task.spec_version = version
             .map(|index| Version { index })

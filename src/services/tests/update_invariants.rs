@@ -112,7 +112,7 @@ impl Simulation {
 
     /// Returns true if an agent on a live node has the task.
     fn is_active(&self, task: &Task) -> bool {
-        (ASSIGNED..=RUNNING).contains(&task::observed(task))
+        (ASSIGNED..=RUNNING).contains(&task::observed_state(task))
             && self
                 .world
                 .get::<Node>(&task.node_id)
@@ -172,7 +172,7 @@ impl Simulation {
                 self.world.report(&task.id, SHUTDOWN, "");
             } else if self.rng.random_bool(0.1) {
                 self.world.report(&task.id, FAILED, "unhealthy");
-            } else if task::observed(&task) < task.desired_state {
+            } else if task::observed_state(&task) < task.desired_state {
                 self.world.report(&task.id, task.desired_state, "");
             }
         }
@@ -236,13 +236,13 @@ impl Simulation {
                     );
                 }
                 let generation = (key.clone(), task.spec.as_ref().unwrap().force_update);
-                if task::observed(task) == RUNNING
+                if task::observed_state(task) == RUNNING
                     && task::time_in_state(task, self.world.now().wall) >= MONITOR
                 {
                     self.proven.insert(generation.clone());
                 }
                 self.require(
-                    task::observed(task) != ASSIGNED
+                    task::observed_state(task) != ASSIGNED
                         || task.status.as_ref().unwrap().err.is_empty(),
                     "stale scheduling error",
                 );
@@ -274,7 +274,9 @@ impl Simulation {
         for id in NODES {
             let node: Node = self.world.get(id).unwrap();
             // A needless write could mask a lost wakeup.
-            if task::is_invalid_node(Some(&node)) || task::is_late(&node) || task::is_paused(&node)
+            if task::is_invalid_node(Some(&node))
+                || task::is_disconnected(&node)
+                || task::is_paused(&node)
             {
                 self.set_node(id, State::Ready, Availability::Active);
             }
@@ -282,7 +284,7 @@ impl Simulation {
         self.world.agents = Agents::Obedient;
         self.run_for(Duration::from_secs(120));
         let is_waiting =
-            |task: &Arc<Task>| task::is_runnable(task) && task::observed(task) != RUNNING;
+            |task: &Arc<Task>| task::is_runnable(task) && task::observed_state(task) != RUNNING;
         self.require(
             !self.world.tasks().iter().any(is_waiting),
             "a task never started",
@@ -304,8 +306,9 @@ impl Simulation {
         } else {
             NODES.len()
         };
-        let updated =
-            |task: &Arc<Task>| task::observed(task) == RUNNING && !is_dirty(&service, task, None);
+        let updated = |task: &Arc<Task>| {
+            task::observed_state(task) == RUNNING && !is_dirty(&service, task, None)
+        };
         self.require(
             tasks.len() == desired && tasks.iter().all(updated),
             "the service did not converge",

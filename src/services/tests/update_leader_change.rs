@@ -90,7 +90,9 @@ impl Scenario {
 
     fn check(&self, world: &World, leader_changes: &[usize], turn: usize) {
         let tasks = world.tasks();
-        let running = tasks.iter().filter(|task| task::observed(task) == RUNNING);
+        let running = tasks
+            .iter()
+            .filter(|task| task::observed_state(task) == RUNNING);
         let slots: BTreeSet<u64> = running.clone().map(|task| task.slot).collect();
         let (up, all) = (slots.len(), running.count());
         let Allowed { down, extra } = self.allowed;

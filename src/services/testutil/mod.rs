@@ -24,7 +24,7 @@ use super::orchestrator::stop::reason_of;
 use super::orchestrator::task::{
     self, ASSIGNED, COMPLETE, FAILED, IdSource, READY, RUNNING, SHUTDOWN,
 };
-use super::scheduler::{SchedulerView, Scheduling};
+use super::scheduler::{SchedulerLoop, SchedulerView};
 use crate::api::time;
 use crate::api::types::task_spec::Runtime as TaskRuntime;
 use crate::api::types::{Node, Service, Task, TaskStatus, node_status};
@@ -242,9 +242,11 @@ impl World {
         for name in names {
             self.machines.push(match *name {
                 "allocator" => Running::start(Allocation::default(), &store, now),
-                "scheduler" => {
-                    Running::start(Scheduling::sharing(self.scheduler.clone()), &store, now)
-                }
+                "scheduler" => Running::start(
+                    SchedulerLoop::with_view(self.scheduler.clone()),
+                    &store,
+                    now,
+                ),
                 "enforcer" => Running::start(Enforcer::new("leader"), &store, now),
                 "reaper" => Running::start(Reaper::default(), &store, now),
                 "replicated" => Running::start(Replicated::new(IdSource(next_id)), &store, now),
@@ -357,7 +359,7 @@ impl World {
     }
 
     pub fn next_state(&self, task: &Task) -> Option<i32> {
-        let state = task::observed(task);
+        let state = task::observed_state(task);
         if self.agents == Agents::Silent || !(ASSIGNED..=RUNNING).contains(&state) {
             return None;
         }
@@ -492,7 +494,7 @@ impl World {
 pub fn states(task: &Task) -> String {
     format!(
         "{}/{}",
-        state_name(task::observed(task)),
+        state_name(task::observed_state(task)),
         state_name(task.desired_state)
     )
 }

@@ -15,7 +15,8 @@ use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
 use swarm_manager::services::orchestrator::task::{
-    is_done, is_down, is_drained, is_inactive, is_runnable, is_terminal, sequence,
+    is_completed_job_task, is_down, is_drained, is_inactive, is_runnable, is_terminal,
+    slot_order_key,
 };
 
 const POLL: Duration = Duration::from_millis(500);
@@ -169,7 +170,7 @@ async fn monitor_moved(context: &mut Context, before: &[Task]) -> anyhow::Result
         };
         let mut tasks = resolve::tasks(context, filters).await?;
         tasks.retain(|task| task.desired_state < TaskState::Remove as i32);
-        tasks.sort_by_key(sequence);
+        tasks.sort_by_key(slot_order_key);
         for old in &moved {
             if let Some(cause) = replacement_failure(old, &tasks, &mut watched) {
                 bail!(
@@ -242,7 +243,7 @@ async fn replacements(
     let mut tasks = resolve::tasks(context, filters).await?;
     tasks.retain(|task| {
         is_runnable(task)
-            && !is_done(task)
+            && !is_completed_job_task(task)
             && observed(task) != TaskState::Running
             && task.node_id != node_id
     });

@@ -66,7 +66,7 @@ impl View {
                 .status
                 .get_or_insert_default()
                 .set_state(node_status::State::Ready);
-            let reason = match requirements.place(&if_ready) {
+            let reason = match requirements.eligibility(&if_ready) {
                 Eligibility::Paused => "paused",
                 Eligibility::Eligible if !requirements.can_create_on(node) => "not ready",
                 _ => return None,
@@ -104,7 +104,7 @@ impl View {
             }
         }
         for tasks in slots.values_mut() {
-            tasks.sort_by_key(|task| task::sequence(task));
+            tasks.sort_by_key(|task| task::slot_order_key(task));
         }
         slots
     }
@@ -177,7 +177,7 @@ impl Tracker {
         let service = &view.service;
         let (is_job, monitor) = (task::is_job(service), monitor_period(service));
         let is_stable = |task: &Task| {
-            task::is_done(task)
+            task::is_completed_job_task(task)
                 || (view.is_running(task) && task::time_in_state(task, now) >= monitor)
         };
         let slots = view.slots();
@@ -248,14 +248,17 @@ impl Tracker {
             let mut recent = tasks.clone().filter(|task| !history.contains(&task.id));
             let started = self.started.entry(slot).or_default();
             started.extend(recent.clone().map(|task| task.id.clone()));
-            let is_current = |task: &&Task| task::is_runnable(task) || task::is_done(task);
+            let is_current =
+                |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
             let Some(task) = tasks.clone().rfind(is_current) else {
                 let last = tasks.next_back().filter(|task| is_final(task));
                 survey.abandoned = survey.abandoned.or(last);
                 continue;
             };
             let exited = recent.rfind(|task| has_exited(task));
-            if task::is_done(task) || (task.job_iteration.is_none() && view.is_running(task)) {
+            if task::is_completed_job_task(task)
+                || (task.job_iteration.is_none() && view.is_running(task))
+            {
                 survey.done.push(task);
             } else {
                 survey.pending.push(task);

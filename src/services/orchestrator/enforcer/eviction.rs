@@ -7,7 +7,7 @@ use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
 use crate::api::types::{Node, Resources, Service, Task};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, reservations};
-use crate::services::orchestrator::updater::is_busy;
+use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// An evaluator of nodes that caches the parsed constraints of each service.
@@ -21,20 +21,30 @@ pub struct Evictor {
 impl Evictor {
     /// Returns the IDs of the tasks to evict, oldest first. Older tasks keep their resources when
     /// the node is overcommitted. Unassigned tasks hold no resources and are considered last.
-    pub fn victims(&mut self, view: &ReadTx, node: &Node) -> Result<Vec<String>, StoreError> {
+    pub fn tasks_to_evict(
+        &mut self,
+        view: &ReadTx,
+        node: &Node,
+    ) -> Result<Vec<String>, StoreError> {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
-        tasks.retain(|task| task.desired_state <= COMPLETE && task::observed(task) < COMPLETE);
-        let priority = |task: &Task| (task::observed(task) < ASSIGNED, task::creation(task));
+        tasks
+            .retain(|task| task.desired_state <= COMPLETE && task::observed_state(task) < COMPLETE);
+        let priority = |task: &Task| {
+            (
+                task::observed_state(task) < ASSIGNED,
+                task::creation_key(task),
+            )
+        };
         tasks.sort_by(|a, b| (priority(a), &a.id).cmp(&(priority(b), &b.id)));
 
         let mut available = node.description().resources.clone().unwrap_or_default();
-        let mut victims = Vec::new();
+        let mut tasks_to_evict = Vec::new();
         for task in tasks {
             if !self.allows(view, &task, node)? || !reserve(&mut available, &task) {
-                victims.push(task.id.clone());
+                tasks_to_evict.push(task.id.clone());
             }
         }
-        Ok(victims)
+        Ok(tasks_to_evict)
     }
 
     /// Checks the node against the service's current constraints, or the task's if the service is
@@ -43,21 +53,24 @@ impl Evictor {
     fn allows(&mut self, view: &ReadTx, task: &Task, node: &Node) -> Result<bool, StoreError> {
         if !self.services.contains_key(&task.service_id) {
             let service = view.get::<Service>(&task.service_id)?;
-            let known = service.map(|service| (of_service(&service), is_busy(&service)));
-            self.services.insert(task.service_id.clone(), known);
+            let entry = service.map(|service| {
+                (
+                    constraint::from_spec(service.spec().task.as_ref()),
+                    has_unfinished_update(&service),
+                )
+            });
+            self.services.insert(task.service_id.clone(), entry);
         }
-        let own = || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
+        let task_allows =
+            || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
         Ok(match self.services.get(&task.service_id) {
-            Some(Some((constraints, is_busy))) => {
-                constraint::matches_all(constraints, node) || (*is_busy && own())
+            Some(Some((constraints, has_unfinished_update))) => {
+                constraint::matches_all(constraints, node)
+                    || (*has_unfinished_update && task_allows())
             }
-            _ => own(),
+            _ => task_allows(),
         })
     }
-}
-
-fn of_service(service: &Service) -> Vec<Constraint> {
-    constraint::from_spec(service.spec().task.as_ref())
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it

@@ -28,7 +28,7 @@ use eviction::Evictor;
 const NAME: &str = "constraint-enforcer";
 
 /// Status error of an evicted task, as in SwarmKit.
-const ERROR: &str = "assigned node no longer meets constraints";
+const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
@@ -131,27 +131,27 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
     let mut evictor = Evictor::default();
     for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
         let nodes = nodes.to_vec();
-        let (returned, victims) = read(&store, move |view| {
-            let mut victims = Vec::new();
+        let (returned_evictor, tasks_to_evict) = read(&store, move |view| {
+            let mut tasks_to_evict = Vec::new();
             for node_id in nodes {
                 if let Some(node) = view.get::<Node>(&node_id)?
                     && is_active(&node)
                 {
-                    victims.extend(evictor.victims(view, &node)?);
+                    tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
                 }
             }
-            Ok((evictor, victims))
+            Ok((evictor, tasks_to_evict))
         })
         .await?;
-        evictor = returned;
-        if victims.is_empty() {
+        evictor = returned_evictor;
+        if tasks_to_evict.is_empty() {
             continue;
         }
         info!(
-            count = victims.len(),
+            count = tasks_to_evict.len(),
             "evicting tasks whose nodes no longer meet their requirements"
         );
-        each_in_batches(&store, victims, "reject a task", |tx, id| {
+        each_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
             reject(tx, id, &pass)
         })
         .await?;
@@ -160,20 +160,19 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
 }
 
 fn is_active(node: &Node) -> bool {
-    let availability = node.spec.as_ref().map(|spec| spec.availability);
-    availability.unwrap_or_default() == Availability::Active as i32
+    node.spec().availability == Availability::Active as i32
 }
 
 /// Marks a task as rejected, unless it has terminated or is already shutting down.
 fn reject(tx: &mut Tx, id: &str, pass: &Pass) -> Result<(), StoreError> {
     task::edit(tx, id, |task: &mut Task| {
-        if task.desired_state > COMPLETE || task::observed(task) >= COMPLETE {
+        if task.desired_state > COMPLETE || task::observed_state(task) >= COMPLETE {
             return false;
         }
         let status = task.status.get_or_insert_default();
         status.state = REJECTED;
         status.message = task::EVICTED_MESSAGE.to_owned();
-        status.err = ERROR.to_owned();
+        status.err = EVICTED_ERROR.to_owned();
         status.timestamp = Some(pass.now);
         status.applied_at = Some(pass.now);
         status.applied_by.clone_from(&pass.applied_by);

@@ -12,14 +12,14 @@ use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{StoreError, Tx};
 
-fn task(id: &str, created: i64, cpus: i64, given: Vec<GenericResource>) -> Task {
+fn task(id: &str, created_s: i64, cpus: i64, assigned: Vec<GenericResource>) -> Task {
     Task {
         id: id.to_owned(),
         node_id: "n1".to_owned(),
         desired_state: RUNNING,
         meta: Some(Meta {
             created_at: Some(prost_types::Timestamp {
-                seconds: created,
+                seconds: created_s,
                 nanos: 0,
             }),
             ..Meta::default()
@@ -38,7 +38,7 @@ fn task(id: &str, created: i64, cpus: i64, given: Vec<GenericResource>) -> Task 
             state: RUNNING,
             ..TaskStatus::default()
         }),
-        assigned_generic_resources: given,
+        assigned_generic_resources: assigned,
         ..Task::default()
     }
 }
@@ -54,6 +54,7 @@ async fn newest_tasks_are_evicted_first_and_all_are_checked() {
     let store = TestStore::new();
     let mut finished = task("finished", 0, 4, Vec::new());
     finished.status.get_or_insert_default().state = COMPLETE;
+    // The node has 4 CPUs, the GPUs `a` and `c`, and 3 disks.
     let tasks = [
         finished,
         task("old", 1, 2, gpu(&["a"])),
@@ -82,9 +83,10 @@ async fn newest_tasks_are_evicted_first_and_all_are_checked() {
     resources.nano_cpus = 4_000_000_000;
     resources.generic = gpu(&["a", "c"]);
     resources.generic.push(generic::discrete("disk", 3));
-    let victims = store.view(|view| Evictor::default().victims(view, &Arc::new(node)));
+    let tasks_to_evict =
+        store.view(|view| Evictor::default().tasks_to_evict(view, &Arc::new(node)));
     let expected = ["renamed", "large", "youngest", "reduced"];
-    assert_eq!(victims.expect("read"), expected);
+    assert_eq!(tasks_to_evict.expect("read"), expected);
 }
 
 #[tokio::test]
@@ -104,6 +106,6 @@ async fn pending_task_does_not_evict_a_running_one() {
     let mut node: Node = objects::node("n1");
     let description = node.description.get_or_insert_default();
     description.resources.get_or_insert_default().nano_cpus = 4_000_000_000;
-    let victims = store.view(|view| Evictor::default().victims(view, &node));
-    assert_eq!(victims.expect("read"), ["waiting"]);
+    let tasks_to_evict = store.view(|view| Evictor::default().tasks_to_evict(view, &node));
+    assert_eq!(tasks_to_evict.expect("read"), ["waiting"]);
 }

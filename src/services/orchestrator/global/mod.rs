@@ -4,16 +4,16 @@
 //! A node change reconciles all services on that node; a service change reconciles it on all nodes.
 //! Restart policies apply as for replicated services, but a replacement stays on the same node.
 
-mod place;
+mod create;
+mod nodes;
 #[cfg(test)]
 mod tests;
-mod visit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
-use super::jobs::slot_of;
+use super::jobs::slot_state;
 use super::mode::{Pass, ServiceMode};
 use super::reconciler::OrchestratorService;
 use super::restart::{RestartContext, restart};
@@ -25,22 +25,22 @@ use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
-use place::create_missing;
+use create::create_missing;
 
 /// The leader service.
-pub type GlobalOrchestrator = OrchestratorService<PerNode>;
+pub type GlobalOrchestrator = OrchestratorService<GlobalMode>;
 
 /// The state machine of [`GlobalOrchestrator`].
 #[cfg(test)]
-pub type Global = super::reconciler::Orchestrator<PerNode>;
+pub type Global = super::reconciler::Orchestrator<GlobalMode>;
 
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
-pub struct PerNode;
+pub struct GlobalMode;
 
-impl ServiceMode for PerNode {
+impl ServiceMode for GlobalMode {
     const NAME: &'static str = "global-orchestrator";
-    const FOLLOWS_NODES: bool = true;
+    const NODE_BOUND: bool = true;
 
     fn owns(service: &Service) -> bool {
         task::is_global(service)
@@ -57,41 +57,43 @@ impl ServiceMode for PerNode {
         if node.is_some_and(|node| is_eligible(service, &node)) {
             return restart(tx, task, service, context);
         }
-        let reason = task::loss_reason(tx, task)?;
+        let reason = task::stop_reason(tx, task)?;
         task::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
     }
 
-    async fn visit_nodes(
+    async fn reconcile_nodes(
         store: &Store,
-        pass: &mut Pass<PerNode>,
+        pass: &mut Pass<GlobalMode>,
         nodes: BTreeSet<String>,
     ) -> Result<(), StoreError> {
-        visit::nodes(store, pass, nodes).await
+        nodes::reconcile(store, pass, nodes).await
     }
 
     async fn reconcile(
         store: &Store,
-        pass: &mut Pass<PerNode>,
+        pass: &mut Pass<GlobalMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {
         let id = service_id.to_owned();
-        let Some(found) = read(store, move |view| ServiceState::load(view, id)).await? else {
+        let Some(state) = read(store, move |view| ServiceState::load(view, id)).await? else {
             return Ok(false);
         };
-        let service = Arc::clone(&found.service);
-        let plan = found.plan(pass);
+        let service = Arc::clone(&state.service);
+        let plan = state.plan(pass);
         if !task::is_job(&service) {
-            pass.updated.survey(store, &service, plan.occupied).await?;
+            pass.update_results
+                .survey(store, &service, plan.occupied)
+                .await?;
         }
         let scope = By::ServiceId(service.id.clone());
-        let free = plan.free.into_iter();
-        let missing = free.map(|node_id| (Arc::clone(&service), node_id));
+        let vacant_nodes = plan.vacant_nodes.into_iter();
+        let missing = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
         create_missing(store, &pass.factory, scope, missing.collect()).await?;
         each_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
-            let reason = task::loss_reason(tx, &task)?;
+            let reason = task::stop_reason(tx, &task)?;
             task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
@@ -114,7 +116,7 @@ struct ServiceState {
 #[derive(Default)]
 struct Plan {
     /// Eligible nodes without a task.
-    free: Vec<String>,
+    vacant_nodes: Vec<String>,
     /// The tasks that occupy each of the other eligible nodes.
     occupied: Vec<Vec<Arc<Task>>>,
     /// Tasks on ineligible nodes.
@@ -127,7 +129,7 @@ impl ServiceState {
     /// Returns `None` if the service does not exist or has another mode.
     fn load(view: &ReadTx, service_id: String) -> Result<Option<ServiceState>, StoreError> {
         let service = view.get::<Service>(&service_id)?;
-        let Some(service) = service.filter(|service| PerNode::owns(service)) else {
+        let Some(service) = service.filter(|service| GlobalMode::owns(service)) else {
             return Ok(None);
         };
         let mut nodes = view.find::<Node>(By::All)?;
@@ -139,7 +141,7 @@ impl ServiceState {
         }))
     }
 
-    fn plan(self, pass: &mut Pass<PerNode>) -> Plan {
+    fn plan(self, pass: &mut Pass<GlobalMode>) -> Plan {
         let mut plan = Plan::default();
         let mut by_node: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
         for task in self.tasks {
@@ -152,38 +154,42 @@ impl ServiceState {
         let requirements = NodeRequirements::of(&self.service);
         for node in self.nodes {
             let tasks = by_node.remove(&node.id).unwrap_or_default();
-            match requirements.place(&node) {
-                Eligibility::Ineligible => plan.misplaced.extend(live(&tasks)),
+            match requirements.eligibility(&node) {
+                Eligibility::Ineligible => plan.misplaced.extend(runnable_ids(&tasks)),
                 Eligibility::Paused => {}
                 Eligibility::Eligible => {
                     let occupants = occupants(&self.service, tasks, pass);
                     if !occupants.is_empty() {
                         plan.occupied.push(occupants);
                     } else if requirements.can_create_on(&node) {
-                        plan.free.push(node.id.clone());
+                        plan.vacant_nodes.push(node.id.clone());
                     }
                 }
             }
         }
         // The remaining tasks are on removed nodes.
         plan.misplaced
-            .extend(by_node.values().flat_map(|tasks| live(tasks)));
+            .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
         plan
     }
 }
 
 /// Returns the IDs of runnable tasks, except completed job tasks.
-fn live(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
+fn runnable_ids(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
     let live = tasks
         .iter()
-        .filter(|task| task::is_runnable(task) && !task::is_done(task));
+        .filter(|task| task::is_runnable(task) && !task::is_completed_job_task(task));
     live.map(|task| task.id.clone())
 }
 
 /// Returns the tasks that occupy the service's slot on a node.
-fn occupants(service: &Service, tasks: Vec<Arc<Task>>, pass: &mut Pass<PerNode>) -> Vec<Arc<Task>> {
+fn occupants(
+    service: &Service,
+    tasks: Vec<Arc<Task>>,
+    pass: &mut Pass<GlobalMode>,
+) -> Vec<Arc<Task>> {
     if task::is_job(service) {
-        return match slot_of(&tasks, service, &mut pass.history) {
+        return match slot_state(&tasks, service, &mut pass.history) {
             Some(_) => tasks,
             None => Vec::new(),
         };

@@ -40,7 +40,7 @@ fn jobs_begin_on_ready_nodes_only() {
         }
     }
     let paused = node(Ready, Availability::Pause);
-    assert_eq!(service.place(&paused), Eligibility::Paused);
+    assert_eq!(service.eligibility(&paused), Eligibility::Paused);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tracing::{error, info};
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::pass::{CREATIONS_MAX, Vacant, create_in_slot};
+use super::pass::{CREATIONS_MAX, VacantSlot, create_in_slot};
 use super::reconciler::OrchestratorService;
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
@@ -25,22 +25,22 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read, update_items};
 use crate::storage::{Action, By, ReadTx, Store, StoreError};
 
-pub use progress::{JobProgress, Slot, slot_of};
+pub use progress::{JobProgress, SlotState, slot_state};
 
 /// The leader service.
-pub type JobOrchestrator = OrchestratorService<Jobs>;
+pub type JobOrchestrator = OrchestratorService<JobMode>;
 
 /// The state machine of [`JobOrchestrator`].
 #[cfg(test)]
-pub type ReplicatedJobs = super::reconciler::Orchestrator<Jobs>;
+pub type ReplicatedJobs = super::reconciler::Orchestrator<JobMode>;
 
 /// The replicated job mode, with the progress of each job.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Jobs {
+pub struct JobMode {
     progress: HashMap<String, JobProgress>,
 }
 
-impl ServiceMode for Jobs {
+impl ServiceMode for JobMode {
     const NAME: &'static str = "jobs-orchestrator";
 
     fn owns(service: &Service) -> bool {
@@ -48,7 +48,7 @@ impl ServiceMode for Jobs {
     }
 
     /// Ignores non-terminal status updates, which do not affect the slot.
-    fn note_task(pending: &mut Pending, task: &Task, action: Action) {
+    fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let in_progress = task::is_runnable(task) && !task::is_terminal(task);
         if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
             let slots = pending.slots.entry(task.service_id.clone()).or_default();
@@ -63,11 +63,11 @@ impl ServiceMode for Jobs {
 
     async fn reconcile(
         store: &Store,
-        pass: &mut Pass<Jobs>,
+        pass: &mut Pass<JobMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {
         let changed = pass.pending.slots.remove(service_id).unwrap_or_default();
-        let known = pass.mode.progress.remove(service_id);
+        let cached = pass.mode.progress.remove(service_id);
         let service = store.view(|view| view.get::<Service>(service_id))?;
         let Some(service) = service else {
             return Ok(false);
@@ -76,14 +76,14 @@ impl ServiceMode for Jobs {
             return Ok(false);
         };
         let iteration = task::iteration(&service).unwrap_or_default().index;
-        let mut progress = match known.filter(|progress| progress.iteration() == iteration) {
+        let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
                 recount(store, pass, &service, &mut progress, changed).await?;
                 progress
             }
             None => begin_iteration(store, pass, &service).await?,
         };
-        let unfinished = fill(store, pass, &service, job, &mut progress).await?;
+        let unfinished = fill_slots(store, pass, &service, job, &mut progress).await?;
         pass.mode.progress.insert(service.id.clone(), progress);
         Ok(unfinished)
     }
@@ -92,7 +92,7 @@ impl ServiceMode for Jobs {
 /// Counts a job's slots and removes the tasks of other iterations.
 async fn begin_iteration(
     store: &Store,
-    pass: &mut Pass<Jobs>,
+    pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
 ) -> Result<JobProgress, StoreError> {
     let iteration = task::iteration(service).unwrap_or_default().index;
@@ -128,7 +128,7 @@ fn scan(
     let mut stale = Vec::new();
     for (id, digest) in view.task_digests(By::ServiceId(service_id))? {
         if digest.job_iteration == Some(iteration) {
-            progress.note(digest.slot, digest.desired_state, digest.state);
+            progress.record_task(digest.slot, digest.desired_state, digest.state);
         } else if digest.desired_state < REMOVE {
             stale.push(id.to_string());
         }
@@ -139,7 +139,7 @@ fn scan(
 /// Recomputes the state of `slots` from their tasks.
 async fn recount(
     store: &Store,
-    pass: &mut Pass<Jobs>,
+    pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
     progress: &mut JobProgress,
     slots: BTreeSet<u64>,
@@ -160,26 +160,26 @@ async fn recount(
             .collect::<Result<BTreeMap<_, _>, _>>()
     });
     for (slot, tasks) in tasks.await? {
-        progress.set(slot, slot_of(&tasks, service, &mut pass.history));
+        progress.set(slot, slot_state(&tasks, service, &mut pass.history));
     }
     Ok(())
 }
 
 /// Creates tasks in the lowest free slots, up to the concurrency limit. Returns true if another
 /// pass is needed.
-async fn fill(
+async fn fill_slots(
     store: &Store,
-    pass: &Pass<Jobs>,
+    pass: &Pass<JobMode>,
     service: &Arc<Service>,
     job: &ReplicatedJob,
     progress: &mut JobProgress,
 ) -> Result<bool, StoreError> {
     let desired = match progress.vacancies(job) {
         Ok(desired) => desired,
-        Err(failure) => {
+        Err(error) => {
             error!(
                 service = service.id,
-                %failure,
+                %error,
                 "skipping inconsistent job; update it to start a new iteration"
             );
             return Ok(false);
@@ -195,11 +195,11 @@ async fn fill(
     );
     let mut batch = store.batch();
     let free = progress.free_slots(desired.min(CREATIONS_MAX));
-    let vacant = free.into_iter().map(|slot| Vacant {
+    let vacant = free.into_iter().map(|slot| VacantSlot {
         service_id: &service.id,
         slot,
     });
-    let vacant: Vec<Vacant<'_>> = vacant.collect();
+    let vacant: Vec<VacantSlot<'_>> = vacant.collect();
     let created = update_items(
         &mut batch,
         "create a task of a job",
@@ -207,10 +207,10 @@ async fn fill(
         |tx, vacant| create_in_slot(tx, service, vacant.slot, &pass.factory),
     );
     let created = created.await?;
-    let any = created.iter().any(Option::is_some);
+    let created_any = created.iter().any(Option::is_some);
     for (vacant, created) in vacant.iter().zip(created) {
-        progress.set(vacant.slot, created.map(|()| Slot::Active));
+        progress.set(vacant.slot, created.map(|()| SlotState::Active));
     }
     batch.commit().await?;
-    Ok(any && desired > CREATIONS_MAX)
+    Ok(created_any && desired > CREATIONS_MAX)
 }

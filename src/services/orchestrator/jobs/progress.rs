@@ -9,7 +9,7 @@ use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
 
 /// The state of an occupied slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Slot {
+pub enum SlotState {
     /// A task that may still complete.
     Active,
     /// A task that has failed and must not be restarted.
@@ -19,9 +19,9 @@ pub enum Slot {
 
 /// The error for a job with more occupied slots than completions.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("underflow: {taken} slots are taken, but the job has only {total}")]
-pub struct Underflow {
-    taken: u64,
+#[error("underflow: {occupied} slots are taken, but the job has only {total}")]
+pub struct TooManySlots {
+    occupied: u64,
     total: u64,
 }
 
@@ -29,10 +29,10 @@ pub struct Underflow {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JobProgress {
     iteration: u64,
-    taken: BTreeMap<u64, Slot>,
+    occupied: BTreeMap<u64, SlotState>,
     active: u64,
-    /// Every slot below is taken.
-    full_below: u64,
+    /// Every slot with a lower number is occupied.
+    occupied_below: u64,
     /// Slots that have only failed or stopped tasks.
     undecided: BTreeSet<u64>,
 }
@@ -50,58 +50,68 @@ impl JobProgress {
     }
 
     /// Records a task of this iteration.
-    pub fn note(&mut self, slot: u64, desired: i32, observed: i32) {
+    pub fn record_task(&mut self, slot: u64, desired: i32, observed: i32) {
         let state = if observed == COMPLETE {
-            Slot::Complete
+            SlotState::Complete
         } else if desired <= COMPLETE {
-            Slot::Active
+            SlotState::Active
         } else {
-            if !self.taken.contains_key(&slot) {
+            if !self.occupied.contains_key(&slot) {
                 self.undecided.insert(slot);
             }
             return;
         };
         self.undecided.remove(&slot);
-        if self.taken.get(&slot).is_none_or(|known| *known < state) {
+        if self
+            .occupied
+            .get(&slot)
+            .is_none_or(|current| *current < state)
+        {
             self.set(slot, Some(state));
         }
     }
 
-    /// Takes the slots whose state depends on the restart policy; see [`slot_of`].
+    /// Takes the slots whose state depends on the restart policy; see [`slot_state`].
     pub fn take_undecided(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.undecided)
     }
 
     /// Sets the state of a slot. `None` frees it.
-    pub fn set(&mut self, slot: u64, state: Option<Slot>) {
+    pub fn set(&mut self, slot: u64, state: Option<SlotState>) {
         let before = match state {
-            Some(state) => self.taken.insert(slot, state),
+            Some(state) => self.occupied.insert(slot, state),
             None => {
-                self.full_below = self.full_below.min(slot);
-                self.taken.remove(&slot)
+                self.occupied_below = self.occupied_below.min(slot);
+                self.occupied.remove(&slot)
             }
         };
-        self.active -= u64::from(before == Some(Slot::Active));
-        self.active += u64::from(state == Some(Slot::Active));
+        self.active -= u64::from(before == Some(SlotState::Active));
+        self.active += u64::from(state == Some(SlotState::Active));
     }
 
     /// Returns the number of tasks to create now.
-    pub fn vacancies(&self, job: &ReplicatedJob) -> Result<u64, Underflow> {
-        let (taken, total) = (self.taken.len() as u64, job.total_completions);
-        let left = total.checked_sub(taken).ok_or(Underflow { taken, total })?;
-        Ok(left.min(job.max_concurrent.saturating_sub(self.active)))
+    pub fn vacancies(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
+        let (occupied, total) = (self.occupied.len() as u64, job.total_completions);
+        let remaining = total
+            .checked_sub(occupied)
+            .ok_or(TooManySlots { occupied, total })?;
+        Ok(remaining.min(job.max_concurrent.saturating_sub(self.active)))
     }
 
     /// Returns the `count` lowest free slots.
     pub fn free_slots(&mut self, count: u64) -> Vec<u64> {
-        while self.taken.contains_key(&self.full_below) {
-            self.full_below += 1;
+        while self.occupied.contains_key(&self.occupied_below) {
+            self.occupied_below += 1;
         }
         let mut free = Vec::new();
-        let mut next = self.full_below;
-        let mut taken = self.taken.range(next..).map(|(slot, _)| *slot).peekable();
+        let mut next = self.occupied_below;
+        let mut occupied = self
+            .occupied
+            .range(next..)
+            .map(|(slot, _)| *slot)
+            .peekable();
         while (free.len() as u64) < count {
-            if taken.next_if_eq(&next).is_none() {
+            if occupied.next_if_eq(&next).is_none() {
                 free.push(next);
             }
             next += 1;
@@ -112,24 +122,24 @@ impl JobProgress {
 
 /// Returns the state of the slot that holds `tasks`, or `None` if it is free. A task that the
 /// manager stopped frees its slot.
-pub fn slot_of(
+pub fn slot_state(
     tasks: &[Arc<Task>],
     service: &Service,
     history: &mut RestartHistory,
-) -> Option<Slot> {
+) -> Option<SlotState> {
     let current = || {
         tasks
             .iter()
             .filter(|task| !task::is_stale_iteration(task, service))
     };
-    if current().any(|task| task::observed(task) == COMPLETE) {
-        return Some(Slot::Complete);
+    if current().any(|task| task::observed_state(task) == COMPLETE) {
+        return Some(SlotState::Complete);
     }
     if current().any(|task| task::is_runnable(task)) {
-        return Some(Slot::Active);
+        return Some(SlotState::Active);
     }
-    let last = current().max_by_key(|task| (task::creation(task), &task.id))?;
-    let failed = task::observed(last) >= FAILED;
+    let last = current().max_by_key(|task| (task::creation_key(task), &task.id))?;
+    let failed = task::observed_state(last) >= FAILED;
     let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service), true);
-    exhausted.then_some(Slot::Failed)
+    exhausted.then_some(SlotState::Failed)
 }

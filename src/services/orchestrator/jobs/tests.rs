@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{JobProgress, Slot, slot_of};
+use super::{JobProgress, SlotState, slot_state};
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
@@ -24,13 +24,13 @@ fn job(max_concurrent: u64, total_completions: u64) -> ReplicatedJob {
 fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
     let mut progress = JobProgress::new(0);
     for (slot, desired, observed) in tasks {
-        progress.note(slot, desired, observed);
+        progress.record_task(slot, desired, observed);
     }
     progress
 }
 
 /// Returns the slots that get a task now.
-fn filled(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
+fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
     let count = progress.vacancies(job).expect("a possible state");
     progress.free_slots(count)
 }
@@ -39,26 +39,29 @@ fn filled(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
 fn a_job_gets_as_many_tasks_as_may_run() {
     let job = job(10, 30);
     let slots = |from: u64, to: u64| -> Vec<u64> { (from..to).collect() };
-    assert_eq!(filled(&mut progress([]), &job), slots(0, 10));
+    assert_eq!(slots_to_fill(&mut progress([]), &job), slots(0, 10));
 
     let every_other = (0..6).map(|number| (number * 2, COMPLETE, RUNNING));
-    assert_eq!(filled(&mut progress(every_other), &job), [1, 3, 5, 7]);
+    assert_eq!(
+        slots_to_fill(&mut progress(every_other), &job),
+        [1, 3, 5, 7]
+    );
 
     let stopped = (0..10).map(|slot| (slot, SHUTDOWN, NEW));
-    assert_eq!(filled(&mut progress(stopped), &job), slots(0, 10));
+    assert_eq!(slots_to_fill(&mut progress(stopped), &job), slots(0, 10));
 
     // Tasks that have failed and are about to be replaced count as running.
     let complete = (0..10).map(|slot| (slot, COMPLETE, COMPLETE));
     let failed = (10..15).map(|slot| (slot, COMPLETE, FAILED));
     assert_eq!(
-        filled(&mut progress(complete.chain(failed)), &job),
+        slots_to_fill(&mut progress(complete.chain(failed)), &job),
         slots(15, 20)
     );
 
     let complete = (0..20).map(|slot| (slot, COMPLETE, COMPLETE));
-    assert_eq!(filled(&mut progress(complete), &job), slots(20, 30));
+    assert_eq!(slots_to_fill(&mut progress(complete), &job), slots(20, 30));
     let complete = (0..25).map(|slot| (slot, COMPLETE, COMPLETE));
-    assert_eq!(filled(&mut progress(complete), &job), slots(25, 30));
+    assert_eq!(slots_to_fill(&mut progress(complete), &job), slots(25, 30));
 }
 
 #[test]
@@ -76,13 +79,13 @@ fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
 fn progress_tracks_slot_changes() {
     let mut progress = progress((0..4).map(|slot| (slot, COMPLETE, RUNNING)));
     assert_eq!(progress.free_slots(2), [4, 5]);
-    progress.set(1, Some(Slot::Complete));
+    progress.set(1, Some(SlotState::Complete));
     progress.set(2, None);
-    progress.set(3, Some(Slot::Failed));
+    progress.set(3, Some(SlotState::Failed));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(2));
     assert_eq!(progress.free_slots(3), [2, 4, 5]);
-    progress.set(2, Some(Slot::Active));
-    progress.set(2, Some(Slot::Active));
+    progress.set(2, Some(SlotState::Active));
+    progress.set(2, Some(SlotState::Active));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(1));
 }
 
@@ -117,21 +120,22 @@ fn slot_state_is_derived_from_tasks() {
         job_iteration: Some(Version { index: 1 }),
         ..JobStatus::default()
     });
-    let classify = |tasks: &[Arc<Task>]| slot_of(tasks, &service, &mut RestartHistory::default());
+    let classify =
+        |tasks: &[Arc<Task>]| slot_state(tasks, &service, &mut RestartHistory::default());
     assert_eq!(classify(&[]), None);
     let failed = || task("a", SHUTDOWN, FAILED, Any);
     assert_eq!(classify(&[failed()]), None);
     assert_eq!(
         classify(&[task("a", SHUTDOWN, REJECTED, Never)]),
-        Some(Slot::Failed)
+        Some(SlotState::Failed)
     );
     assert_eq!(
         classify(&[failed(), task("b", READY, NEW, Any)]),
-        Some(Slot::Active)
+        Some(SlotState::Active)
     );
     assert_eq!(
         classify(&[task("b", COMPLETE, COMPLETE, Any), failed()]),
-        Some(Slot::Complete)
+        Some(SlotState::Complete)
     );
     // A task that was told to stop has not failed by itself.
     assert_eq!(classify(&[task("a", SHUTDOWN, RUNNING, Never)]), None);

@@ -3,8 +3,9 @@
 //! It deletes tasks with desired state REMOVE once they have stopped, and the oldest tasks of slots
 //! that exceed the history limit. Deletions are batched.
 //!
-//! Tasks of a removed service are deleted even on down nodes, which stop unassigned tasks when they
-//! reconnect. Failed tasks of slots removed by scaling down are retained for a while for diagnosis.
+//! Tasks of a removed service are deleted even on down nodes, because agents stop tasks that are
+//! missing from their assignments when they reconnect. Failed tasks of slots removed by scaling
+//! down are retained for a while for diagnosis.
 
 mod pass;
 #[cfg(test)]
@@ -62,7 +63,7 @@ impl LeaderService for TaskReaper {
 /// The reaper's state between passes, bounded by the number of stored tasks.
 #[derive(Debug)]
 pub struct Reaper {
-    /// Tasks kept per slot, the live one included; negative: all. 0 until a cluster object is seen.
+    /// Number of tasks kept per slot, including the live one. A negative limit keeps all tasks.
     history_limit: i64,
     /// Slots that got a new task since the last pass.
     slots: BTreeSet<SlotKey>,
@@ -73,30 +74,30 @@ pub struct Reaper {
     cleanup: BTreeSet<String>,
     failed_task_retention: Duration,
     /// Retained failed tasks, by expiry.
-    kept: BTreeSet<(Instant, String)>,
+    retained: BTreeSet<(Instant, String)>,
     /// A service was removed since the last pass began.
     service_removed: bool,
     /// IDs of down nodes.
-    down: BTreeSet<String>,
-    left: BTreeSet<Leftovers>,
+    down_nodes: BTreeSet<String>,
+    to_scan: BTreeSet<ScanScope>,
     /// The history limit was lowered, so all slots must be checked.
-    search: bool,
+    check_all_slots: bool,
     due: Option<Instant>,
 }
 
 /// A down node or removed service that may have tasks to delete.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Leftovers {
-    OnNode(String),
-    ByService(String),
+enum ScanScope {
+    DownNode(String),
+    RemovedService(String),
 }
 
 /// The input of one pass.
 pub struct Pass {
     slots: BTreeSet<SlotKey>,
     cleanup: BTreeSet<String>,
-    left: BTreeSet<Leftovers>,
-    search: bool,
+    to_scan: BTreeSet<ScanScope>,
+    check_all_slots: bool,
     history_limit: i64,
     failed_task_retention: Duration,
     now: Now,
@@ -105,7 +106,7 @@ pub struct Pass {
 /// The result of a pass.
 pub struct PassResult {
     overlapping: BTreeSet<SlotKey>,
-    kept: Vec<(Instant, String)>,
+    retained: Vec<(Instant, String)>,
 }
 
 impl Default for Reaper {
@@ -116,11 +117,11 @@ impl Default for Reaper {
             overlapping: BTreeSet::new(),
             cleanup: BTreeSet::new(),
             failed_task_retention: DEFAULT_FAILED_TASK_RETENTION,
-            kept: BTreeSet::new(),
+            retained: BTreeSet::new(),
             service_removed: false,
-            down: BTreeSet::new(),
-            left: BTreeSet::new(),
-            search: false,
+            down_nodes: BTreeSet::new(),
+            to_scan: BTreeSet::new(),
+            check_all_slots: false,
             due: None,
         }
     }
@@ -146,14 +147,16 @@ impl Reconciler for Reaper {
             self.history_limit = history_limit(&cluster);
             self.failed_task_retention = failed_task_retention(&cluster);
         }
-        view.each::<Node>(By::All, |node| self.note_node(node))?;
-        self.left.clear();
+        view.each::<Node>(By::All, |node| self.observe_node(node))?;
+        self.to_scan.clear();
         view.each::<Task>(By::DesiredState(TaskState::Remove), |task| {
-            self.note_task(task)
+            self.queue_for_task(task)
         })?;
-        view.each::<Task>(By::ServiceId(String::new()), |task| self.note_task(task))?;
+        view.each::<Task>(By::ServiceId(String::new()), |task| {
+            self.queue_for_task(task)
+        })?;
         view.each::<Task>(By::TaskState(TaskState::Orphaned), |task| {
-            self.note_task(task)
+            self.queue_for_task(task)
         })?;
         self.slots
             .append(&mut overfull_slots(view, self.history_limit)?);
@@ -168,18 +171,20 @@ impl Reconciler for Reaper {
             match (&change.object, change.action) {
                 (AnyObject::Task(task), Action::Create) => {
                     self.slots.insert(slot_key(task));
-                    self.note_task(task);
+                    self.queue_for_task(task);
                 }
-                (AnyObject::Task(task), Action::Update) => self.note_task(task),
+                (AnyObject::Task(task), Action::Update) => self.queue_for_task(task),
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
                     self.set_limit(history_limit(cluster));
                     self.failed_task_retention = failed_task_retention(cluster);
                 }
-                (AnyObject::Node(node), Action::Create | Action::Update) => self.note_node(node),
+                (AnyObject::Node(node), Action::Create | Action::Update) => self.observe_node(node),
                 (AnyObject::Node(node), Action::Remove) => {
-                    self.down.remove(&node.id);
+                    self.down_nodes.remove(&node.id);
                 }
-                (AnyObject::Service(service), Action::Remove) => self.note_removal(&service.id),
+                (AnyObject::Service(service), Action::Remove) => {
+                    self.observe_service_removal(&service.id)
+                }
                 _ => {}
             }
         }
@@ -187,8 +192,8 @@ impl Reconciler for Reaper {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let kept = self.kept.first().map(|(until, _)| *until);
-        self.due.into_iter().chain(kept).min()
+        let retained = self.retained.first().map(|(until, _)| *until);
+        self.due.into_iter().chain(retained).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
@@ -196,20 +201,20 @@ impl Reconciler for Reaper {
         self.due = None;
         self.service_removed = false;
         while self
-            .kept
+            .retained
             .first()
             .is_some_and(|(until, _)| *until <= now.instant)
         {
             self.cleanup
-                .extend(self.kept.pop_first().map(|(_, task_id)| task_id));
+                .extend(self.retained.pop_first().map(|(_, task_id)| task_id));
         }
         let mut slots = std::mem::take(&mut self.slots);
         slots.append(&mut self.overlapping);
         Some(Pass {
             slots,
             cleanup: std::mem::take(&mut self.cleanup),
-            left: std::mem::take(&mut self.left),
-            search: std::mem::take(&mut self.search),
+            to_scan: std::mem::take(&mut self.to_scan),
+            check_all_slots: std::mem::take(&mut self.check_all_slots),
             history_limit: self.history_limit,
             failed_task_retention: self.failed_task_retention,
             now,
@@ -220,59 +225,59 @@ impl Reconciler for Reaper {
         pass::run(store, work).boxed()
     }
 
-    fn settle(&mut self, passed: PassResult, now: Now) {
-        self.overlapping = passed.overlapping;
+    fn settle(&mut self, result: PassResult, now: Now) {
+        self.overlapping = result.overlapping;
         if self.service_removed {
             self.cleanup
-                .extend(passed.kept.into_iter().map(|(_, task_id)| task_id));
+                .extend(result.retained.into_iter().map(|(_, task_id)| task_id));
             self.schedule(now);
         } else {
-            self.kept.extend(passed.kept);
+            self.retained.extend(result.retained);
         }
     }
 }
 
 impl Reaper {
-    fn note_task(&mut self, task: &Task) {
-        let abandoned = task.desired_state == REMOVE && self.down.contains(&task.node_id);
+    fn queue_for_task(&mut self, task: &Task) {
+        let abandoned = task.desired_state == REMOVE && self.down_nodes.contains(&task.node_id);
         if is_discarded(task) || abandoned {
             self.cleanup.insert(task.id.clone());
-        } else if task::observed(task) >= ORPHANED {
+        } else if task::observed_state(task) >= ORPHANED {
             // Its node is gone, and perhaps its slot with it.
             self.slots.insert(slot_key(task));
         }
     }
 
-    fn note_node(&mut self, node: &Node) {
+    fn observe_node(&mut self, node: &Node) {
         if !task::is_down(node) {
-            self.down.remove(&node.id);
-        } else if self.down.insert(node.id.clone()) {
-            self.left.insert(Leftovers::OnNode(node.id.clone()));
+            self.down_nodes.remove(&node.id);
+        } else if self.down_nodes.insert(node.id.clone()) {
+            self.to_scan.insert(ScanScope::DownNode(node.id.clone()));
         }
     }
 
     /// Rechecks retained tasks and tasks on down nodes, since a removed service keeps neither.
-    fn note_removal(&mut self, service_id: &str) {
+    fn observe_service_removal(&mut self, service_id: &str) {
         self.service_removed = true;
-        let kept = std::mem::take(&mut self.kept).into_iter();
-        self.cleanup.extend(kept.map(|(_, task_id)| task_id));
-        if !self.down.is_empty() {
-            self.left
-                .insert(Leftovers::ByService(service_id.to_owned()));
+        let retained = std::mem::take(&mut self.retained).into_iter();
+        self.cleanup.extend(retained.map(|(_, task_id)| task_id));
+        if !self.down_nodes.is_empty() {
+            self.to_scan
+                .insert(ScanScope::RemovedService(service_id.to_owned()));
         }
     }
 
     fn set_limit(&mut self, limit: i64) {
         let unlimited_before = self.history_limit < 0;
-        self.search |= limit >= 0 && (unlimited_before || limit < self.history_limit);
+        self.check_all_slots |= limit >= 0 && (unlimited_before || limit < self.history_limit);
         self.history_limit = limit;
     }
 
     fn schedule(&mut self, now: Now) {
-        let entries = self.slots.len() + self.cleanup.len() + self.left.len();
+        let entries = self.slots.len() + self.cleanup.len() + self.to_scan.len();
         if entries > BATCH_ENTRIES_MAX {
             self.due = Some(now.instant);
-        } else if (entries > 0 || self.search) && self.due.is_none() {
+        } else if (entries > 0 || self.check_all_slots) && self.due.is_none() {
             self.due = Some(now.instant + BATCH_INTERVAL);
         }
     }
@@ -280,9 +285,9 @@ impl Reaper {
 
 /// Returns true if the task is marked for removal and no agent runs it.
 fn is_discarded(task: &Task) -> bool {
-    let state = task::observed(task);
-    let held = (ASSIGNED..COMPLETE).contains(&state);
-    let removed = task.desired_state == REMOVE && !held;
+    let state = task::observed_state(task);
+    let on_agent = (ASSIGNED..COMPLETE).contains(&state);
+    let removed = task.desired_state == REMOVE && !on_agent;
     // A task without a service is a network attachment, which has no history to keep.
     removed || (task::is_terminal(task) && task.service_id.is_empty())
 }
@@ -307,11 +312,11 @@ fn failed_task_retention(cluster: &Cluster) -> Duration {
 }
 
 /// Returns the remaining retention of a task that is marked for removal.
-fn time_left(task: &Task, kept: Duration, now: Now) -> Duration {
+fn remaining_retention(task: &Task, retention: Duration, now: Now) -> Duration {
     if !task::has_failed(task) || task.job_iteration.is_some() || task.service_id.is_empty() {
         return Duration::ZERO;
     }
-    kept.saturating_sub(task::time_in_state(task, now.wall))
+    retention.saturating_sub(task::time_in_state(task, now.wall))
 }
 
 /// Returns the number of tasks to keep per slot, or `None` for all. With `max_attempts`, one more

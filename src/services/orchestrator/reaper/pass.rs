@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tracing::debug;
 
-use super::{Leftovers, Pass, PassResult, is_discarded, overfull_slots, slot_limit, time_left};
+use super::{
+    Pass, PassResult, ScanScope, is_discarded, overfull_slots, remaining_retention, slot_limit,
+};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::history::RestartHistory;
@@ -23,13 +25,13 @@ const TASKS_PER_SLOT_MAX: usize = 64;
 /// Runs one pass. Each task is rechecked in the transaction that deletes it.
 pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError> {
     let mut overlapping = BTreeSet::new();
-    let mut history = Vec::new();
+    let mut over_limit = Vec::new();
     let mut slots = std::mem::take(&mut pass.slots);
     let mut cleanup = std::mem::take(&mut pass.cleanup);
-    for left in std::mem::take(&mut pass.left) {
-        let by = match left {
-            Leftovers::OnNode(id) => By::NodeId(id),
-            Leftovers::ByService(id) => By::ServiceId(id),
+    for scope in std::mem::take(&mut pass.to_scan) {
+        let by = match scope {
+            ScanScope::DownNode(id) => By::NodeId(id),
+            ScanScope::RemovedService(id) => By::ServiceId(id),
         };
         let tasks = read(&store, move |view| view.task_digests(by)).await?;
         let removed = tasks
@@ -37,7 +39,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
             .filter(|(_, task)| task.desired_state == REMOVE);
         cleanup.extend(removed.map(|(id, _)| id.to_string()));
     }
-    if pass.search {
+    if pass.check_all_slots {
         let limit = pass.history_limit;
         slots.append(&mut read(&store, move |view| overfull_slots(view, limit)).await?);
     }
@@ -46,7 +48,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     for slots in services.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
         store.view(|view| -> Result<(), StoreError> {
             for (slot, plan) in plan_slots(view, slots, pass.history_limit)? {
-                history.extend(plan.delete);
+                over_limit.extend(plan.delete);
                 if plan.running > 1 {
                     overlapping.insert(slot.clone());
                 }
@@ -56,18 +58,18 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
         tokio::task::yield_now().await;
     }
 
-    let mut kept = Vec::new();
+    let mut retained = Vec::new();
     let mut batch = store.batch();
     let cleanup: Vec<String> = cleanup.into_iter().collect();
-    let left = update_items(&mut batch, "delete a task", &cleanup, |tx, id| {
-        clean_up(tx, id, &pass)
+    let remaining = update_items(&mut batch, "delete a task", &cleanup, |tx, id| {
+        delete_or_retain(tx, id, &pass)
     });
-    for (id, left) in cleanup.iter().zip(left.await?) {
-        if let Some(Some(left)) = left {
-            kept.push((pass.now.instant + left, id.clone()));
+    for (id, remaining) in cleanup.iter().zip(remaining.await?) {
+        if let Some(Some(remaining)) = remaining {
+            retained.push((pass.now.instant + remaining, id.clone()));
         }
     }
-    update_items(&mut batch, "delete a task", &history, |tx, id| {
+    update_items(&mut batch, "delete a task", &over_limit, |tx, id| {
         if tx.get::<Task>(id)?.is_some_and(|task| is_finished(&task)) {
             debug!(task = id, "deleting a task");
             tx.delete::<Task>(id)?;
@@ -76,25 +78,28 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     })
     .await?;
     batch.commit().await?;
-    Ok(PassResult { overlapping, kept })
+    Ok(PassResult {
+        overlapping,
+        retained,
+    })
 }
 
 /// Deletes a task that is marked for removal and has stopped. Returns the remaining retention if it
 /// is kept for diagnosis.
-fn clean_up(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
+fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
     };
     let has_service = tx.get::<Service>(&task.service_id)?.is_some();
     if is_discarded(&task) {
-        let left = time_left(&task, pass.failed_task_retention, pass.now);
-        if has_service && !left.is_zero() {
-            return Ok(Some(left));
+        let remaining = remaining_retention(&task, pass.failed_task_retention, pass.now);
+        if has_service && !remaining.is_zero() {
+            return Ok(Some(remaining));
         }
     } else {
         let node = tx.get::<Node>(&task.node_id)?;
-        let is_held = node.is_some_and(|node| !task::is_down(&node));
-        if has_service || is_held || task.desired_state != REMOVE {
+        let node_is_up = node.is_some_and(|node| !task::is_down(&node));
+        if has_service || node_is_up || task.desired_state != REMOVE {
             return Ok(None);
         }
     }
@@ -134,17 +139,18 @@ fn plan_slots<'a>(
         // The slot of a removed node needs no history.
         let node_removed = task::is_global(&service) && view.get::<Node>(&slot.node_id)?.is_none();
         let limit = if node_removed { 0 } else { limit };
-        let last = tasks.iter().max_by_key(|task| task::creation(task));
+        let last = tasks.iter().max_by_key(|task| task::creation_key(task));
         let last = last.map(|task| task.id.clone());
         // Keep a job's completed tasks and its last attempt. Also keep a terminated task that must
         // not be restarted: without it, the slot would be filled again.
         let is_kept = |task: &Task| {
             let is_last = !node_removed && last.as_ref() == Some(&task.id);
-            let holds = || {
+            let occupies_slot = || {
                 let may_restart = RestartHistory::default().should_restart(task, slot, false);
                 task::is_terminal(task) && !may_restart
             };
-            task::is_done(task) || (is_last && (task.job_iteration.is_some() || holds()))
+            task::is_completed_job_task(task)
+                || (is_last && (task.job_iteration.is_some() || occupies_slot()))
         };
         plans.push((slot, plan_slot(tasks, limit, is_kept)));
     }
@@ -157,43 +163,43 @@ fn tasks_of(
     service: &Service,
     slots: &[SlotKey],
 ) -> Result<Vec<Vec<Arc<Task>>>, StoreError> {
-    let mut found = Vec::with_capacity(slots.len());
+    let mut tasks_by_slot = Vec::with_capacity(slots.len());
     if !task::is_global(service) {
         for slot in slots {
-            found.push(view.find::<Task>(By::Slot {
+            tasks_by_slot.push(view.find::<Task>(By::Slot {
                 service_id: slot.service_id.clone(),
                 slot: slot.slot,
             })?);
         }
-        return Ok(found);
+        return Ok(tasks_by_slot);
     }
-    let of_service = view.tasks_of_service(&service.id).total();
+    let service_tasks = view.tasks_of_service(&service.id).total();
     let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
-    let together = of_service <= (slots.len() * TASKS_PER_SLOT_MAX) as u64;
-    if together {
+    let read_by_service = service_tasks <= (slots.len() * TASKS_PER_SLOT_MAX) as u64;
+    if read_by_service {
         for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
             by_node.entry(task.node_id.clone()).or_default().push(task);
         }
     }
     for slot in slots {
-        let mut tasks = if together {
+        let mut tasks = if read_by_service {
             by_node.remove(&slot.node_id).unwrap_or_default()
         } else {
             view.find::<Task>(By::NodeId(slot.node_id.clone()))?
         };
         tasks.retain(|task| task.service_id == service.id);
-        found.push(tasks);
+        tasks_by_slot.push(tasks);
     }
-    Ok(found)
+    Ok(tasks_by_slot)
 }
 
 /// Selects the oldest finished tasks until at most `limit` remain, skipping those that `is_kept`.
 fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
     let mut plan = ReapPlan::default();
-    let mut left = tasks.len();
-    tasks.sort_by_key(|task| task::age(task));
+    let mut remaining = tasks.len();
+    tasks.sort_by_key(|task| task::status_time_key(task));
     for task in tasks {
-        if left <= limit {
+        if remaining <= limit {
             break;
         }
         if is_kept(&task) {
@@ -201,7 +207,7 @@ fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) ->
         }
         if is_finished(&task) {
             plan.delete.push(task.id.clone());
-            left -= 1;
+            remaining -= 1;
         } else {
             plan.running += 1;
         }
@@ -211,6 +217,6 @@ fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) ->
 
 /// Returns true if the task has terminated or will never run.
 fn is_finished(task: &Task) -> bool {
-    let never_runs = task::observed(task) < ASSIGNED && !task::is_runnable(task);
+    let never_runs = task::observed_state(task) < ASSIGNED && !task::is_runnable(task);
     task::is_terminal(task) || never_runs
 }

@@ -13,7 +13,7 @@ use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{Action, Change, EventBatch, StoreError, StoreObject, Tx};
 
-fn created(task: Task) -> EventBatch {
+fn create_event(task: Task) -> EventBatch {
     EventBatch {
         index: 1,
         changes: vec![Arc::new(Change {
@@ -24,9 +24,9 @@ fn created(task: Task) -> EventBatch {
     }
 }
 
-fn at(start: Instant, passed: Duration) -> Now {
+fn at(start: Instant, elapsed: Duration) -> Now {
     Now {
-        instant: start + passed,
+        instant: start + elapsed,
         ..Now::system()
     }
 }
@@ -51,12 +51,12 @@ fn events_are_batched_for_one_interval() {
     let mut reaper = Reaper::default();
     assert_eq!(reaper.next_due(), None);
     reaper.observe(
-        &created(task(1, RUNNING, RUNNING)),
+        &create_event(task(1, RUNNING, RUNNING)),
         at(start, Duration::ZERO),
     );
     // Later events do not postpone the pass.
     let later = at(start, Duration::from_millis(100));
-    reaper.observe(&created(task(2, RUNNING, RUNNING)), later);
+    reaper.observe(&create_event(task(2, RUNNING, RUNNING)), later);
     assert_eq!(reaper.next_due(), Some(start + BATCH_INTERVAL));
     assert!(reaper.plan(later).is_none());
     let pass = reaper.plan(at(start, BATCH_INTERVAL)).expect("a pass");
@@ -70,13 +70,13 @@ fn full_batch_is_reaped_immediately() {
     let mut reaper = Reaper::default();
     for slot in 0..BATCH_ENTRIES_MAX {
         reaper.observe(
-            &created(task(slot as u64, RUNNING, RUNNING)),
+            &create_event(task(slot as u64, RUNNING, RUNNING)),
             at(start, Duration::ZERO),
         );
     }
     assert_eq!(reaper.next_due(), Some(start + BATCH_INTERVAL));
     let now = at(start, Duration::from_millis(1));
-    reaper.observe(&created(task(9999, RUNNING, RUNNING)), now);
+    reaper.observe(&create_event(task(9999, RUNNING, RUNNING)), now);
     assert_eq!(reaper.next_due(), Some(now.instant));
     let pass = reaper.plan(now).expect("a pass");
     assert_eq!(pass.slots.len(), BATCH_ENTRIES_MAX + 1);
@@ -112,20 +112,20 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
             stored.expect("create");
             let mut reaper = Reaper::default();
             let now = Now::system();
-            reaper.observe(&created(task(1, state as i32, desired)), now);
+            reaper.observe(&create_event(task(1, state as i32, desired)), now);
             let work = reaper
                 .plan(at(now.instant, BATCH_INTERVAL))
                 .expect("a pass");
-            let passed = Reaper::perform(store.store(), work).await.expect("pass");
-            assert!(passed.overlapping.is_empty());
+            let result = Reaper::perform(store.store(), work).await.expect("pass");
+            assert!(result.overlapping.is_empty());
 
             let ended = state as i32 > RUNNING;
             let never_runs = desired == SHUTDOWN && (state as i32) < TaskState::Assigned as i32;
-            let left = store.view(|view| view.get::<Task>("task1")).expect("read");
+            let remaining = store.view(|view| view.get::<Task>("task1")).expect("read");
             assert_eq!(
-                left.is_none(),
+                remaining.is_none(),
                 ended || never_runs,
-                "{state:?}, wanted {desired}"
+                "{state:?}, desired {desired}"
             );
         }
     }

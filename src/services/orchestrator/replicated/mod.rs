@@ -12,36 +12,36 @@ use crate::api::types::{Service, Task};
 use crate::storage::{Action, Store, StoreError};
 
 /// The leader service.
-pub type ReplicatedOrchestrator = OrchestratorService<Services>;
+pub type ReplicatedOrchestrator = OrchestratorService<ReplicatedMode>;
 
 /// The state machine of [`ReplicatedOrchestrator`].
 #[cfg(test)]
-pub type Replicated = super::reconciler::Orchestrator<Services>;
+pub type Replicated = super::reconciler::Orchestrator<ReplicatedMode>;
 
 /// The replicated service mode.
 #[derive(Debug, Default)]
-pub struct Services;
+pub struct ReplicatedMode;
 
-impl ServiceMode for Services {
+impl ServiceMode for ReplicatedMode {
     const NAME: &'static str = "replicated-orchestrator";
-    const CLEARS_OWNERLESS: bool = true;
-    const MOVES: bool = true;
+    const REMOVES_OWNERLESS_TASKS: bool = true;
+    const SUPPORTS_REBALANCE: bool = true;
 
     fn owns(service: &Service) -> bool {
         task::is_replicated(service)
     }
 
     /// Recounts the service when a task that may have occupied a slot is deleted.
-    fn note_task(pending: &mut Pending, task: &Task, action: Action) {
-        let counted = task::is_runnable(task) || task.desired_state == REMOVE;
-        if action == Action::Remove && counted {
+    fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
+        let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
+        if action == Action::Remove && occupied_slot {
             pending.services.insert(task.service_id.clone());
         }
     }
 
     async fn reconcile(
         store: &Store,
-        pass: &mut Pass<Services>,
+        pass: &mut Pass<ReplicatedMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {
         pass::reconcile(store, pass, service_id).await

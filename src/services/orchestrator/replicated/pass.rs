@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tracing::info;
 
-use super::Services;
+use super::ReplicatedMode;
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::mode::Pass;
-use crate::services::orchestrator::pass::{CREATIONS_MAX, Vacant, create_in_slot};
+use crate::services::orchestrator::pass::{CREATIONS_MAX, VacantSlot, create_in_slot};
 use crate::services::orchestrator::slots::{self, Slots};
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
@@ -18,11 +18,11 @@ use crate::storage::{Batch, By, Store, StoreError};
 /// Scales a service to its replica count. Returns true if another pass is needed.
 pub async fn reconcile(
     store: &Store,
-    pass: &mut Pass<Services>,
+    pass: &mut Pass<ReplicatedMode>,
     service_id: &str,
 ) -> Result<bool, StoreError> {
     let id = service_id.to_owned();
-    let found = read(store, move |view| {
+    let loaded = read(store, move |view| {
         // Check the mode first: a job may have many tasks.
         let service = view.get::<Service>(&id)?;
         let Some(service) = service.filter(|service| task::is_replicated(service)) else {
@@ -31,7 +31,7 @@ pub async fn reconcile(
         let tasks = view.find::<Task>(By::ServiceId(id))?;
         Ok(Some((service, tasks)))
     });
-    let Some((service, tasks)) = found.await? else {
+    let Some((service, tasks)) = loaded.await? else {
         return Ok(false);
     };
     // A rollback also refills slots whose restart policy is exhausted.
@@ -42,12 +42,14 @@ pub async fn reconcile(
 
     let desired = task::replicas(&service);
     let occupied = slots.occupied.len() as u64;
-    let staying = staying(&slots, desired);
-    pass.updated.survey(store, &service, staying).await?;
+    let remaining_slots = remaining_slots(&slots, desired);
+    pass.update_results
+        .survey(store, &service, remaining_slots)
+        .await?;
     let mut batch = store.batch();
     let unfinished = if desired > occupied {
         let missing = desired - occupied;
-        let created = fill(
+        let created = scale_up(
             &mut batch,
             pass,
             &service,
@@ -60,7 +62,7 @@ pub async fn reconcile(
         clear_unused_slots(&mut batch, &slots).await?;
         if desired < occupied {
             // The cast is lossless, since `desired` is below a length.
-            shrink(&mut batch, &service, &slots, desired as usize).await?;
+            scale_down(&mut batch, &service, &slots, desired as usize).await?;
         }
         false
     };
@@ -69,34 +71,34 @@ pub async fn reconcile(
 }
 
 /// Returns the tasks of the slots that remain with `desired` replicas.
-fn staying(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
+fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
     if slots.occupied.len() as u64 <= desired {
         return slots.occupied.values().cloned().collect();
     }
     let order = slots::keep_order(&slots.occupied).into_iter();
-    let staying = order
+    let remaining_slots = order
         .zip(0..desired)
         .filter_map(|(slot, _)| slots.occupied.get(&slot).cloned());
-    staying.collect()
+    remaining_slots.collect()
 }
 
 /// Creates tasks in the lowest free slots, keeping their history. Returns `false` if every creation
 /// failed.
-async fn fill(
+async fn scale_up(
     batch: &mut Batch,
-    pass: &Pass<Services>,
+    pass: &Pass<ReplicatedMode>,
     service: &Service,
     mut slots: Slots,
     count: u64,
 ) -> Result<bool, StoreError> {
     info!(service = service.id, count, "creating tasks");
     let free = slots::free_slots(&slots.occupied).zip(0..count);
-    let vacant = free.map(|(slot, _)| Vacant {
+    let vacant = free.map(|(slot, _)| VacantSlot {
         service_id: &service.id,
         slot,
     });
-    let vacant: Vec<Vacant<'_>> = vacant.collect();
-    slots.dead.retain(|slot, _| {
+    let vacant: Vec<VacantSlot<'_>> = vacant.collect();
+    slots.unused.retain(|slot, _| {
         vacant
             .binary_search_by_key(slot, |vacant| vacant.slot)
             .is_err()
@@ -111,7 +113,7 @@ async fn fill(
 
 /// Deletes the tasks of unused slots. Tasks that may still be running are left to the reaper.
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
-    let tasks = slots.dead.values().flatten();
+    let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();
     update_items(
         batch,
@@ -132,7 +134,7 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
 }
 
 /// Removes all but `keep` slots.
-async fn shrink(
+async fn scale_down(
     batch: &mut Batch,
     service: &Service,
     slots: &Slots,

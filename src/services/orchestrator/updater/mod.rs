@@ -5,6 +5,8 @@
 //! records the outcome in the service's `update_status`. In each orchestrator pass,
 //! [`Updates::plan`] takes the due steps, [`UpdatePass::run`] executes them and [`Updates::settle`]
 //! receives the results.
+//! A slot's *serving task* is the old one that still runs, and its *candidate* is the new one that
+//! is not running yet. A task is *dirty* if it does not match the service's spec.
 //!
 //! Invariants:
 //!
@@ -44,7 +46,7 @@ use survey::Survey;
 
 pub use dirty::is_dirty;
 pub use policy::is_paused;
-pub(crate) use policy::{Policy, is_busy, is_in_progress, is_rolling_back};
+pub(crate) use policy::{Policy, has_unfinished_update, is_in_progress, is_rolling_back};
 
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
@@ -74,8 +76,8 @@ pub(super) fn begin_on_restart(
     task: &Task,
     factory: &TaskFactory,
 ) -> Result<(), StoreError> {
-    let is_revised = service.update_status.is_none() && service.previous_spec.is_some();
-    if is_revised && !task::is_job(service) && dirty::is_always_dirty(service, task) {
+    let has_new_spec = service.update_status.is_none() && service.previous_spec.is_some();
+    if has_new_spec && !task::is_job(service) && dirty::is_always_dirty(service, task) {
         write_status(tx, service, &StatusChange::Begin, factory)?;
     }
     Ok(())
@@ -84,6 +86,7 @@ pub(super) fn begin_on_restart(
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
+    /// The runs by service ID. `by_time` and `due` index when each one next has work.
     runs: HashMap<String, Run>,
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
@@ -121,21 +124,21 @@ impl Updates {
                     }
                 }
             }
-            self.refresh(&service_id, now.instant);
+            self.reschedule(&service_id, now.instant);
         }
         Ok(())
     }
 
     /// Handles a task event.
     pub fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
-        let is_starting = task::observed(task) < RUNNING && task.desired_state <= RUNNING;
+        let is_starting = task::observed_state(task) < RUNNING && task.desired_state <= RUNNING;
         if action == Action::Update && is_starting {
             return;
         }
         if let Some(buffered) = &mut self.buffered {
             buffered.push((Arc::clone(task), action));
         } else {
-            self.deliver(task, action, now.instant);
+            self.forward_to_run(task, action, now.instant);
         }
     }
 
@@ -176,21 +179,21 @@ impl Updates {
                 service: Arc::clone(&run.service),
                 start_first: run.policy.start_first,
             });
-            let steps = run.take(STEPS_MAX - items.len(), now.instant);
-            items.extend(steps.into_iter().map(|step| Item {
+            let steps = run.take_steps(STEPS_MAX - items.len(), now.instant);
+            items.extend(steps.into_iter().map(|step| PlannedStep {
                 target: Arc::clone(&target),
                 step,
             }));
-            self.refresh(&service_id, now.instant);
+            self.reschedule(&service_id, now.instant);
         }
         self.buffered = Some(Vec::new());
         UpdatePass { items }
     }
 
     /// Applies the results of a pass.
-    pub fn settle(&mut self, updated: UpdateResults, now: Now) {
+    pub fn settle(&mut self, update_results: UpdateResults, now: Now) {
         let mut touched = BTreeSet::new();
-        for (item, outcome) in updated.outcomes {
+        for (item, outcome) in update_results.outcomes {
             let service_id = &item.target.service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
                 match (item.step, outcome) {
@@ -213,16 +216,16 @@ impl Updates {
             }
         }
         let taking_over = self.taking_over;
-        self.taking_over &= updated.surveys.is_empty();
-        for survey in updated.surveys {
+        self.taking_over &= update_results.surveys.is_empty();
+        for survey in update_results.surveys {
             touched.insert(survey.service.id.clone());
             self.apply_survey(survey, taking_over, now);
         }
         for service_id in touched {
-            self.refresh(&service_id, now.instant);
+            self.reschedule(&service_id, now.instant);
         }
         for (task, action) in self.buffered.take().unwrap_or_default() {
-            self.deliver(&task, action, now.instant);
+            self.forward_to_run(&task, action, now.instant);
         }
     }
 
@@ -233,9 +236,9 @@ impl Updates {
             && !run.is_finished()
             && run.is_for(&survey.service)
         {
-            let is_unreported = policy::is_in_progress(&survey.service) && !run.reports;
+            let is_unreported = policy::is_in_progress(&survey.service) && !run.writes_status;
             if survey.service.update_status.is_none() || is_unreported {
-                run.announce_again();
+                run.rewrite_begin_status();
             }
             run.monitor_existing(&survey.current, now);
             run.add_slots(survey.dirty, survey.unplaced);
@@ -248,15 +251,15 @@ impl Updates {
         };
     }
 
-    fn deliver(&mut self, task: &Task, action: Action, now: Instant) {
+    fn forward_to_run(&mut self, task: &Task, action: Action, now: Instant) {
         if let Some(run) = self.runs.get_mut(&task.service_id) {
             run.observe(task, action, now);
-            self.refresh(&task.service_id, now);
+            self.reschedule(&task.service_id, now);
         }
     }
 
     /// Reschedules a run, or removes it if it has finished.
-    fn refresh(&mut self, service_id: &str, now: Instant) {
+    fn reschedule(&mut self, service_id: &str, now: Instant) {
         self.unschedule(service_id);
         if self.runs.get(service_id).is_some_and(Run::is_finished) {
             self.runs.remove(service_id);
@@ -276,14 +279,14 @@ struct Target {
     start_first: bool,
 }
 
-/// One transaction.
+/// A step and the run it belongs to, executed as one transaction.
 #[derive(Debug)]
-struct Item {
+struct PlannedStep {
     target: Arc<Target>,
     step: Step,
 }
 
-impl AsRef<str> for Item {
+impl AsRef<str> for PlannedStep {
     fn as_ref(&self) -> &str {
         &self.target.service.id
     }
@@ -292,13 +295,13 @@ impl AsRef<str> for Item {
 /// The update steps of one pass.
 #[derive(Debug, Default)]
 pub struct UpdatePass {
-    items: Vec<Item>,
+    items: Vec<PlannedStep>,
 }
 
 /// The step results and surveys of one pass.
 #[derive(Debug, Default)]
 pub struct UpdateResults {
-    outcomes: Vec<(Item, Option<Outcome>)>,
+    outcomes: Vec<(PlannedStep, Option<Outcome>)>,
     surveys: Vec<Survey>,
 }
 
@@ -353,7 +356,7 @@ impl UpdateResults {
     }
 }
 
-fn perform(tx: &mut Tx, item: &Item, factory: &TaskFactory) -> Result<Outcome, StoreError> {
+fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Outcome, StoreError> {
     let target = &item.target;
     let service = tx.get::<Service>(&target.service.id)?;
     let Some(service) = service.filter(|service| policy::same_target(service, &target.service))
@@ -365,7 +368,7 @@ fn perform(tx: &mut Tx, item: &Item, factory: &TaskFactory) -> Result<Outcome, S
             let progress = slot::advance(tx, &service, slot, target.start_first, factory)?;
             Ok(Outcome::Slot(progress))
         }
-        Step::Followed(slot) => {
+        Step::FollowRestart(slot) => {
             let progress = slot::follow(tx, &service, slot, target.start_first)?;
             Ok(Outcome::Slot(progress))
         }
@@ -413,7 +416,7 @@ fn write_status(
     if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
         status.message = format!("{}; {detail}", status.message);
     }
-    records::note(tx, before, &service, failed.as_deref(), factory.now)?;
+    records::append(tx, before, &service, failed.as_deref(), factory.now)?;
     tx.update(service).map(drop)
 }
 

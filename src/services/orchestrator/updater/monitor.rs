@@ -17,6 +17,7 @@ pub struct Monitor {
     /// Tasks without a result, with the end of their period once they are running.
     tasks: HashMap<String, (SlotKey, Option<Instant>)>,
     by_deadline: BTreeSet<(Instant, String)>,
+    /// Slots whose success or failure is final.
     decided: HashSet<SlotKey>,
     /// The IDs of the exited tasks of each slot that has not succeeded.
     failed: BTreeMap<SlotKey, Vec<String>>,
@@ -40,7 +41,7 @@ impl Monitor {
     }
 
     /// Records that a task is running and must keep running for `remaining`.
-    pub fn running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
+    pub fn record_running(&mut self, task_id: &str, remaining: Duration, now: Instant) {
         if let Some((_, deadline @ None)) = self.tasks.get_mut(task_id) {
             let end = now.checked_add(remaining).unwrap_or(now);
             *deadline = Some(end);
@@ -49,7 +50,7 @@ impl Monitor {
     }
 
     /// Records that a task has exited. Returns true if this fails its slot.
-    pub fn exited(&mut self, task_id: &str) -> bool {
+    pub fn record_exit(&mut self, task_id: &str) -> bool {
         let Some(slot) = self
             .remove(task_id)
             .filter(|slot| !self.decided.contains(slot))
@@ -79,7 +80,7 @@ impl Monitor {
     }
 
     /// Returns the number of tasks that are not running yet.
-    pub fn starting(&self) -> usize {
+    pub fn starting_count(&self) -> usize {
         self.tasks.len() - self.by_deadline.len()
     }
 
@@ -111,7 +112,7 @@ impl Monitor {
     /// Returns the time by which every task has a result, or `None` if one is not running yet.
     pub fn finishes_at(&self, now: Instant) -> Option<Instant> {
         let last = self.by_deadline.last().map_or(now, |(end, _)| *end);
-        (self.starting() == 0).then_some(last)
+        (self.starting_count() == 0).then_some(last)
     }
 
     pub fn task_ids(&self) -> impl Iterator<Item = &String> {
@@ -119,7 +120,7 @@ impl Monitor {
     }
 
     /// Returns the number of slots that are or were monitored.
-    pub fn slots(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.decided.len() + self.tasks.len()
     }
 

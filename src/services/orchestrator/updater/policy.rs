@@ -27,13 +27,13 @@ impl Policy {
     /// Returns the update or rollback policy, whichever applies. `slots` is the parallelism to use
     /// if the policy sets no limit.
     pub fn of(service: &Service, slots: usize) -> Policy {
-        let given =
+        let config =
             if is_rolling_back(service) || state(service) == Some(UpdateState::RollbackPaused) {
                 service.spec().rollback
             } else {
                 service.spec().update
             };
-        Policy::from_config(&given.unwrap_or_else(defaults::update_config), slots)
+        Policy::from_config(&config.unwrap_or_else(defaults::update_config), slots)
     }
 
     fn from_config(config: &UpdateConfig, slots: usize) -> Policy {
@@ -100,7 +100,7 @@ pub fn is_in_progress(service: &Service) -> bool {
 }
 
 /// Returns true if an update or rollback is in progress or paused.
-pub fn is_busy(service: &Service) -> bool {
+pub fn has_unfinished_update(service: &Service) -> bool {
     is_paused(service) || is_in_progress(service)
 }
 

@@ -27,7 +27,7 @@ const UPDATES_MAX: usize = 10;
 
 /// Appends the outcome of an update. `before` and `after` are the service around its final status
 /// change.
-pub fn note(
+pub fn append(
     tx: &mut Tx,
     before: &Service,
     after: &Service,
@@ -37,7 +37,7 @@ pub fn note(
     let stored = tx.get::<Resource>(&after.id)?;
     let mut updates = stored.as_deref().map(read).unwrap_or_default();
     let last = updates.last().cloned().unwrap_or_default();
-    let mut record = record(before, after, now);
+    let mut record = new_record(before, after, now);
     if record.from_version == 0 && record.from_image.is_empty() {
         // An automatic rollback clears the previous spec.
         record.from_version = last.to_version;
@@ -83,7 +83,7 @@ pub fn read(resource: &Resource) -> Vec<UpdateRecord> {
     stored.unwrap_or_default().updates
 }
 
-fn record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord {
+fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord {
     let index = |version: Option<crate::api::types::Version>| version.map_or(0, |v| v.index);
     let status = after.update_status.clone().unwrap_or_default();
     UpdateRecord {

@@ -37,8 +37,8 @@ pub enum Step {
     Slot(SlotKey),
     /// A slot whose task is unschedulable.
     Unplaced(SlotKey),
-    /// A slot whose candidate terminated and may have been restarted.
-    Followed(SlotKey),
+    /// A slot whose new task terminated and may have been restarted.
+    FollowRestart(SlotKey),
 }
 
 /// One update in progress.
@@ -48,14 +48,14 @@ pub struct Run {
     pub service: Arc<Service>,
     pub policy: Policy,
     /// Slots that were to be replaced at the beginning.
-    total: usize,
+    total_slots: usize,
 
     /// The `UPDATING` status has not been written yet.
-    unannounced: bool,
+    begin_status_pending: bool,
     /// The run writes a final status. False when it only cleans up after a completed update.
-    pub reports: bool,
+    pub writes_status: bool,
     /// Slots that have not been started.
-    waiting: VecDeque<SlotKey>,
+    not_started: VecDeque<SlotKey>,
     /// Slots whose task is unschedulable. Nothing runs there, so they do not count towards
     /// parallelism.
     unplaced: VecDeque<SlotKey>,
@@ -68,10 +68,10 @@ pub struct Run {
     /// New tasks that do not count towards parallelism. When one starts, it may have taken the
     /// resources that an awaited task needs, so the two swap roles.
     unscheduled: HashMap<String, SlotKey>,
-    /// Terminated candidates whose restart has not been decided yet.
-    ended: HashMap<String, SlotKey>,
-    /// Slots whose candidate has been restarted or abandoned.
-    followed: VecDeque<SlotKey>,
+    /// Terminated new tasks whose restart has not been decided yet.
+    exited: HashMap<String, SlotKey>,
+    /// Slots whose new task has been restarted or abandoned.
+    restarts_to_follow: VecDeque<SlotKey>,
     /// Expiry times of the delays after finished slots, ascending.
     delays: VecDeque<Instant>,
     monitor: Monitor,
@@ -93,21 +93,25 @@ impl Run {
             return None;
         }
         let service = survey.service;
-        let to_do = survey.dirty.len() + survey.unplaced.len() + survey.settling.len();
-        let policy = Policy::of(&service, to_do);
-        info!(service = service.id, slots = to_do, "updating");
+        let slots_to_update = survey.dirty.len() + survey.unplaced.len() + survey.starting.len();
+        let policy = Policy::of(&service, slots_to_update);
+        info!(service = service.id, slots = slots_to_update, "updating");
         let mut run = Run {
-            total: if taken_over { survey.slots } else { to_do },
-            unannounced: service.update_status.is_none(),
-            reports: service.update_status.is_none() || in_progress,
-            waiting: survey.dirty.into(),
+            total_slots: if taken_over {
+                survey.slots
+            } else {
+                slots_to_update
+            },
+            begin_status_pending: service.update_status.is_none(),
+            writes_status: service.update_status.is_none() || in_progress,
+            not_started: survey.dirty.into(),
             unplaced: survey.unplaced.into(),
             recheck: VecDeque::new(),
             in_flight: Vec::new(),
             awaited: BTreeMap::new(),
             unscheduled: HashMap::new(),
-            ended: HashMap::new(),
-            followed: VecDeque::new(),
+            exited: HashMap::new(),
+            restarts_to_follow: VecDeque::new(),
             delays: VecDeque::new(),
             monitor: Monitor::new(match policy.on_failure {
                 FailureAction::Continue => CONTINUE_ATTEMPTS,
@@ -122,7 +126,7 @@ impl Run {
             service,
             policy,
         };
-        run.awaited.extend(survey.settling);
+        run.awaited.extend(survey.starting);
         if taken_over {
             run.unscheduled.extend(survey.unscheduled);
             for (task_id, slot) in survey.failed {
@@ -137,34 +141,35 @@ impl Run {
     /// Monitors the up-to-date tasks that have not yet run for the monitor period, such as those
     /// created by a restart or by a previous leader.
     pub(crate) fn monitor_existing(&mut self, tasks: &[Arc<Task>], now: Now) {
-        if !self.reports {
+        if !self.writes_status {
             return;
         }
         for task in tasks {
             let slot = SlotKey::of(task, &self.service);
             if task::is_terminal(task) {
                 // Wait for its restart, which is then monitored.
-                self.ended.insert(task.id.clone(), slot);
+                self.exited.insert(task.id.clone(), slot);
                 continue;
             }
-            let runs = task::observed(task) == RUNNING;
+            let is_running = task::observed_state(task) == RUNNING;
             let remaining = self
                 .policy
                 .monitor
                 .saturating_sub(task::time_in_state(task, now.wall));
-            if runs && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
+            if is_running && remaining.is_zero() && !self.monitor.is_retrying(&slot) {
                 continue;
             }
             self.monitor.add(&task.id, slot);
-            if runs {
-                self.monitor.running(&task.id, remaining, now.instant);
+            if is_running {
+                self.monitor
+                    .record_running(&task.id, remaining, now.instant);
             }
         }
     }
 
     /// Counts a failure, and ends the run if the policy tolerates no more.
     fn task_exited(&mut self, task_id: &str) {
-        if !self.monitor.exited(task_id) || self.outcome.is_some() {
+        if !self.monitor.record_exit(task_id) || self.outcome.is_some() {
             return;
         }
         if self.policy.on_failure != FailureAction::Continue && self.exceeds_failure_ratio() {
@@ -173,7 +178,7 @@ impl Run {
     }
 
     fn exceeds_failure_ratio(&self) -> bool {
-        let slots = self.total.max(self.monitor.slots());
+        let slots = self.total_slots.max(self.monitor.slot_count());
         self.monitor.failures() as f32 / slots as f32 > self.policy.failures_max_ratio
     }
 
@@ -183,21 +188,23 @@ impl Run {
     }
 
     /// Rewrites the status after an update with an identical spec has cleared it.
-    pub(crate) fn announce_again(&mut self) {
-        self.unannounced = true;
-        self.reports = true;
+    pub(crate) fn rewrite_begin_status(&mut self) {
+        self.begin_status_pending = true;
+        self.writes_status = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
     pub(crate) fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
-        let known = self.awaited.values().chain(self.unscheduled.values());
-        let known = known.chain(self.ended.values()).chain(&self.followed);
-        let known = known.chain(&self.recheck).chain(&self.unplaced);
-        let known: HashSet<&SlotKey> = known.chain(&self.waiting).collect();
-        let is_new = |slot: &SlotKey| !known.contains(slot) && !self.monitor.has_failed(slot);
+        let tracked = self.awaited.values().chain(self.unscheduled.values());
+        let tracked = tracked
+            .chain(self.exited.values())
+            .chain(&self.restarts_to_follow);
+        let tracked = tracked.chain(&self.recheck).chain(&self.unplaced);
+        let tracked: HashSet<&SlotKey> = tracked.chain(&self.not_started).collect();
+        let is_new = |slot: &SlotKey| !tracked.contains(slot) && !self.monitor.has_failed(slot);
         dirty.retain(is_new);
         unplaced.retain(is_new);
-        self.waiting.extend(dirty);
+        self.not_started.extend(dirty);
         self.unplaced.extend(unplaced);
     }
 
@@ -210,21 +217,21 @@ impl Run {
         self.finished = true;
     }
 
-    /// Returns the time at which [`Run::take`] next has work.
+    /// Returns the time at which [`Run::take_steps`] next has work.
     pub fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.in_flight.is_empty() {
             return None;
         }
-        let at_once = self.outcome.is_some()
-            || self.unannounced
+        let due_now = self.outcome.is_some()
+            || self.begin_status_pending
             || !self.recheck.is_empty()
             || !self.unplaced.is_empty()
-            || !self.followed.is_empty()
-            || (!self.waiting.is_empty() && self.workers_free() > 0);
-        if at_once {
+            || !self.restarts_to_follow.is_empty()
+            || (!self.not_started.is_empty() && self.free_parallelism() > 0);
+        if due_now {
             return Some(now);
         }
-        let pause = self.delays.front().copied();
+        let delay_expiry = self.delays.front().copied();
         let stall = self
             .may_stall()
             .then(|| self.warned_at + STALL_WARNING_INTERVAL);
@@ -232,17 +239,17 @@ impl Run {
             .monitor
             .finishes_at(now)
             .filter(|_| self.all_slots_done());
-        pause.into_iter().chain(end).chain(stall).min()
+        delay_expiry.into_iter().chain(end).chain(stall).min()
     }
 
     /// Takes at most `steps_max` due steps.
-    pub fn take(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
+    pub fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {
             return vec![Step::Status(outcome.clone())];
         }
         let mut steps = Vec::new();
-        if self.unannounced {
+        if self.begin_status_pending {
             steps.push(Step::Status(StatusChange::Begin));
         }
         while steps.len() < steps_max {
@@ -250,10 +257,10 @@ impl Run {
                 Step::Slot(slot)
             } else if let Some(slot) = self.unplaced.pop_front() {
                 Step::Unplaced(slot)
-            } else if let Some(slot) = self.followed.pop_front() {
-                Step::Followed(slot)
-            } else if self.workers_free() > 0
-                && let Some(slot) = self.waiting.pop_front()
+            } else if let Some(slot) = self.restarts_to_follow.pop_front() {
+                Step::FollowRestart(slot)
+            } else if self.free_parallelism() > 0
+                && let Some(slot) = self.not_started.pop_front()
             {
                 Step::Slot(slot)
             } else {
@@ -268,38 +275,38 @@ impl Run {
     /// Handles the completion of a status step.
     pub(crate) fn status_written(&mut self, change: &StatusChange) {
         if *change == StatusChange::Begin {
-            self.unannounced = false;
+            self.begin_status_pending = false;
         } else {
             self.finished = true;
         }
     }
 
-    /// Handles the completion of a slot step.
+    /// Handles the completion of a slot step. `progress` is `None` if its write failed.
     pub(crate) fn step_done(&mut self, step: Step, progress: Option<&Progress>, now: Instant) {
-        let (slot, is_in_progress) = match step {
+        let (slot, counts_towards_parallelism) = match step {
             Step::Slot(slot) => (slot, true),
-            Step::Unplaced(slot) | Step::Followed(slot) => (slot, false),
+            Step::Unplaced(slot) | Step::FollowRestart(slot) => (slot, false),
             Step::Status(_) => return,
         };
         match progress {
-            Some(Progress::Awaits { task_id, created }) => {
+            Some(Progress::Waiting { task_id, created }) => {
                 if *created {
                     self.monitor.add(task_id, slot.clone());
                 }
-                if is_in_progress {
+                if counts_towards_parallelism {
                     self.awaited.insert(task_id.clone(), slot);
                 } else {
                     self.unscheduled.insert(task_id.clone(), slot);
                 }
                 return;
             }
-            Some(Progress::Ended { task_id }) => self.follow_restart(task_id, slot, false),
+            Some(Progress::Terminated { task_id }) => self.follow_restart(task_id, slot, false),
             Some(Progress::Done) => {}
             None => {
                 self.outcome.get_or_insert(StatusChange::PauseOnWriteError);
             }
         }
-        if is_in_progress {
+        if counts_towards_parallelism {
             self.finish_slot(now);
         }
     }
@@ -315,7 +322,7 @@ impl Run {
             match step {
                 Step::Slot(slot) => self.recheck.push_back(slot),
                 Step::Unplaced(slot) => self.unplaced.push_back(slot),
-                Step::Followed(slot) => self.followed.push_back(slot),
+                Step::FollowRestart(slot) => self.restarts_to_follow.push_back(slot),
                 Step::Status(_) => {}
             }
         }
@@ -325,7 +332,7 @@ impl Run {
     pub fn task_ids(&self) -> Vec<String> {
         let watched = self.monitor.task_ids();
         let waited_for = self.awaited.keys().chain(self.unscheduled.keys());
-        let waited_for = waited_for.chain(self.ended.keys());
+        let waited_for = waited_for.chain(self.exited.keys());
         let mut ids: Vec<String> = watched.chain(waited_for).cloned().collect();
         ids.sort();
         ids.dedup();
@@ -336,73 +343,74 @@ impl Run {
     pub fn observe(&mut self, task: &Task, action: Action, now: Instant) {
         let task_id = task.id.as_str();
         let deleted = action == Action::Remove;
-        let ended = !deleted && has_exited(task);
-        let runs = !deleted && task::observed(task) == RUNNING;
+        let exited = !deleted && has_exited(task);
+        let is_running = !deleted && task::observed_state(task) == RUNNING;
         let replaced = deleted || task.desired_state > RUNNING;
         self.monitor.tick(now);
-        if action == Action::Create && self.reports && !is_dirty(&self.service, task, None) {
+        if action == Action::Create && self.writes_status && !is_dirty(&self.service, task, None) {
             self.monitor.add(task_id, SlotKey::of(task, &self.service));
         }
-        if ended {
+        if exited {
             self.task_exited(task_id);
         } else if replaced {
             self.monitor.remove(task_id);
-        } else if runs {
-            self.monitor.running(task_id, self.policy.monitor, now);
+        } else if is_running {
+            self.monitor
+                .record_running(task_id, self.policy.monitor, now);
         }
         if self.outcome.is_some() {
             return;
         }
-        if !(ended || runs || replaced) {
+        if !(exited || is_running || replaced) {
             return;
         }
-        if replaced && let Some(slot) = self.ended.remove(task_id) {
-            self.followed.push_back(slot);
+        if replaced && let Some(slot) = self.exited.remove(task_id) {
+            self.restarts_to_follow.push_back(slot);
         } else if let Some(slot) = self.awaited.remove(task_id) {
-            if ended {
+            if exited {
                 self.follow_restart(task_id, slot, replaced);
                 self.finish_slot(now);
-            } else if runs && !self.policy.start_first {
+            } else if is_running && !self.policy.start_first {
                 self.finish_slot(now);
             } else {
                 // Stop the old task, or follow the task that replaced this one.
                 self.recheck.push_back(slot);
             }
         } else if let Some(slot) = self.unscheduled.remove(task_id) {
-            self.note_progress(now);
-            if ended {
+            self.record_progress(now);
+            if exited {
                 self.follow_restart(task_id, slot, replaced);
             } else {
-                self.observe_unscheduled(slot, runs, now);
+                self.observe_unscheduled(slot, is_running, now);
             }
-        } else if ended {
+        } else if exited {
             self.follow_restart(task_id, SlotKey::of(task, &self.service), replaced);
         }
     }
 
-    /// Tracks a slot whose candidate terminated, so that its restart is awaited and still replaces
+    /// Tracks a slot whose new task terminated, so that its restart is awaited and still replaces
     /// the serving task. Once the slot has no attempts left, this is left to the run that follows
     /// the final status.
     fn follow_restart(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
-        let follows = if self.reports {
+        let should_follow = if self.writes_status {
             self.monitor.is_retrying(&slot)
         } else {
             self.policy.start_first
         };
-        if !follows {
+        if !should_follow {
             return;
         }
         if replaced {
-            self.followed.push_back(slot);
+            self.restarts_to_follow.push_back(slot);
         } else {
-            self.ended.insert(task_id.to_owned(), slot);
+            self.exited.insert(task_id.to_owned(), slot);
         }
     }
 
     /// Handles a task in `unscheduled` that has started or been replaced.
-    fn observe_unscheduled(&mut self, slot: SlotKey, runs: bool, now: Instant) {
-        if runs {
-            if !self.waiting.is_empty()
+    fn observe_unscheduled(&mut self, slot: SlotKey, is_running: bool, now: Instant) {
+        if is_running {
+            if !self.not_started.is_empty()
                 && let Some((task_id, slot)) = self.awaited.pop_first()
             {
                 self.unscheduled.insert(task_id, slot);
@@ -422,7 +430,7 @@ impl Run {
         info!(
             service = self.service.id,
             failures = self.monitor.failures(),
-            slots = self.total,
+            slots = self.total_slots,
             "too many new tasks have failed"
         );
         self.outcome = Some(match self.policy.on_failure {
@@ -433,30 +441,30 @@ impl Run {
     }
 
     fn finish_slot(&mut self, now: Instant) {
-        self.note_progress(now);
+        self.record_progress(now);
         if !self.policy.delay.is_zero() {
             // A delay that overflows the clock is ignored.
             self.delays.extend(now.checked_add(self.policy.delay));
         }
     }
 
-    fn note_progress(&mut self, now: Instant) {
+    fn record_progress(&mut self, now: Instant) {
         self.progressed_at = now;
         self.warned_at = now;
         self.stalled = None;
     }
 
     /// Returns true if a slot is waiting for its new task to run.
-    fn waits(&self) -> bool {
-        !(self.awaited.is_empty() && self.unscheduled.is_empty() && self.ended.is_empty())
+    fn is_waiting_for_task(&self) -> bool {
+        !(self.awaited.is_empty() && self.unscheduled.is_empty() && self.exited.is_empty())
     }
 
     /// Returns true if completion depends on a task that has yet to start.
     fn may_stall(&self) -> bool {
-        self.waits() || self.monitor.starting() > 0
+        self.is_waiting_for_task() || self.monitor.starting_count() > 0
     }
 
-    fn workers_free(&self) -> usize {
+    fn free_parallelism(&self) -> usize {
         let busy =
             self.in_flight.len() + self.recheck.len() + self.awaited.len() + self.delays.len();
         self.policy.parallelism.saturating_sub(busy)
@@ -464,12 +472,12 @@ impl Run {
 
     /// Returns true if no slot is queued or in progress.
     fn all_slots_done(&self) -> bool {
-        self.waiting.is_empty()
+        self.not_started.is_empty()
             && self.unplaced.is_empty()
-            && self.followed.is_empty()
+            && self.restarts_to_follow.is_empty()
             && self.recheck.is_empty()
             && self.in_flight.is_empty()
-            && !self.waits()
+            && !self.is_waiting_for_task()
             && self.delays.is_empty()
     }
 
@@ -487,7 +495,7 @@ impl Run {
         if self.monitor.finishes_at(now).is_none_or(|end| end > now) {
             return;
         }
-        if !self.reports {
+        if !self.writes_status {
             self.finished = true;
             return;
         }
@@ -508,7 +516,7 @@ impl Run {
         warn!(
             service = self.service.id,
             waiting_s = now.duration_since(self.progressed_at).as_secs(),
-            tasks = self.monitor.starting().max(self.awaited.len()),
+            tasks = self.monitor.starting_count().max(self.awaited.len()),
             "update is waiting for new tasks to start; see `swarmctl service explain`"
         );
     }

@@ -20,13 +20,13 @@ use crate::storage::{ReadTx, StoreError, Tx};
 pub enum Progress {
     Done,
     /// The slot is waiting for this task to run.
-    Awaits {
+    Waiting {
         task_id: String,
         /// The step created the task.
         created: bool,
     },
     /// The candidate terminated while the old task is still serving.
-    Ended {
+    Terminated {
         task_id: String,
     },
 }
@@ -48,7 +48,7 @@ pub fn advance(
     if live.is_empty() {
         // A task that may not restart occupies its slot until the spec changes.
         let last = tasks.iter().filter(|task| task.desired_state < REMOVE);
-        let last = last.max_by_key(|task| task::sequence(task));
+        let last = last.max_by_key(|task| task::slot_order_key(task));
         return match last {
             Some(last) if is_outdated(tx, service, last)? => {
                 replace(tx, service, key, &[], false, factory)
@@ -56,8 +56,8 @@ pub fn advance(
             _ => Ok(Progress::Done),
         };
     }
-    match up_to_date(tx, service, &live)? {
-        Some(task) if task::is_terminal(task) => Ok(ended(task, &live)),
+    match best_up_to_date(tx, service, &live)? {
+        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &live)),
         Some(task) => keep(tx, service, task, &live, start_first),
         None => replace(tx, service, key, &live, start_first, factory),
     }
@@ -72,26 +72,26 @@ pub fn follow(
 ) -> Result<Progress, StoreError> {
     let mut live = key.tasks(|by| tx.find::<Task>(by))?;
     live.retain(|task| task::is_runnable(task));
-    match up_to_date(tx, service, &live)? {
+    match best_up_to_date(tx, service, &live)? {
         Some(_) if live.len() == 1 => Ok(Progress::Done),
-        Some(task) if task::is_terminal(task) => Ok(ended(task, &live)),
+        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &live)),
         Some(task) => keep(tx, service, task, &live, start_first),
         None => Ok(Progress::Done),
     }
 }
 
 /// Leaves a terminated task to the restart policy.
-fn ended(task: &Task, live: &[Arc<Task>]) -> Progress {
+fn leave_to_restart_policy(task: &Task, live: &[Arc<Task>]) -> Progress {
     match live.len() {
         1 => Progress::Done,
-        _ => Progress::Ended {
+        _ => Progress::Terminated {
             task_id: task.id.clone(),
         },
     }
 }
 
 /// Returns the most advanced task that matches the spec.
-fn up_to_date<'a>(
+fn best_up_to_date<'a>(
     tx: &Tx,
     service: &Service,
     live: &'a [Arc<Task>],
@@ -99,19 +99,22 @@ fn up_to_date<'a>(
     let mut best = None;
     for task in live {
         if !is_outdated(tx, service, task)? {
-            best = better(best, task);
+            best = closer_to_running(best, task);
         }
     }
     Ok(best)
 }
 
 /// Returns the task that is closer to running.
-fn better<'a>(best: Option<&'a Arc<Task>>, task: &'a Arc<Task>) -> Option<&'a Arc<Task>> {
+fn closer_to_running<'a>(
+    best: Option<&'a Arc<Task>>,
+    task: &'a Arc<Task>,
+) -> Option<&'a Arc<Task>> {
     let rank = |task: &Task| {
         (
             !task::is_terminal(task),
             task.desired_state,
-            task::observed(task),
+            task::observed_state(task),
         )
     };
     match best {
@@ -129,7 +132,8 @@ fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreErr
     Ok(is_dirty(service, task, node.as_deref()))
 }
 
-/// Keeps an up-to-date task and stops the others. With start-first, one serves until it runs.
+/// Keeps an up-to-date task and stops the others. With start-first, one old task keeps serving
+/// until the kept task runs.
 fn keep(
     tx: &mut Tx,
     service: &Service,
@@ -142,12 +146,12 @@ fn keep(
         .filter(|task| task.id != kept.id)
         .cloned()
         .collect();
-    let runs = task::observed(kept) == RUNNING;
-    shut_down(tx, service, &others, start_first && !runs)?;
-    if runs {
+    let is_running = task::observed_state(kept) == RUNNING;
+    shut_down(tx, service, &others, start_first && !is_running)?;
+    if is_running {
         return Ok(Progress::Done);
     }
-    Ok(Progress::Awaits {
+    Ok(Progress::Waiting {
         task_id: kept.id.clone(),
         created: false,
     })
@@ -168,11 +172,11 @@ fn replace(
             return Ok(Progress::Done);
         }
     }
-    let mut new = factory.make(service, key.slot, &key.node_id);
+    let mut new = factory.new_task(service, key.slot, &key.node_id);
     new.desired_state = READY;
     let new = tx.create(new)?;
     shut_down(tx, service, live, start_first)?;
-    Ok(Progress::Awaits {
+    Ok(Progress::Waiting {
         task_id: new.id.clone(),
         created: true,
     })
@@ -187,8 +191,8 @@ fn shut_down(
 ) -> Result<(), StoreError> {
     let serving = tasks
         .iter()
-        .filter(|task| keep_serving && task::observed(task) == RUNNING)
-        .min_by_key(|task| task::creation(task));
+        .filter(|task| keep_serving && task::observed_state(task) == RUNNING)
+        .min_by_key(|task| task::creation_key(task));
     for task in tasks {
         if serving.is_some_and(|serving| serving.id == task.id) {
             continue;
@@ -209,9 +213,9 @@ fn shut_down(
 #[derive(Debug, PartialEq)]
 pub enum Vacancy {
     /// The previous task was stopped by an update or a user.
-    Cleared,
+    Stopped,
     /// The previous task exited or failed.
-    Ended(Arc<Task>),
+    Terminated(Arc<Task>),
     /// There was no previous task, or its node was lost.
     Other,
 }
@@ -222,16 +226,16 @@ pub fn vacancy(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
     let placed = tasks
         .into_iter()
         .filter(|task| !task::is_runnable(task) && task::is_placed(task));
-    let Some(last) = placed.max_by_key(|task| task::creation(task)) else {
+    let Some(last) = placed.max_by_key(|task| task::creation_key(task)) else {
         return Ok(Vacancy::Other);
     };
-    let state = task::observed(&last);
+    let state = task::observed_state(&last);
     if state == ORPHANED || task::is_invalid_node(view.get::<Node>(&last.node_id)?.as_deref()) {
         return Ok(Vacancy::Other);
     }
     Ok(if state <= RUNNING || state == SHUTDOWN {
-        Vacancy::Cleared
+        Vacancy::Stopped
     } else {
-        Vacancy::Ended(last)
+        Vacancy::Terminated(last)
     })
 }

@@ -9,7 +9,7 @@ use super::slot::{Vacancy, vacancy};
 use crate::api::failures::Failures;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
-use crate::services::orchestrator::slots::without_successor;
+use crate::services::orchestrator::slots::without_move_target;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
@@ -23,7 +23,7 @@ pub struct Survey {
     pub unplaced: Vec<SlotKey>,
     /// New tasks that are not running although their predecessor was stopped. These slots count
     /// towards parallelism.
-    pub settling: Vec<(String, SlotKey)>,
+    pub starting: Vec<(String, SlotKey)>,
     /// Up-to-date tasks that have no node yet.
     pub unscheduled: Vec<(String, SlotKey)>,
     /// New tasks that have exited since the update began. The store does not record how long they
@@ -52,18 +52,18 @@ pub fn survey(
     service: Arc<Service>,
     slots: Vec<Vec<Arc<Task>>>,
 ) -> Result<Survey, StoreError> {
-    let mut found = Survey {
+    let mut survey = Survey {
         service: Arc::clone(&service),
         dirty: Vec::new(),
         unplaced: Vec::new(),
-        settling: Vec::new(),
+        starting: Vec::new(),
         unscheduled: Vec::new(),
         failed: Vec::new(),
         current: Vec::new(),
         slots: slots.len(),
     };
     if policy::is_halted(&service) {
-        return Ok(found);
+        return Ok(survey);
     }
     let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
     let mut dirty = Vec::new();
@@ -74,15 +74,15 @@ pub fn survey(
         };
         let key = SlotKey::of(first, &service);
         // During a move, only the old task counts.
-        let tasks = without_successor(tasks);
+        let tasks = without_move_target(tasks);
         if policy::is_in_progress(&service) {
             for task in &tasks {
-                found.note_failure(view, task, &key)?;
+                survey.record_failure(view, task, &key)?;
             }
         }
         let is_current =
             |task: &&Arc<Task>| task::is_runnable(task) && !is_dirty(&service, task, None);
-        found
+        survey
             .current
             .extend(tasks.iter().filter(is_current).cloned());
         if let [only] = tasks.as_slice() {
@@ -92,7 +92,7 @@ pub fn survey(
             }
             let node = nodes.get(&only.node_id).and_then(Option::as_deref);
             if !is_dirty(&service, only, node) {
-                if task::observed(only) != RUNNING {
+                if task::observed_state(only) != RUNNING {
                     vacant.push((Arc::clone(only), key));
                 }
                 continue;
@@ -103,17 +103,17 @@ pub fn survey(
     dirty.sort();
     for (priority, key) in dirty {
         if priority == Priority::Unplaced {
-            found.unplaced.push(key);
+            survey.unplaced.push(key);
         } else {
-            found.dirty.push(key);
+            survey.dirty.push(key);
         }
     }
-    if !found.is_clean() || policy::is_in_progress(&service) {
+    if !survey.is_clean() || policy::is_in_progress(&service) {
         for (task, key) in vacant {
-            found.note_vacant(view, &task, key)?;
+            survey.record_vacant(view, &task, key)?;
         }
     }
-    Ok(found)
+    Ok(survey)
 }
 
 impl Survey {
@@ -123,23 +123,28 @@ impl Survey {
     }
 
     /// Records a slot whose task is up to date but not running.
-    fn note_vacant(&mut self, view: &ReadTx, task: &Task, key: SlotKey) -> Result<(), StoreError> {
+    fn record_vacant(
+        &mut self,
+        view: &ReadTx,
+        task: &Task,
+        key: SlotKey,
+    ) -> Result<(), StoreError> {
         if task::is_terminal(task) {
             return Ok(());
         }
         match vacancy(view, &key)? {
-            Vacancy::Cleared => self.settling.push((task.id.clone(), key)),
+            Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
 
             Vacancy::Other if !task::is_placed(task) => {
                 self.unscheduled.push((task.id.clone(), key))
             }
-            Vacancy::Other | Vacancy::Ended(_) => {}
+            Vacancy::Other | Vacancy::Terminated(_) => {}
         }
         Ok(())
     }
 
     /// Records a failure if a task of this update has exited, or restarts one that has.
-    fn note_failure(
+    fn record_failure(
         &mut self,
         view: &ReadTx,
         task: &Arc<Task>,
@@ -151,13 +156,13 @@ impl Survey {
                 return Ok(());
             }
             // If the failed task has been reaped, its replacement represents it.
-            if let Vacancy::Ended(last) = vacancy(view, key)? {
+            if let Vacancy::Terminated(last) = vacancy(view, key)? {
                 failed = last;
             }
         }
         let started = self.service.update_status().started_at;
         let is_new =
-            started.is_some_and(|at| task::creation(&failed) >= Some((at.seconds, at.nanos)));
+            started.is_some_and(|at| task::creation_key(&failed) >= Some((at.seconds, at.nanos)));
         if is_new && !is_dirty(&self.service, &failed, None) {
             self.failed.push((failed.id.clone(), key.clone()));
         }
@@ -169,11 +174,14 @@ fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priorit
     if tasks.len() > 1 {
         return Ok(Priority::Started);
     }
-    if tasks.iter().any(|task| task::observed(task) == RUNNING) {
+    if tasks
+        .iter()
+        .any(|task| task::observed_state(task) == RUNNING)
+    {
         return Ok(Priority::Running);
     }
     let placed = tasks.iter().any(|task| task::is_placed(task));
-    Ok(if placed || vacancy(view, key)? == Vacancy::Cleared {
+    Ok(if placed || vacancy(view, key)? == Vacancy::Stopped {
         Priority::Idle
     } else {
         Priority::Unplaced

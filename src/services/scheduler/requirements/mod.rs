@@ -65,7 +65,7 @@ impl Filter {
 
     /// Describes `count` rejections. Clients depend on these texts.
     fn explain(self, count: u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let before = match self {
+        let reason = match self {
             Filter::Ready if count == 1 => {
                 return f.write_str("1 node not available for new tasks");
             }
@@ -79,7 +79,7 @@ impl Filter {
             Filter::HostPort => "host-mode port already in use",
         };
         let nodes = if count == 1 { "node" } else { "nodes" };
-        write!(f, "{before} on {count} {nodes}")
+        write!(f, "{reason} on {count} {nodes}")
     }
 }
 
@@ -165,7 +165,7 @@ impl Requirements {
         Requirements {
             nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
-            generic: reserved.map_or_else(Vec::new, |reserved| summed(&reserved.generic)),
+            generic: reserved.map_or_else(Vec::new, |reserved| sum_by_kind(&reserved.generic)),
             host_ports: host_ports(task),
             spread: spread(placement),
             is_process: is_process(spec),
@@ -194,27 +194,27 @@ impl Requirements {
         index: NodeIndex,
         service: &str,
     ) -> Option<(&'a NodeInfo, Option<Filter>)> {
-        let (node, info) = nodes.known(index)?;
+        let (node, info) = nodes.node_and_info(index)?;
         nodes.count_evaluation();
-        let of_service = nodes.of_service(service, index);
-        Some((info, self.rejected_by(node, info, of_service)))
+        let service_tasks = nodes.service_tasks(service, index);
+        Some((info, self.rejected_by(node, info, service_tasks)))
     }
 
-    /// Returns the first filter that rejects the node, which runs `of_service` active tasks of the
-    /// service.
+    /// Returns the first filter that rejects the node, which runs `service_tasks` active tasks of
+    /// the service.
     pub(crate) fn rejected_by(
         &self,
         node: &Node,
         info: &NodeInfo,
-        of_service: u32,
+        service_tasks: u32,
     ) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| !match filter {
             Filter::Resource => self.has_resources(info),
             Filter::HostPort => self.has_host_ports(info),
             Filter::MaxReplicas => {
-                self.max_replicas == 0 || u64::from(of_service) < self.max_replicas
+                self.max_replicas == 0 || u64::from(service_tasks) < self.max_replicas
             }
-            fixed => self.passes_fixed(*fixed, node),
+            other => self.passes_static(*other, node),
         })
     }
 
@@ -222,10 +222,10 @@ impl Requirements {
     pub(crate) fn rejected_by_node(&self, node: &Node) -> Option<Filter> {
         Filter::ALL
             .into_iter()
-            .find(|filter| !self.passes_fixed(*filter, node))
+            .find(|filter| !self.passes_static(*filter, node))
     }
 
-    fn passes_fixed(&self, filter: Filter, node: &Node) -> bool {
+    fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
             Filter::Ready => is_ready(node),
             Filter::Executor => has_executor(node, self.is_process),
@@ -280,7 +280,7 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// Merges reservations of the same kind, so that each can be checked independently.
-fn summed(reservations: &[GenericResource]) -> Vec<GenericResource> {
+fn sum_by_kind(reservations: &[GenericResource]) -> Vec<GenericResource> {
     let mut sums: Vec<GenericResource> = Vec::new();
     for entry in reservations {
         let same = sums

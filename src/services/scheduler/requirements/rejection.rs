@@ -89,7 +89,7 @@ impl Requirements {
     }
 
     fn shortages(&self, info: &NodeInfo) -> Vec<Shortage> {
-        let plain = [
+        let cpu_and_memory = [
             (Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
             (
                 Resource::Memory,
@@ -97,7 +97,7 @@ impl Requirements {
                 info.memory_bytes_left(),
             ),
         ];
-        let plain = plain
+        let cpu_and_memory = cpu_and_memory
             .into_iter()
             .map(|(resource, needed, free)| Shortage {
                 resource,
@@ -116,7 +116,7 @@ impl Requirements {
                 free: i128::from(generic::amount(left, kind).unwrap_or(0)),
             })
         });
-        plain.chain(generic).collect()
+        cpu_and_memory.chain(generic).collect()
     }
 }
 

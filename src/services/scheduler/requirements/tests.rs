@@ -44,7 +44,7 @@ fn with_plugins(plugins: &[(&str, &str)]) -> Node {
     node
 }
 
-fn rejected(task: &Task, node: &Node) -> Option<Filter> {
+fn rejecting_filter(task: &Task, node: &Node) -> Option<Filter> {
     Requirements::of(task).rejected_by_node(node)
 }
 
@@ -60,32 +60,32 @@ fn platforms() {
             ..Placement::default()
         })
     };
-    let is = |os, architecture| {
+    let node_with = |os, architecture| {
         let mut node = objects::node("n");
         node.description.get_or_insert_default().platform = Some(platform(os, architecture));
         node
     };
     let cases = [
-        (needs("linux", "amd64"), is("linux", "x86_64"), None),
-        (needs("linux", "x86_64"), is("linux", "amd64"), None),
-        (needs("linux", "aarch64"), is("linux", "arm64"), None),
-        (needs("linux", ""), is("linux", "s390x"), None),
-        (needs("", ""), is("linux", "s390x"), None),
+        (needs("linux", "amd64"), node_with("linux", "x86_64"), None),
+        (needs("linux", "x86_64"), node_with("linux", "amd64"), None),
+        (needs("linux", "aarch64"), node_with("linux", "arm64"), None),
+        (needs("linux", ""), node_with("linux", "s390x"), None),
+        (needs("", ""), node_with("linux", "s390x"), None),
         (
             needs("windows", "amd64"),
-            is("linux", "amd64"),
+            node_with("linux", "amd64"),
             Some(Filter::Platform),
         ),
         (
             needs("linux", "arm"),
-            is("linux", "arm64"),
+            node_with("linux", "arm64"),
             Some(Filter::Platform),
         ),
         (needs("", ""), objects::node("n"), Some(Filter::Platform)),
         (Task::default(), objects::node("n"), None),
     ];
     for (number, (task, node, expected)) in cases.iter().enumerate() {
-        assert_eq!(rejected(task, node), *expected, "case {number}");
+        assert_eq!(rejecting_filter(task, node), *expected, "case {number}");
     }
 }
 
@@ -99,23 +99,23 @@ fn executors() {
     };
     let processes = with_plugins(&[("Executor", "process")]);
     let containers = with_plugins(&[("Volume", "local")]);
-    assert_eq!(rejected(&image("host"), &processes), None);
-    assert_eq!(rejected(&image("host:latest"), &processes), None);
+    assert_eq!(rejecting_filter(&image("host"), &processes), None);
+    assert_eq!(rejecting_filter(&image("host:latest"), &processes), None);
     assert_eq!(
-        rejected(&image("host:1"), &processes),
+        rejecting_filter(&image("host:1"), &processes),
         Some(Filter::Executor)
     );
     assert_eq!(
-        rejected(&image("nginx"), &processes),
+        rejecting_filter(&image("nginx"), &processes),
         Some(Filter::Executor)
     );
-    assert_eq!(rejected(&image("nginx"), &containers), None);
+    assert_eq!(rejecting_filter(&image("nginx"), &containers), None);
     assert_eq!(
-        rejected(&image("host"), &containers),
+        rejecting_filter(&image("host"), &containers),
         Some(Filter::Executor)
     );
     assert_eq!(
-        rejected(&Task::default(), &processes),
+        rejecting_filter(&Task::default(), &processes),
         Some(Filter::Executor)
     );
 }
@@ -154,6 +154,7 @@ fn plugins_of_every_kind() {
         with_plugins(&[]),
     ];
     let missing = Some(Filter::Plugin);
+    // A task, and the filter that rejects it on each of `nodes`.
     let cases = [
         (volume(mount::Type::Bind, "vol"), [None, None, None]),
         (volume(mount::Type::Volume, "local"), [None, None, None]),
@@ -163,13 +164,13 @@ fn plugins_of_every_kind() {
         (log("syslog"), [None, missing, None]),
     ];
     for (number, (task, expected)) in cases.iter().enumerate() {
-        let found = [0, 1, 2].map(|node| rejected(task, &nodes[node]));
-        assert_eq!(found, *expected, "case {number}");
+        let actual = [0, 1, 2].map(|node| rejecting_filter(task, &nodes[node]));
+        assert_eq!(actual, *expected, "case {number}");
     }
     let mut undescribed = objects::node("n");
     undescribed.description = None;
     assert_eq!(
-        rejected(&volume(mount::Type::Volume, "vol"), &undescribed),
+        rejecting_filter(&volume(mount::Type::Volume, "vol"), &undescribed),
         None
     );
 }
@@ -192,11 +193,11 @@ fn host_ports_and_replicas_per_node() {
     let holder = task(vec![port(0, PublishMode::Host, 58)]);
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
-    let hold = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &holder);
-    nodes.add(index, &"holder".into(), &hold, &[]);
-    let evaluate = |task: &Task, of_service: u32| {
-        let (node, info) = nodes.known(index).expect("the node");
-        Requirements::of(task).rejected_by(node, info, of_service)
+    let usage = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &holder);
+    nodes.add(index, &"holder".into(), &usage, &[]);
+    let evaluate = |task: &Task, service_tasks: u32| {
+        let (node, info) = nodes.node_and_info(index).expect("the node");
+        Requirements::of(task).rejected_by(node, info, service_tasks)
     };
     assert_eq!(evaluate(&holder, 0), Some(Filter::HostPort));
     assert_eq!(
@@ -222,19 +223,25 @@ fn host_ports_and_replicas_per_node() {
 
 #[test]
 fn invalid_constraint_disables_all_constraints() {
-    let with = |constraints: &[&str]| {
+    let with_constraints = |constraints: &[&str]| {
         with_placement(Placement {
             constraints: constraints.iter().map(|text| (*text).to_owned()).collect(),
             ..Placement::default()
         })
     };
     let node = objects::node("n");
-    assert_eq!(rejected(&with(&["node.id == n"]), &node), None);
     assert_eq!(
-        rejected(&with(&["node.id != n"]), &node),
+        rejecting_filter(&with_constraints(&["node.id == n"]), &node),
+        None
+    );
+    assert_eq!(
+        rejecting_filter(&with_constraints(&["node.id != n"]), &node),
         Some(Filter::Constraint)
     );
-    assert_eq!(rejected(&with(&["node.id != n", "nonsense"]), &node), None);
+    assert_eq!(
+        rejecting_filter(&with_constraints(&["node.id != n", "nonsense"]), &node),
+        None
+    );
 }
 
 #[test]

@@ -8,10 +8,10 @@ use super::{node, state, task};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
 use crate::services::leader::reconcile::{Now, Reconciler as _};
-use crate::services::orchestrator::task::{ASSIGNED, PENDING, SHUTDOWN, observed};
-use crate::services::scheduler::commit::{self, Written};
+use crate::services::orchestrator::task::{ASSIGNED, PENDING, SHUTDOWN, observed_state};
+use crate::services::scheduler::commit::{self, CommitResult};
 use crate::services::scheduler::state::State;
-use crate::services::scheduler::{SchedulerView, Scheduling};
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use crate::storage::{Interest, StoreError, StoreObject, Table, Tx};
@@ -30,16 +30,16 @@ async fn write<T: StoreObject>(store: &TestStore, object: T) {
     written.expect("write");
 }
 
-async fn decide(store: &TestStore, state: &mut State) -> Vec<(Arc<str>, Written)> {
+async fn pass_and_commit(store: &TestStore, state: &mut State) -> Vec<(Arc<str>, CommitResult)> {
     let now = Now::system();
     let (decisions, _) = state.pass(now.instant);
     let written = commit::write(store.store(), decisions, now.wall).await;
     written.expect("commit")
 }
 
-fn settle(state: &mut State, written: Vec<(Arc<str>, Written)>) {
+fn settle(state: &mut State, written: Vec<(Arc<str>, CommitResult)>) {
     for (id, written) in written {
-        if let Written::Rejected(task) = written {
+        if let CommitResult::Rejected(task) = written {
             state.reject(&id, task.as_deref(), Instant::now());
         }
     }
@@ -53,7 +53,7 @@ fn stored(store: &TestStore, id: &str) -> Arc<Task> {
 }
 
 /// Creates one node and one pending task, in both the store and the model.
-async fn one_of_each() -> (TestStore, State) {
+async fn one_node_and_task() -> (TestStore, State) {
     let store = TestStore::new();
     write(&store, node("n1", 4, &[])).await;
     write(&store, objects::service("web")).await;
@@ -64,13 +64,13 @@ async fn one_of_each() -> (TestStore, State) {
 
 #[tokio::test]
 async fn concurrently_changed_task_is_assigned_once() {
-    let (store, mut state) = one_of_each().await;
+    let (store, mut state) = one_node_and_task().await;
     let mut events = store.watch(&[Interest::Table(Table::Task)]);
     let mut changed = Task::clone(&stored(&store, "t"));
     changed.status.as_mut().unwrap().message = "changed".to_owned();
     write(&store, changed).await;
 
-    let written = decide(&store, &mut state).await;
+    let written = pass_and_commit(&store, &mut state).await;
     settle(&mut state, written);
     while let Some(batch) = events.try_recv().expect("events") {
         for change in &batch.changes {
@@ -88,15 +88,15 @@ async fn concurrently_changed_task_is_assigned_once() {
 
 #[tokio::test]
 async fn decision_for_drained_node_is_rejected() {
-    let (store, mut state) = one_of_each().await;
+    let (store, mut state) = one_node_and_task().await;
     let mut drained = node("n1", 4, &[]);
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
     write(&store, drained.clone()).await;
 
-    let written = decide(&store, &mut state).await;
-    assert!(matches!(written[0].1, Written::Rejected(Some(_))));
+    let written = pass_and_commit(&store, &mut state).await;
+    assert!(matches!(written[0].1, CommitResult::Rejected(Some(_))));
     settle(&mut state, written);
-    assert_eq!(observed(&stored(&store, "t")), PENDING);
+    assert_eq!(observed_state(&stored(&store, "t")), PENDING);
     assert!(
         state.debounce.due().is_some(),
         "it is tried again without another event"
@@ -104,33 +104,33 @@ async fn decision_for_drained_node_is_rejected() {
 
     // After the drain is observed the task is explained, and it is placed when the node returns.
     state.observe_node(&Arc::new(drained), false);
-    let written = decide(&store, &mut state).await;
+    let written = pass_and_commit(&store, &mut state).await;
     settle(&mut state, written);
     let reason = "no suitable node (1 node not available for new tasks)";
     assert_eq!(stored(&store, "t").status.as_ref().unwrap().err, reason);
-    let back = node("n1", 4, &[]);
-    write(&store, back.clone()).await;
-    state.observe_node(&Arc::new(back), false);
-    decide(&store, &mut state).await;
-    assert_eq!(observed(&stored(&store, "t")), ASSIGNED);
+    let reactivated = node("n1", 4, &[]);
+    write(&store, reactivated.clone()).await;
+    state.observe_node(&Arc::new(reactivated), false);
+    pass_and_commit(&store, &mut state).await;
+    assert_eq!(observed_state(&stored(&store, "t")), ASSIGNED);
 }
 
 #[tokio::test]
 async fn rejected_decisions_release_resources() {
-    let (store, mut state) = one_of_each().await;
+    let (store, mut state) = one_node_and_task().await;
     write(&store, task("u", "web", 1, &[])).await;
     state.observe_task(&task("u", "web", 1, &[]), Instant::now());
     let mut withdrawn = Task::clone(&stored(&store, "t"));
     withdrawn.desired_state = SHUTDOWN;
     write(&store, withdrawn).await;
-    let gone: Result<(), StoreError> = store.update(|tx: &mut Tx| tx.delete::<Task>("u")).await;
-    gone.expect("delete");
+    let deleted: Result<(), StoreError> = store.update(|tx: &mut Tx| tx.delete::<Task>("u")).await;
+    deleted.expect("delete");
 
-    let written = decide(&store, &mut state).await;
+    let written = pass_and_commit(&store, &mut state).await;
     assert!(
         written
             .iter()
-            .all(|(_, written)| matches!(written, Written::Rejected(_)))
+            .all(|(_, written)| matches!(written, CommitResult::Rejected(_)))
     );
     settle(&mut state, written);
     let empty = super::state(vec![node("n1", 4, &[])], Vec::new());
@@ -145,12 +145,12 @@ async fn same_reason_is_written_once() {
     write(&store, objects::service("web")).await;
     write(&store, task("t", "web", 1, &[])).await;
     let mut first = state(Vec::new(), vec![task("t", "web", 1, &[])]);
-    decide(&store, &mut first).await;
+    pass_and_commit(&store, &mut first).await;
     let explained = stored(&store, "t");
     assert_eq!(explained.status.as_ref().unwrap().err, "no suitable node");
     // A new leader derives the same reason and does not rewrite it.
     let mut second = state(Vec::new(), vec![Task::clone(&explained)]);
-    decide(&store, &mut second).await;
+    pass_and_commit(&store, &mut second).await;
     assert_eq!(stored(&store, "t").version(), explained.version());
     assert!(
         store
@@ -163,12 +163,12 @@ async fn same_reason_is_written_once() {
 /// A new term can start before the previous term's load has finished.
 #[tokio::test]
 async fn old_term_does_not_affect_successor() {
-    let (store, _) = one_of_each().await;
+    let (store, _) = one_node_and_task().await;
     let shared = SchedulerView::default();
-    let mut old = Scheduling::sharing(shared.clone());
-    let mut new = Scheduling::sharing(shared.clone());
-    for scheduling in [&mut new, &mut old] {
-        let loaded = store.view(|view| scheduling.load(view, Now::system()));
+    let mut old = SchedulerLoop::with_view(shared.clone());
+    let mut new = SchedulerLoop::with_view(shared.clone());
+    for scheduler in [&mut new, &mut old] {
+        let loaded = store.view(|view| scheduler.load(view, Now::system()));
         loaded.expect("load");
     }
     drop(old);

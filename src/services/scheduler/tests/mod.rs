@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::commit::{CommitOutcome, Decision};
+use super::commit::{Decision, DecisionKind};
 use super::state::State;
 use crate::api::types::placement_preference::Preference;
 use crate::api::types::{
@@ -100,14 +100,14 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
     let mut reasons = BTreeMap::new();
     for decision in decisions {
         let task_id = decision.task_id.to_string();
-        match &decision.outcome {
-            CommitOutcome::Assign(placement) | CommitOutcome::Confirm(placement) => {
+        match &decision.kind {
+            DecisionKind::Assign(placement) | DecisionKind::Confirm(placement) => {
                 placed.push((task_id, placement.node_id.to_string()));
             }
-            CommitOutcome::Explain { reason, .. } => {
+            DecisionKind::Explain { reason, .. } => {
                 reasons.insert(task_id, reason.clone());
             }
-            CommitOutcome::ShutDown => {}
+            DecisionKind::ShutDown => {}
         }
     }
     (placed, reasons)

@@ -10,7 +10,7 @@ use super::{node, per_node, running, state, summarize, task};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
 use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
-use crate::services::scheduler::commit::CommitOutcome;
+use crate::services::scheduler::commit::DecisionKind;
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 
@@ -32,11 +32,11 @@ fn share_five_nodes(spec_version: Option<Version>) {
     let place = |state: &mut State, service: &str, count: usize, batch: &str| {
         for number in 0..count {
             let id = format!("{service}-{batch}-{number:02}");
-            let waiting = Task {
+            let pending = Task {
                 spec_version,
                 ..task(&id, service, 1, &[])
             };
-            state.observe_task(&waiting, now);
+            state.observe_task(&pending, now);
         }
         summarize(&state.pass(now).0).0
     };
@@ -74,12 +74,12 @@ fn share_five_nodes(spec_version: Option<Version>) {
 #[test]
 fn unassigned_task_is_placed_again() {
     let now = Instant::now();
-    let waiting = || task("t", "web", 1, &[]);
-    let mut state = state(vec![node("n1", 1, &[])], vec![waiting()]);
+    let pending = || task("t", "web", 1, &[]);
+    let mut state = state(vec![node("n1", 1, &[])], vec![pending()]);
     let on_node = [("t".to_owned(), "n1".to_owned())];
     assert_eq!(summarize(&state.pass(now).0).0, on_node);
-    state.observe_task(&running(waiting(), "n1"), now);
-    assert!(state.observe_task(&waiting(), now));
+    state.observe_task(&running(pending(), "n1"), now);
+    assert!(state.observe_task(&pending(), now));
     // The node fits only one task.
     assert_eq!(summarize(&state.pass(now).0).0, on_node);
 }
@@ -106,11 +106,11 @@ fn reasons_are_counted_and_ordered() {
     state.observe_node(&Arc::new(drained), false);
     state.observe_task(&task("u", "web", 2, &[]), now);
     let all = "no suitable node (3 nodes not available for new tasks)";
-    let (decisions, more_at) = state.pass(now);
+    let (decisions, next_pass_at) = state.pass(now);
     let immediate = summarize(&decisions).1;
     assert_eq!(immediate.keys().collect::<Vec<_>>(), ["u"]);
     assert_eq!(immediate["u"], all);
-    let later = more_at.expect("a delayed rewrite");
+    let later = next_pass_at.expect("a delayed rewrite");
     assert!(later > now && later < now + Duration::from_secs(2));
     let delayed = reasons(&mut state, later);
     assert_eq!(delayed["t"], all);
@@ -122,16 +122,16 @@ fn transient_reason_is_corrected_on_new_tasks() {
     let now = Instant::now();
     let small = node("n1", 1, &[]);
     let mut state = state(vec![small.clone()], vec![task("t", "web", 2, &[])]);
-    let lasting = reasons(&mut state, now)["t"].clone();
+    let original = reasons(&mut state, now)["t"].clone();
     let mut drained = small.clone();
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
     state.observe_node(&Arc::new(drained), false);
     state.observe_task(&task("u", "web", 2, &[]), now);
-    assert_ne!(reasons(&mut state, now)["u"], lasting);
+    assert_ne!(reasons(&mut state, now)["u"], original);
     state.observe_node(&Arc::new(small), false);
-    let (_, more_at) = state.pass(now);
-    let later = more_at.expect("a delayed rewrite");
-    assert_eq!(reasons(&mut state, later)["u"], lasting);
+    let (_, next_pass_at) = state.pass(now);
+    let later = next_pass_at.expect("a delayed rewrite");
+    assert_eq!(reasons(&mut state, later)["u"], original);
 }
 
 #[test]
@@ -189,9 +189,9 @@ fn tasks_of_removed_services_leave_the_queue() {
     assert!(state.pass(now).0.is_empty());
     assert!(state.queue.is_empty());
     // A task that never had a service waits for as long as it exists.
-    let mut alone = task("alone", "", 1, &[]);
-    alone.spec_version = None;
-    state.observe_task(&alone, now);
+    let mut without_service = task("alone", "", 1, &[]);
+    without_service.spec_version = None;
+    state.observe_task(&without_service, now);
     state.pass(now);
     assert!(!state.queue.is_empty());
 }
@@ -209,11 +209,11 @@ fn withdrawn_task_of_old_version_is_shut_down() {
     };
     assert!(state.observe_service(&newer, false));
     let (decisions, _) = state.pass(now);
-    assert!(matches!(decisions[0].outcome, CommitOutcome::ShutDown));
+    assert!(matches!(decisions[0].kind, DecisionKind::ShutDown));
 }
 
 /// Places and fails `count` tasks in a row, and returns the numbers of their nodes.
-fn failing(
+fn place_and_fail(
     state: &mut State,
     now: Instant,
     count: usize,
@@ -221,14 +221,14 @@ fn failing(
 ) -> String {
     let mut sequence = String::new();
     for number in 0..count {
-        let mut waiting = task(&format!("t{number}"), "web", 1, &[]);
-        waiting.spec_version = Some(Version {
+        let mut pending = task(&format!("t{number}"), "web", 1, &[]);
+        pending.spec_version = Some(Version {
             index: version(number),
         });
-        state.observe_task(&waiting, now);
+        state.observe_task(&pending, now);
         let placed = summarize(&state.pass(now).0).0;
         let node_id = placed[0].1.clone();
-        fail(state, running(waiting, &node_id), now);
+        fail(state, running(pending, &node_id), now);
         sequence += node_id.trim_start_matches('n');
     }
     sequence
@@ -248,18 +248,18 @@ fn two_nodes_one_in_use() -> State {
 #[test]
 fn failing_node_ranks_last() {
     let now = Instant::now();
-    let sequence = failing(&mut two_nodes_one_in_use(), now, 8, |_| 1);
+    let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 8, |_| 1);
     assert_eq!(sequence, "22222111");
     // A new service version resets the count.
-    let sequence = failing(&mut two_nodes_one_in_use(), now, 15, |number| {
+    let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 15, |number| {
         if number < 6 { 1 } else { 2 }
     });
     assert_eq!(sequence, "222221222221111");
     // Old failures expire.
     let mut state = two_nodes_one_in_use();
-    assert_eq!(failing(&mut state, now, 6, |_| 1), "222221");
+    assert_eq!(place_and_fail(&mut state, now, 6, |_| 1), "222221");
     let later = now + Duration::from_secs(5 * 60);
-    assert_eq!(failing(&mut state, later, 3, |_| 1), "222");
+    assert_eq!(place_and_fail(&mut state, later, 3, |_| 1), "222");
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn preassigned_failures_do_not_count() {
         state.pass(now);
         fail(&mut state, running(preassigned, "n2"), now);
     }
-    assert_eq!(failing(&mut state, now, 1, |_| 1), "2");
+    assert_eq!(place_and_fail(&mut state, now, 1, |_| 1), "2");
 }
 
 #[test]
@@ -301,8 +301,8 @@ fn blocked_group_reevaluates_only_changed_nodes() {
     let nodes: Vec<Node> = (0..NODES)
         .map(|number| node(&format!("n{number:03}"), 1, &[]))
         .collect();
-    let waiting = (0..1_000).map(|number| task(&format!("t{number:04}"), "web", 2, &[]));
-    let mut state = state(nodes.clone(), waiting.collect());
+    let pending = (0..1_000).map(|number| task(&format!("t{number:04}"), "web", 2, &[]));
+    let mut state = state(nodes.clone(), pending.collect());
     state.pass(now);
     let before = state.nodes.evaluations();
     assert_eq!(before, NODES as u64);
@@ -343,16 +343,22 @@ fn terminated_task_releases_everything() {
     let mut state = state(vec![gpus], Vec::new());
     let empty = state.nodes.counts();
     state.observe_task(&holder, now);
-    let held = state.nodes.counts();
-    assert!(held[0].contains("cpus=5000000000 memory=60 "), "{held:?}");
+    let while_running = state.nodes.counts();
+    assert!(
+        while_running[0].contains("cpus=5000000000 memory=60 "),
+        "{while_running:?}"
+    );
 
     // A stopping task is inactive but still holds its resources.
     holder.desired_state = SHUTDOWN;
     state.observe_task(&holder, now);
     let stopping = state.nodes.counts();
     let without_active = |line: &String| line.split(" active=").next().map(str::to_owned);
-    assert_eq!(without_active(&stopping[0]), without_active(&held[0]));
-    assert!(held[0].ends_with("active=1") && stopping[0].ends_with("active=0"));
+    assert_eq!(
+        without_active(&stopping[0]),
+        without_active(&while_running[0])
+    );
+    assert!(while_running[0].ends_with("active=1") && stopping[0].ends_with("active=0"));
     holder.status.get_or_insert_default().state = SHUTDOWN;
     state.observe_task(&holder, now);
     assert_eq!(state.nodes.counts(), empty);
@@ -383,7 +389,7 @@ fn named_resources_are_assigned_once() {
         vec![holder, requesting("t", 1), requesting("u", 1)],
     );
     let (decisions, _) = state.pass(now);
-    let CommitOutcome::Assign(placement) = &decisions[0].outcome else {
+    let DecisionKind::Assign(placement) = &decisions[0].kind else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "a")]);
@@ -391,7 +397,7 @@ fn named_resources_are_assigned_once() {
     assert_eq!(summarize(&decisions).1["u"], text);
     state.forget("holder");
     let (decisions, _) = state.pass(now);
-    let CommitOutcome::Assign(placement) = &decisions[0].outcome else {
+    let DecisionKind::Assign(placement) = &decisions[0].kind else {
         panic!("{decisions:?}");
     };
     assert_eq!(placement.generic, [generic::named("gpu", "b")]);

@@ -9,63 +9,73 @@ use crate::api::types::{Node, Task};
 
 /// A node of a random cluster.
 #[derive(Debug, Clone)]
-struct Case {
+struct ModelNode {
     zone: u8,
     rack: u8,
     cpus: u8,
     /// Existing tasks of the service being placed, and of another service.
-    own: u8,
-    others: u8,
+    own_tasks: u8,
+    other_tasks: u8,
 }
 
-fn cases() -> impl Strategy<Value = Vec<Case>> {
-    let case =
-        (0u8..3, 0u8..3, 0u8..12, 0u8..5, 0u8..5).prop_map(|(zone, rack, cpus, own, others)| {
-            Case {
-                zone,
-                rack,
-                cpus,
-                own,
-                others,
-            }
-        });
-    prop::collection::vec(case, 0..9)
+fn model_nodes() -> impl Strategy<Value = Vec<ModelNode>> {
+    let model_node = (0u8..3, 0u8..3, 0u8..12, 0u8..5, 0u8..5).prop_map(
+        |(zone, rack, cpus, own_tasks, other_tasks)| ModelNode {
+            zone,
+            rack,
+            cpus,
+            own_tasks,
+            other_tasks,
+        },
+    );
+    prop::collection::vec(model_node, 0..9)
 }
 
 const LEVELS: [&str; 2] = ["node.labels.zone", "node.labels.rack"];
 
 /// A naive implementation of the placement rules.
 struct Model {
-    nodes: Vec<(Case, String)>,
+    nodes: Vec<(ModelNode, String)>,
 }
 
 impl Model {
-    fn free(&self, index: usize) -> bool {
-        let case = &self.nodes[index].0;
-        case.own + case.others < case.cpus
+    fn has_capacity(&self, index: usize) -> bool {
+        let model_node = &self.nodes[index].0;
+        model_node.own_tasks + model_node.other_tasks < model_node.cpus
     }
 
     fn best(&self, among: &[usize], levels: usize, depth: usize) -> Option<usize> {
         if depth == levels {
-            let free = among.iter().copied().filter(|index| self.free(*index));
+            let free = among
+                .iter()
+                .copied()
+                .filter(|index| self.has_capacity(*index));
             return free.min_by_key(|index| {
-                let (case, id) = &self.nodes[*index];
-                (case.own, case.own + case.others, id.clone())
+                let (model_node, id) = &self.nodes[*index];
+                (
+                    model_node.own_tasks,
+                    model_node.own_tasks + model_node.other_tasks,
+                    id.clone(),
+                )
             });
         }
         let mut branches: BTreeMap<u8, Vec<usize>> = BTreeMap::new();
         for index in among {
-            let case = &self.nodes[*index].0;
-            let label = if depth == 0 { case.zone } else { case.rack };
+            let model_node = &self.nodes[*index].0;
+            let label = if depth == 0 {
+                model_node.zone
+            } else {
+                model_node.rack
+            };
             branches.entry(label).or_default().push(*index);
         }
         let usable = branches.into_iter().filter_map(|(label, nodes)| {
             let best = self.best(&nodes, levels, depth + 1)?;
-            let own: u32 = nodes
+            let own_tasks: u32 = nodes
                 .iter()
-                .map(|index| u32::from(self.nodes[*index].0.own))
+                .map(|index| u32::from(self.nodes[*index].0.own_tasks))
                 .sum();
-            Some(((own, label), best))
+            Some(((own_tasks, label), best))
         });
         usable.min_by_key(|(key, _)| *key).map(|(_, best)| best)
     }
@@ -76,18 +86,18 @@ impl Model {
         while placed.len() < tasks
             && let Some(index) = self.best(&all, levels, 0)
         {
-            self.nodes[index].0.own += 1;
+            self.nodes[index].0.own_tasks += 1;
             placed.push(self.nodes[index].1.clone());
         }
         placed
     }
 }
 
-fn described(case: &Case, id: &str) -> Node {
-    let (zone, rack) = (case.zone.to_string(), case.rack.to_string());
+fn to_node(model_node: &ModelNode, id: &str) -> Node {
+    let (zone, rack) = (model_node.zone.to_string(), model_node.rack.to_string());
     node(
         id,
-        i64::from(case.cpus),
+        i64::from(model_node.cpus),
         &[("zone", &zone), ("rack", &rack)],
     )
 }
@@ -96,23 +106,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn matches_model(cases in cases(), tasks in 0usize..25, levels in 0usize..=2) {
-        let named: Vec<(Case, String)> =
-            cases.into_iter().enumerate().map(|(number, case)| (case, format!("n{number}"))).collect();
-        let mut known = Vec::new();
-        for (case, id) in &named {
-            for number in 0..case.own {
-                known.push(running(task(&format!("own-{id}-{number}"), "web", 1, &[]), id));
+    fn matches_model(model_nodes in model_nodes(), tasks in 0usize..25, levels in 0usize..=2) {
+        let named: Vec<(ModelNode, String)> =
+            model_nodes.into_iter().enumerate().map(|(number, model_node)| (model_node, format!("n{number}"))).collect();
+        let mut all_tasks = Vec::new();
+        for (model_node, id) in &named {
+            for number in 0..model_node.own_tasks {
+                all_tasks.push(running(task(&format!("own-{id}-{number}"), "web", 1, &[]), id));
             }
-            for number in 0..case.others {
-                known.push(running(task(&format!("other-{id}-{number}"), "db", 1, &[]), id));
+            for number in 0..model_node.other_tasks {
+                all_tasks.push(running(task(&format!("other-{id}-{number}"), "db", 1, &[]), id));
             }
         }
         for number in 0..tasks {
-            known.push(task(&format!("new-{number:02}"), "web", 1, &LEVELS[..levels]));
+            all_tasks.push(task(&format!("new-{number:02}"), "web", 1, &LEVELS[..levels]));
         }
-        let nodes = named.iter().map(|(case, id)| described(case, id)).collect();
-        let (decisions, _) = state(nodes, known).pass(tokio::time::Instant::now());
+        let nodes = named.iter().map(|(model_node, id)| to_node(model_node, id)).collect();
+        let (decisions, _) = state(nodes, all_tasks).pass(tokio::time::Instant::now());
         let (placed, reasons) = summarize(&decisions);
         let expected = Model { nodes: named }.place(tasks, levels);
         let placed: Vec<String> = placed.into_iter().map(|(_, node_id)| node_id).collect();
@@ -127,13 +137,13 @@ fn counts(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
         let (decisions, _) = state(nodes.clone(), tasks).pass(tokio::time::Instant::now());
         per_node(&summarize(&decisions).0)
     };
-    let without = tasks.iter().cloned().map(|task| Task {
+    let unversioned = tasks.iter().cloned().map(|task| Task {
         spec_version: None,
         ..task
     });
-    let found = place(without.collect());
-    assert_eq!(place(tasks), found);
-    found
+    let placed = place(unversioned.collect());
+    assert_eq!(place(tasks), placed);
+    placed
 }
 
 fn expected<const N: usize>(counts: [(&str, usize); N]) -> BTreeMap<String, usize> {
@@ -143,7 +153,7 @@ fn expected<const N: usize>(counts: [(&str, usize); N]) -> BTreeMap<String, usiz
         .collect()
 }
 
-fn waiting(count: usize, spread: &[&str]) -> Vec<Task> {
+fn pending_tasks(count: usize, spread: &[&str]) -> Vec<Task> {
     (0..count)
         .map(|number| task(&format!("new{number:03}"), "web", 0, spread))
         .collect()
@@ -151,12 +161,12 @@ fn waiting(count: usize, spread: &[&str]) -> Vec<Task> {
 
 #[test]
 fn uneven_starts_are_evened_out() {
-    let mut tasks = waiting(6, &[]);
+    let mut tasks = pending_tasks(6, &[]);
     tasks.extend((0..5).map(|number| running(task(&format!("old{number}"), "web", 0, &[]), "n3")));
     let nodes = ["n1", "n2", "n3"].map(|id| node(id, 1, &[])).to_vec();
     assert_eq!(counts(nodes, tasks), expected([("n1", 3), ("n2", 3)]));
 
-    let mut tasks = waiting(8, &["node.labels.zone"]);
+    let mut tasks = pending_tasks(8, &["node.labels.zone"]);
     tasks.extend((0..10).map(|number| running(task(&format!("old{number}"), "web", 0, &[]), "n1")));
     let nodes = ["n1", "n2", "n3"]
         .map(|id| node(id, 1, &[("zone", id)]))
@@ -170,7 +180,7 @@ fn one_zone_with_one_node_and_one_with_four() {
     let nodes = ["n1", "n2", "n3", "n4", "n5"]
         .map(|id| node(id, 1, &[("az", zone(id))]))
         .to_vec();
-    let tasks = waiting(8, &["node.labels.az"]);
+    let tasks = pending_tasks(8, &["node.labels.az"]);
     let even = expected([("n1", 4), ("n2", 1), ("n3", 1), ("n4", 1), ("n5", 1)]);
     assert_eq!(counts(nodes, tasks), even);
 }
@@ -190,13 +200,13 @@ fn two_levels_with_a_node_that_is_too_small() {
     let tasks = (0..12)
         .map(|number| task(&format!("new{number:02}"), "web", 1, &spread))
         .collect();
-    let found = counts(nodes, tasks);
-    assert_eq!(found.get("n1"), None);
-    assert_eq!(found.get("n2"), Some(&5));
-    let racks = (found["n3"] + found["n4"], found["n5"] + found["n6"]);
+    let placed = counts(nodes, tasks);
+    assert_eq!(placed.get("n1"), None);
+    assert_eq!(placed.get("n2"), Some(&5));
+    let racks = (placed["n3"] + placed["n4"], placed["n5"] + placed["n6"]);
     assert_eq!(racks.0.max(racks.1), 4);
     assert_eq!(racks.0.min(racks.1), 3);
-    assert!(found["n3"].abs_diff(found["n4"]) <= 1 && found["n5"].abs_diff(found["n6"]) <= 1);
+    assert!(placed["n3"].abs_diff(placed["n4"]) <= 1 && placed["n5"].abs_diff(placed["n6"]) <= 1);
 }
 
 #[test]
@@ -217,7 +227,7 @@ fn spread_counts_existing_tasks_per_branch() {
         place("n2", "dc1", "r2"),
         place("n3", "dc2", "r1"),
     ];
-    let mut tasks = waiting(2, &spread);
+    let mut tasks = pending_tasks(2, &spread);
     for (number, node_id) in ["n1", "n1", "n1", "n2", "n3", "n3", "n3"]
         .iter()
         .enumerate()
@@ -236,7 +246,7 @@ fn large_clusters_are_filled_evenly() {
         .and_then(|scale| scale.parse().ok());
     let nodes = (10_000.0 * scale.unwrap_or(0.1f64)) as usize;
     let tasks = nodes * 10;
-    let known = (0..tasks).map(|number| {
+    let all_tasks = (0..tasks).map(|number| {
         task(
             &format!("t{number:07}"),
             &format!("service{}", number % 20),
@@ -244,15 +254,15 @@ fn large_clusters_are_filled_evenly() {
             &[],
         )
     });
-    let nodes_known = (0..nodes)
+    let all_nodes = (0..nodes)
         .map(|number| node(&format!("n{number:05}"), 1_000, &[]))
         .collect();
-    let mut state = state(nodes_known, known.collect());
+    let mut state = state(all_nodes, all_tasks.collect());
     let mut placed = Vec::new();
     loop {
-        let (decisions, more_at) = state.pass(tokio::time::Instant::now());
+        let (decisions, next_pass_at) = state.pass(tokio::time::Instant::now());
         placed.extend(summarize(&decisions).0);
-        if more_at.is_none() {
+        if next_pass_at.is_none() {
             break;
         }
     }

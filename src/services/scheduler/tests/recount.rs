@@ -13,7 +13,7 @@ use crate::api::types::{Endpoint, Node, PortConfig, Task, node_status};
 use crate::services::orchestrator::task::{
     self as tasks, ASSIGNED, COMPLETE, FAILED, PENDING, REMOVE, RUNNING, SHUTDOWN,
 };
-use crate::services::scheduler::commit::{CommitOutcome, Decision};
+use crate::services::scheduler::commit::{Decision, DecisionKind};
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 use crate::storage::{Action, Change, StoreObject};
@@ -69,14 +69,14 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A model of the store, with the changes not yet delivered to the scheduler.
 #[derive(Default)]
-struct World {
+struct FakeStore {
     nodes: BTreeMap<String, Arc<Node>>,
     tasks: BTreeMap<String, Arc<Task>>,
     created: usize,
     undelivered: VecDeque<Change>,
 }
 
-impl World {
+impl FakeStore {
     fn record<T: StoreObject>(&mut self, action: Action, object: &Arc<T>) {
         self.undelivered.push_back(Change {
             action,
@@ -97,7 +97,7 @@ impl World {
         task.map(|task| Task::clone(task))
     }
 
-    fn take(&mut self, step: &Step, state: &mut State, now: Instant) {
+    fn apply(&mut self, step: &Step, state: &mut State, now: Instant) {
         match step {
             Step::Node {
                 number,
@@ -148,8 +148,8 @@ impl World {
             }
             Step::Report { task, state } => {
                 if let Some(mut task) = self.pick(*task)
-                    && tasks::observed(&task) >= ASSIGNED
-                    && tasks::observed(&task) <= *state
+                    && tasks::observed_state(&task) >= ASSIGNED
+                    && tasks::observed_state(&task) <= *state
                 {
                     task.status.as_mut().unwrap().state = *state;
                     self.put_task(task);
@@ -165,7 +165,7 @@ impl World {
             }
             Step::ClearNode(task) => {
                 if let Some(mut task) = self.pick(*task)
-                    && tasks::observed(&task) == ASSIGNED
+                    && tasks::observed_state(&task) == ASSIGNED
                 {
                     task.node_id.clear();
                     task.assigned_generic_resources.clear();
@@ -198,9 +198,9 @@ impl World {
     /// Applies a decision, or rejects it under the same conditions as the real transaction.
     fn commit(&mut self, decision: &Decision, state: &mut State, now: Instant) {
         let id = decision.task_id.to_string();
-        let (placement, from) = match &decision.outcome {
-            CommitOutcome::Assign(placement) => (placement, ""),
-            CommitOutcome::Confirm(placement) => (placement, &*placement.node_id),
+        let (placement, expected_node_id) = match &decision.kind {
+            DecisionKind::Assign(placement) => (placement, ""),
+            DecisionKind::Confirm(placement) => (placement, &*placement.node_id),
             _ => return,
         };
         let node = self.nodes.get(&*placement.node_id);
@@ -208,8 +208,8 @@ impl World {
             node.is_some_and(|node| placement.requirements.rejected_by_node(node).is_none());
         let stored = self.tasks.get(&id).cloned();
         let pending = stored.as_ref().is_some_and(|task| {
-            tasks::observed(task) == PENDING
-                && task.node_id == from
+            tasks::observed_state(task) == PENDING
+                && task.node_id == expected_node_id
                 && task.desired_state <= COMPLETE
         });
         if !eligible || !pending {
@@ -227,7 +227,7 @@ impl World {
     /// Drops terminal tasks to keep long histories fast.
     fn drop_terminal_tasks(&mut self) {
         self.tasks
-            .retain(|_, task| tasks::observed(task) <= RUNNING);
+            .retain(|_, task| tasks::observed_state(task) <= RUNNING);
     }
 
     /// Returns the state of a newly started scheduler.
@@ -262,10 +262,10 @@ fn observe_services(state: &mut State) {
 }
 
 /// Lists host ports that are assigned more than once on a node.
-fn over_committed(world: &World) -> Vec<String> {
+fn port_conflicts(store: &FakeStore) -> Vec<String> {
     let mut ports: BTreeMap<&str, usize> = BTreeMap::new();
-    for task in world.tasks.values() {
-        let state = tasks::observed(task);
+    for task in store.tasks.values() {
+        let state = tasks::observed_state(task);
         if (ASSIGNED..=RUNNING).contains(&state) && task.endpoint.is_some() {
             *ports.entry(&task.node_id).or_default() += 1;
         }
@@ -282,45 +282,45 @@ proptest! {
     #[test]
     fn accounting_equals_recount(steps in prop::collection::vec(step(), 0..120)) {
         let now = Instant::now();
-        let mut world = World::default();
+        let mut store = FakeStore::default();
         let mut state = State::default();
         observe_services(&mut state);
         for step in &steps {
-            world.take(step, &mut state, now);
-            prop_assert_eq!(over_committed(&world), Vec::<String>::new());
+            store.apply(step, &mut state, now);
+            prop_assert_eq!(port_conflicts(&store), Vec::<String>::new());
         }
         // Deliver and schedule until nothing changes.
         for _ in 0..100 {
-            world.deliver(usize::MAX, &mut state, now);
-            let before = world.undelivered.len();
-            world.take(&Step::Pass, &mut state, now);
-            if world.undelivered.len() == before {
+            store.deliver(usize::MAX, &mut state, now);
+            let before = store.undelivered.len();
+            store.apply(&Step::Pass, &mut state, now);
+            if store.undelivered.len() == before {
                 break;
             }
         }
-        world.deliver(usize::MAX, &mut state, now);
-        let mut fresh = world.fresh(now);
+        store.deliver(usize::MAX, &mut state, now);
+        let mut fresh = store.fresh(now);
         prop_assert_eq!(state.nodes.counts(), fresh.nodes.counts());
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // A new scheduler must find nothing left to place.
-        let left = fresh.pass(now).0;
-        let placed = left.iter().filter(|decision| !matches!(decision.outcome, CommitOutcome::Explain { .. }));
+        let decisions = fresh.pass(now).0;
+        let placed = decisions.iter().filter(|decision| !matches!(decision.kind, DecisionKind::Explain { .. }));
         prop_assert_eq!(placed.count(), 0);
     }
 }
 
 /// Returns the reserved and total CPU of each node.
-fn reserved(world: &World) -> BTreeMap<String, (i64, i64)> {
+fn reserved(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
     let cpus = |resources: Option<&crate::api::types::Resources>| {
         resources.map_or(0, |resources| resources.nano_cpus)
     };
     let mut nodes: BTreeMap<String, (i64, i64)> = BTreeMap::new();
-    for (id, node) in &world.nodes {
+    for (id, node) in &store.nodes {
         let capacity = cpus(node.description().resources.as_ref());
         nodes.insert(id.clone(), (0, capacity));
     }
-    for task in world.tasks.values() {
-        if (ASSIGNED..=RUNNING).contains(&tasks::observed(task))
+    for task in store.tasks.values() {
+        if (ASSIGNED..=RUNNING).contains(&tasks::observed_state(task))
             && let Some((reserved, _)) = nodes.get_mut(&task.node_id)
         {
             *reserved += cpus(crate::services::orchestrator::task::reservations(task));
@@ -339,26 +339,26 @@ proptest! {
         steps in prop::collection::vec(step(), crate::services::testutil::scaled(10_000))
     ) {
         let now = Instant::now();
-        let mut world = World::default();
+        let mut store = FakeStore::default();
         let mut state = State::default();
         observe_services(&mut state);
         for (number, step) in steps.iter().enumerate() {
-            world.take(step, &mut state, now);
+            store.apply(step, &mut state, now);
             if number % 10 != 9 {
                 continue;
             }
-            world.deliver(usize::MAX, &mut state, now);
-            let before = reserved(&world);
-            world.take(&Step::Pass, &mut state, now);
-            world.deliver(usize::MAX, &mut state, now);
-            for (id, (reserved, capacity)) in reserved(&world) {
+            store.deliver(usize::MAX, &mut state, now);
+            let before = reserved(&store);
+            store.apply(&Step::Pass, &mut state, now);
+            store.deliver(usize::MAX, &mut state, now);
+            for (id, (reserved, capacity)) in reserved(&store) {
                 let index = state.nodes.find(&id).expect("a known node");
                 let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
                 prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
                 let grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);
                 prop_assert!(!grew || reserved <= capacity, "{} has {} but reserves {}", id, capacity, reserved);
             }
-            world.drop_terminal_tasks();
+            store.drop_terminal_tasks();
         }
     }
 }

@@ -10,16 +10,16 @@ use crate::api::types::node_spec::Availability;
 use crate::services::scheduler::requirements::rejection::{Reason, Resource};
 use crate::services::scheduler::requirements::{Filter, Requirements};
 use crate::services::scheduler::state::State;
-use crate::services::scheduler::{SchedulerView, Scheduling};
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects;
 
 /// Returns a scheduler with the given state, and its view.
-fn scheduler_with(mut state: State) -> (Scheduling, SchedulerView) {
+fn scheduler_with(mut state: State) -> (SchedulerLoop, SchedulerView) {
     state.loaded = true;
     let shared_view = SchedulerView::default();
-    let scheduling = Scheduling::sharing(shared_view.clone());
-    *scheduling.state.lock() = state;
-    (scheduling, shared_view)
+    let scheduler = SchedulerLoop::with_view(shared_view.clone());
+    *scheduler.state.lock() = state;
+    (scheduler, shared_view)
 }
 
 /// Returns nodes with 1 to 8 CPUs. The even ones run a task that reserves one.
@@ -37,13 +37,13 @@ fn cluster() -> State {
 
 #[test]
 fn survey_evaluates_each_node_once_and_reports_shortages() {
-    let (scheduling, shared_view) = scheduler_with(cluster());
+    let (scheduler, shared_view) = scheduler_with(cluster());
     let pending = task("new", "web", 4, &[]);
     let requirements = Requirements::of(&pending);
     let survey = shared_view
         .survey("web", &requirements, None)
         .expect("loaded");
-    assert_eq!(scheduling.state.lock().nodes.evaluations(), 8);
+    assert_eq!(scheduler.state.lock().nodes.evaluations(), 8);
     assert_eq!((survey.nodes, survey.suitable), (8, 3));
 
     let [short, drained] = &survey.rejections[..] else {
@@ -60,10 +60,10 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
     assert_eq!(free, [("n3", 3), ("n4", 3), ("n1", 1), ("n2", 1)]);
     assert_eq!((&drained.reason, drained.nodes), (&Reason::Drained, 1));
 
-    let own = shared_view
+    let preassigned = shared_view
         .survey("web", &requirements, Some("n1"))
         .expect("loaded");
-    assert_eq!((own.nodes, own.suitable), (1, 0));
+    assert_eq!((preassigned.nodes, preassigned.suitable), (1, 0));
     assert!(
         SchedulerView::default()
             .survey("web", &requirements, None)
@@ -81,14 +81,14 @@ fn trial_matches_scheduler_without_side_effects() {
         .collect();
     let mut trial = shared_view.trial(&service).expect("loaded");
     let now = Instant::now();
-    let tried: Vec<(String, String)> = trial
+    let trial_placements: Vec<(String, String)> = trial
         .place(&tasks, now)
         .into_iter()
         .map(|(task, node)| (task.to_string(), node.to_string()))
         .collect();
     assert_eq!(shared_view.counts(), before);
-    let left = trial.survey("web", &Requirements::of(&tasks[0]), &HashSet::new());
-    assert_eq!((left.nodes, left.suitable), (8, 0));
+    let after_trial = trial.survey("web", &Requirements::of(&tasks[0]), &HashSet::new());
+    assert_eq!((after_trial.nodes, after_trial.suitable), (8, 0));
 
     let mut real = cluster();
     real.observe_service(&service, false);
@@ -98,5 +98,5 @@ fn trial_matches_scheduler_without_side_effects() {
     let (decisions, _) = real.pass(now);
     let (placed, _) = summarize(&decisions);
     assert!(!placed.is_empty() && placed.len() < tasks.len());
-    assert_eq!(tried, placed);
+    assert_eq!(trial_placements, placed);
 }

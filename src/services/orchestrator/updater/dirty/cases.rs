@@ -57,7 +57,7 @@ fn running(spec: TaskSpec) -> Task {
 }
 
 #[test]
-fn specs() {
+fn different_image_is_dirty() {
     let service = service(container("v1", None));
     assert!(!is_dirty(&service, &running(container("v1", None)), None));
     assert!(is_dirty(&service, &running(container("v2", None)), None));
@@ -77,7 +77,7 @@ fn equal_spec_versions_skip_the_comparison() {
 }
 
 #[test]
-fn placement() {
+fn new_constraints_keep_tasks_on_matching_nodes() {
     let node = Node {
         id: "node1".into(),
         ..Default::default()
@@ -100,10 +100,10 @@ fn placement() {
             "{constraint} without a node"
         );
     }
-    let moved = running(container("v0", None));
+    let other_image = running(container("v0", None));
     let service = service(constrained("node.id==node1"));
     assert!(
-        is_dirty(&service, &moved, Some(&node)),
+        is_dirty(&service, &other_image, Some(&node)),
         "not only the placement differs"
     );
 }
@@ -128,7 +128,7 @@ fn new_credentials_keep_tasks_that_have_pulled() {
 }
 
 #[test]
-fn endpoints() {
+fn different_endpoint_is_dirty_once_allocated() {
     let endpoint = |mode| EndpointSpec {
         mode,
         ..Default::default()

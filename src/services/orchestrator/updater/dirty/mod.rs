@@ -31,7 +31,7 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         return true;
     };
     let mut actual = actual.clone();
-    if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed(task)) {
+    if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed_state(task)) {
         ignore_pull_options(&mut actual, desired);
     }
     actual != *desired
@@ -56,11 +56,11 @@ fn same_endpoint(service: &Service, task: &Task) -> bool {
 }
 
 fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
-    let without = |spec: &TaskSpec| TaskSpec {
+    let without_placement = |spec: &TaskSpec| TaskSpec {
         placement: None,
         ..spec.clone()
     };
-    desired.placement != actual.placement && without(desired) == without(actual)
+    desired.placement != actual.placement && without_placement(desired) == without_placement(actual)
 }
 
 /// Returns true if the node satisfies the new constraints.
@@ -71,8 +71,8 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let expressions = desired.placement().constraints.as_slice();
     match constraint::parse_all(expressions) {
         Ok(constraints) => constraint::matches_all(&constraints, node),
-        Err(failure) => {
-            warn!(%failure, "ignoring invalid stored constraint");
+        Err(error) => {
+            warn!(%error, "ignoring invalid stored constraint");
             true
         }
     }
@@ -105,7 +105,7 @@ mod tests {
             ids: IdSource::default(),
             now: prost_types::Timestamp::default(),
         };
-        let mut task = factory.make(&service, 1, "node1");
+        let mut task = factory.new_task(&service, 1, "node1");
         task.status.get_or_insert_default().state = RUNNING;
         (service, task, objects::node("node1"))
     }

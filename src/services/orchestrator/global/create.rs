@@ -80,7 +80,7 @@ fn create_chunk(
             && task::is_global(&service)
             && NodeRequirements::of(&service).can_create_on(&node)
         {
-            let task = factory.make(&service, 0, node_id);
+            let task = factory.new_task(&service, 0, node_id);
             start::create(tx, &service, task, &slot, factory.now)?;
         }
     }

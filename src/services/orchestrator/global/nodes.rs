@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::place::create_missing;
-use super::{PerNode, occupants};
+use super::create::create_missing;
+use super::{GlobalMode, occupants};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
 use crate::services::orchestrator::eligibility::NodeRequirements;
@@ -21,9 +21,9 @@ struct NodeTasks {
 
 /// Creates missing tasks on the nodes and queues misplaced ones for repair. Deletes the tasks of
 /// global services on removed nodes.
-pub async fn nodes(
+pub async fn reconcile(
     store: &Store,
-    pass: &mut Pass<PerNode>,
+    pass: &mut Pass<GlobalMode>,
     nodes: BTreeSet<String>,
 ) -> Result<(), StoreError> {
     let services = read(store, global_services).await?;
@@ -32,17 +32,17 @@ pub async fn nodes(
     }
     for node_id in nodes {
         let id = node_id.clone();
-        let visited = read(store, move |view| visit(view, &id)).await?;
-        if task::is_invalid_node(visited.node.as_deref()) {
-            let live = visited.tasks.iter().filter(|task| task::is_runnable(task));
+        let on_node = read(store, move |view| read_node_tasks(view, &id)).await?;
+        if task::is_invalid_node(on_node.node.as_deref()) {
+            let live = on_node.tasks.iter().filter(|task| task::is_runnable(task));
             pass.pending.tasks.extend(live.map(|task| task.id.clone()));
         }
-        let Some(node) = visited.node else {
-            delete_tasks(store, visited.tasks, &services).await?;
+        let Some(node) = on_node.node else {
+            delete_tasks(store, on_node.tasks, &services).await?;
             continue;
         };
         let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
-        for task in visited.tasks {
+        for task in on_node.tasks {
             let tasks = by_service.entry(task.service_id.clone()).or_default();
             tasks.push(task);
         }
@@ -52,12 +52,12 @@ pub async fn nodes(
             if !requirements.can_create_on(&node) {
                 continue;
             }
-            let held = occupants(service, tasks, pass);
-            if held.is_empty() {
+            let in_slot = occupants(service, tasks, pass);
+            if in_slot.is_empty() {
                 missing.push((Arc::clone(service), node_id.clone()));
             } else if is_in_progress(service)
-                || held.len() > 1
-                || held
+                || in_slot.len() > 1
+                || in_slot
                     .iter()
                     .any(|task| is_dirty(service, task, Some(&*node)))
             {
@@ -77,7 +77,7 @@ type Services = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
 fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
     let mut services = Services::new();
     view.each::<Service>(By::All, |service| {
-        if PerNode::owns(service) {
+        if GlobalMode::owns(service) {
             let requirements = NodeRequirements::of(service);
             services.insert(service.id.clone(), (Arc::clone(service), requirements));
         }
@@ -85,7 +85,7 @@ fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
     Ok(services)
 }
 
-fn visit(view: &ReadTx, node_id: &str) -> Result<NodeTasks, StoreError> {
+fn read_node_tasks(view: &ReadTx, node_id: &str) -> Result<NodeTasks, StoreError> {
     Ok(NodeTasks {
         node: view.get::<Node>(node_id)?,
         tasks: view.find::<Task>(By::NodeId(node_id.to_owned()))?,
@@ -98,11 +98,10 @@ async fn delete_tasks(
     mut tasks: Vec<Arc<Task>>,
     services: &Services,
 ) -> Result<(), StoreError> {
-    let is_ours = |task: &Task| {
+    tasks.retain(|task| {
         let service = services.get(&task.service_id);
         service.is_some_and(|(service, _)| !task::is_job(service))
-    };
-    tasks.retain(|task| is_ours(task));
+    });
     let ids = tasks.iter().map(|task| task.id.clone()).collect();
     each_in_batches(
         store,
