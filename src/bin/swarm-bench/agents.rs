@@ -4,31 +4,28 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use rustix::process::{Resource, getrlimit};
 
-use crate::group::join_tokens;
-use crate::shutdown_signal;
-use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
+use crate::requests::{BULK_CONCURRENCY, Control, ELECTION_TIMEOUT, join_tokens, manager_statuses};
+use crate::timing::retry;
 use swarm_manager::agent::exec::sim::{Capacity, Plan};
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{ListNodesRequest, RemoveNodeRequest};
+use swarm_manager::api::types::RemoveNodeRequest;
 use swarm_manager::cli::connect::{DEFAULT_SOCKET, control_socket};
 use swarm_manager::cli::output::{Format, print_text};
 use swarm_manager::node::simulated::{Fleet, FleetConfig};
 
-/// Maximum number of concurrent node removals.
-const REMOVAL_CONCURRENCY: usize = 64;
-/// Progress is reported each time this many more nodes are ready.
-const PROGRESS_INTERVAL: usize = 500;
+/// File descriptors needed besides one connection per node.
+const SPARE_FILES: u64 = 200;
+const NODES_PER_PROGRESS_LINE: usize = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
   swarm-bench agents 1000
-      a thousand more nodes for the manager on this machine, removed again at Ctrl-C; then, say,
-      swarmctl service create --name load --replicas 30000 any-image
+      add 1,000 nodes to the manager on this machine, and remove them at Ctrl-C
   swarm-bench agents 500 --join-addr 10.0.0.5 --join-token SWMTKN-1-...
-      the same from another machine; the nodes stay listed as down until `swarmctl node prune`
+      join from another machine; afterwards the nodes are listed as down until `swarmctl node prune`
   swarm-bench agents 200 --sim 'prepare=uniform(1s,20s)' --sim 'run=exp(1h)' --sim fail.run=0.2
-      tasks that take time and sometimes fail; labels of containers such as sim.run=5m override this per service
+      slow tasks that sometimes fail; a container label such as sim.run=5m overrides a setting
   swarm-bench agents 2000 --reconnect 1m
       every minute all nodes drop their sessions at once, as after the loss of a leader
 
@@ -70,14 +67,28 @@ pub struct AgentsArgs {
     duration: Option<Duration>,
 }
 
-pub async fn run(format: Format, args: AgentsArgs) -> anyhow::Result<()> {
-    raise_open_files_limit();
+/// Runs the nodes until `shutdown` completes or the requested duration elapses.
+pub async fn run(
+    format: Format,
+    args: AgentsArgs,
+    shutdown: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let needed = args.count + SPARE_FILES;
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    anyhow::ensure!(
+        needed <= limit,
+        "the nodes need {needed} open files, but the limit is {limit}; raise it with `ulimit -n`"
+    );
     let plan = Plan::with_settings(&args.sim)?;
-    let (join_addr, join_token, local) = match (args.join_addr, args.join_token) {
-        (Some(addr), Some(token)) => (addr, token, false),
-        _ => {
-            let token = join_tokens(&args.socket).await?.worker;
-            (leader_addr(&args.socket).await?, token, true)
+    let uses_control_socket = args.join_addr.is_none();
+    let (join_addr, join_token) = match args.join_addr.zip(args.join_token) {
+        Some(target) => target,
+        None => {
+            let control = Control::new(control_socket(&args.socket).await?);
+            (
+                leader_addr(&control).await?,
+                join_tokens(&control).await?.worker,
+            )
         }
     };
     let config = FleetConfig {
@@ -93,17 +104,21 @@ pub async fn run(format: Format, args: AgentsArgs) -> anyhow::Result<()> {
     };
     let start = Instant::now();
     let fleet = Fleet::start(config, |ready| {
-        if ready % PROGRESS_INTERVAL == 0 {
+        if ready % NODES_PER_PROGRESS_LINE == 0 {
             eprintln!("{ready} nodes are ready");
         }
     })
     .await?;
     report_ready(format, args.count, start.elapsed())?;
-    run_until_stopped(&fleet, args.reconnect, args.duration).await?;
+    tokio::select! {
+        result = shutdown => result?,
+        () = tokio::time::sleep(args.duration.unwrap_or(Duration::MAX)) => {}
+        () = reconnect_every(&fleet, args.reconnect.unwrap_or(Duration::MAX)) => {}
+    }
     let ids: Vec<String> = fleet.node_ids().map(str::to_owned).collect();
     fleet.stop().await;
-    if local {
-        remove(&args.socket, ids).await?;
+    if uses_control_socket {
+        remove_nodes(&args.socket, ids).await?;
     }
     Ok(())
 }
@@ -120,48 +135,27 @@ fn report_ready(format: Format, count: u64, elapsed: Duration) -> anyhow::Result
     Ok(print_text(&format!("{text}\n"))?)
 }
 
-/// Runs until a signal arrives or `duration` elapses.
-async fn run_until_stopped(
-    fleet: &Fleet,
-    reconnect: Option<Duration>,
-    duration: Option<Duration>,
-) -> anyhow::Result<()> {
-    let reconnecting = async {
-        let Some(period) = reconnect else {
-            return std::future::pending().await;
-        };
-        loop {
-            tokio::time::sleep(period).await;
-            fleet.reconnect();
-        }
-    };
-    let deadline = async {
-        match duration {
-            Some(duration) => tokio::time::sleep(duration).await,
-            None => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        signal_result = shutdown_signal() => signal_result,
-        () = deadline => Ok(()),
-        () = reconnecting => Ok(()),
+async fn reconnect_every(fleet: &Fleet, period: Duration) {
+    loop {
+        tokio::time::sleep(period).await;
+        fleet.reconnect();
     }
 }
 
 /// Returns the leader's remote API address.
-async fn leader_addr(socket: &Path) -> anyhow::Result<String> {
-    let mut control = ControlClient::new(control_socket(socket).await?);
-    let nodes = control.list_nodes(ListNodesRequest::default());
-    let nodes = nodes.await?.into_inner().nodes.into_iter();
-    let mut managers = nodes.filter_map(|node| node.manager_status);
-    let leader = managers.find(|manager| manager.leader);
-    Ok(leader.context("the cluster has no leader now")?.addr)
+async fn leader_addr(control: &Control) -> anyhow::Result<String> {
+    retry(ELECTION_TIMEOUT, async || {
+        let managers = manager_statuses(control.clone()).await?;
+        let leader = managers.into_iter().find(|manager| manager.leader);
+        Ok(leader.context("the cluster has no leader")?.addr)
+    })
+    .await
 }
 
 /// Removes the stopped nodes from the cluster.
-async fn remove(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
-    let control = ControlClient::new(control_socket(socket).await?);
-    for chunk in ids.chunks(REMOVAL_CONCURRENCY) {
+async fn remove_nodes(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
+    let control = Control::new(control_socket(socket).await?);
+    for chunk in ids.chunks(BULK_CONCURRENCY) {
         let removals = chunk.iter().map(|id| {
             let mut control = control.clone();
             let request = RemoveNodeRequest {

@@ -3,179 +3,153 @@
 //! Runs a temporary cluster while busy threads saturate the CPUs and clients write through every
 //! manager. No faults are injected, so every election is spurious.
 
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::group::{Group, Plan, config_request};
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::*;
-use swarm_manager::cli::connect::control_socket;
+use tokio::time::timeout;
 
-/// Terms only increase, so polling misses no election.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::cluster::{Cluster, ClusterArgs};
+use crate::disk::DiskSpeed;
+use crate::requests::{Control, create_config};
+use swarm_manager::api::types::RemoveConfigRequest;
+use swarm_manager::cli::output::Format;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of live objects per client, which keeps the store small.
-const LIVE_OBJECTS_MAX: usize = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Maximum number of configs per client, which keeps the store small.
+const CONFIGS_MAX: usize = 100;
 
-/// The load to apply.
-pub struct Load {
-    pub duration: Duration,
-    /// Number of CPU-bound threads.
-    pub busy: usize,
-    /// Number of clients per manager, each with one write in flight.
-    pub callers: usize,
+#[derive(clap::Args)]
+pub struct ElectionsArgs {
+    /// Number of managers
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    managers: u8,
+    /// Duration of the run
+    #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
+    duration: Duration,
+    /// Number of CPU-bound threads [default: one per CPU]
+    #[arg(long)]
+    busy: Option<u8>,
+    /// Number of clients writing through each manager
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(..=4096))]
+    callers: u16,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
-/// The result of a run.
-pub struct ElectionStats {
-    /// Terms that began during the run.
-    pub elections: u64,
-    pub writes: u64,
-    pub failed: u64,
-    /// Longest gap between acknowledged writes.
-    pub silence_max: Duration,
-    pub duration: Duration,
-}
-
-/// Counters shared by all clients.
+/// The outcomes of all clients' writes.
 #[derive(Default)]
-struct Counts {
-    stop: AtomicBool,
-    writes: AtomicU64,
-    failed: AtomicU64,
-    /// Time of the last acknowledgement since the start, and the longest gap so far.
-    last_ms: AtomicU64,
-    silence_max_ms: AtomicU64,
+struct WriteStats {
+    acknowledged: u64,
+    failed: u64,
+    last_ack: Option<Instant>,
+    /// The longest time between two acknowledgements.
+    longest_gap: Duration,
 }
 
-impl Counts {
-    fn acknowledged(&self, start: Instant) {
-        let now = start.elapsed().as_millis() as u64;
-        let last = self.last_ms.fetch_max(now, Ordering::Relaxed);
-        let silence = now.saturating_sub(last);
-        self.silence_max_ms.fetch_max(silence, Ordering::Relaxed);
-        self.writes.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
+impl WriteStats {
+    fn record_ack(&mut self) {
+        self.acknowledged += 1;
+        if let Some(previous) = self.last_ack.replace(Instant::now()) {
+            self.longest_gap = self.longest_gap.max(previous.elapsed());
+        }
     }
 }
 
-/// Runs the benchmark, calling `progress` with the election count about every ten seconds.
-pub async fn measure(
-    plan: &Plan,
-    load: &Load,
-    mut progress: impl FnMut(Duration, u64),
-) -> anyhow::Result<ElectionStats> {
-    let group = Group::start(plan).await?;
-    let start_term = term(&group).await;
-    let (counts, start) = (Arc::new(Counts::default()), Instant::now());
-    let mut callers = Vec::new();
-    for member in &group.members {
-        for _ in 0..load.callers {
-            let caller = write_loop(member.socket.clone(), counts.clone(), start);
-            callers.push(tokio::spawn(caller));
-        }
-    }
-    let busy: Vec<_> = (0..load.busy)
-        .map(|_| {
-            let counts = counts.clone();
-            std::thread::spawn(move || spin(&counts))
-        })
-        .collect();
-    let (mut last_term, mut last_report) = (start_term, start);
-    while start.elapsed() < load.duration {
-        tokio::time::sleep(POLL_INTERVAL.min(load.duration.saturating_sub(start.elapsed()))).await;
-        last_term = last_term.max(term(&group).await);
-        if last_report.elapsed() > Duration::from_secs(10) {
-            last_report = Instant::now();
-            progress(start.elapsed(), last_term.saturating_sub(start_term));
-        }
-    }
-    counts.stop.store(true, Ordering::Relaxed);
-    let duration = start.elapsed();
-    for thread in busy {
-        // These threads cannot panic.
-        let _ = thread.join();
-    }
-    for caller in callers {
-        caller.await?;
-    }
-    last_term = last_term.max(term(&group).await);
-    let silence = counts.silence_max_ms.load(Ordering::Relaxed);
-    Ok(ElectionStats {
-        elections: last_term.saturating_sub(start_term),
-        writes: counts.writes.load(Ordering::Relaxed),
-        failed: counts.failed.load(Ordering::Relaxed),
-        silence_max: Duration::from_millis(silence),
+pub async fn run(format: Format, args: ElectionsArgs) -> anyhow::Result<()> {
+    let ElectionsArgs {
+        managers,
         duration,
-    })
-}
+        callers,
+        ..
+    } = args;
+    args.cluster.require_swarmd()?;
+    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let cluster = Cluster::start(&args.cluster, managers).await?;
+    let first_term = highest_term(&cluster).await?;
+    let count_elections = async || anyhow::Ok(highest_term(&cluster).await? - first_term);
 
-/// Returns the highest term of any member.
-async fn term(group: &Group) -> u64 {
-    let mut highest = 0;
-    for member in &group.members {
-        if let Ok(status) = member.status().await {
-            highest = highest.max(status.term);
+    let start = Instant::now();
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let busy_threads = args.busy.map_or(cpus, usize::from);
+    for _ in 0..busy_threads {
+        std::thread::spawn(move || while start.elapsed() < duration {});
+    }
+    let stats = RefCell::default();
+    let mut clients = Vec::new();
+    for manager in &cluster.managers {
+        for _ in 0..callers {
+            clients.push(write_forever(manager.control().await?, &stats));
         }
     }
-    highest
-}
-
-fn spin(counts: &Counts) {
-    let mut number = 1_u64;
-    while !counts.is_stopped() {
-        for _ in 0..100_000 {
-            number = std::hint::black_box(number.wrapping_mul(6_364_136_223_846_793_005) ^ 1);
-        }
-    }
-}
-
-async fn write_loop(socket: impl AsRef<Path>, counts: Arc<Counts>, start: Instant) {
-    let mut live = std::collections::VecDeque::new();
-    while !counts.is_stopped() {
-        let Ok(channel) = control_socket(socket.as_ref()).await else {
-            counts.failed.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(POLL_INTERVAL).await;
-            continue;
-        };
-        let mut control = ControlClient::new(channel);
-        while !counts.is_stopped() {
-            let created = if live.len() < LIVE_OBJECTS_MAX {
-                create(&mut control).await.map(|id| live.push_back(id))
-            } else {
-                let id = live.pop_front().unwrap_or_default();
-                remove(&mut control, id).await
-            };
-            match created {
-                Ok(()) => counts.acknowledged(start),
-                Err(_) => {
-                    counts.failed.fetch_add(1, Ordering::Relaxed);
-                    break;
-                }
+    let progress = async {
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            if let Ok(elections) = count_elections().await {
+                eprintln!("after {:.0?}: {elections} elections", start.elapsed());
             }
         }
+    };
+    // Only the timeout ends the load.
+    let load = futures::future::join(futures::future::join_all(clients), progress);
+    let _ = timeout(duration, load).await;
+
+    let elections = count_elections().await?;
+    let WriteStats {
+        acknowledged,
+        failed,
+        longest_gap,
+        ..
+    } = stats.take();
+    let rate = acknowledged as f64 / duration.as_secs_f64();
+    let text = format!(
+        "{managers} managers, {busy_threads} busy threads, {callers} callers per manager: \
+         {elections} elections in {duration:.0?}; {rate:.0} acknowledged writes/s, {failed} \
+         failed, longest gap {longest_gap:.2?}"
+    );
+    let json = serde_json::json!({
+        "managers": managers,
+        "busy_threads": busy_threads,
+        "callers_per_manager": callers,
+        "seconds": duration.as_secs(),
+        "elections": elections,
+        "writes": acknowledged,
+        "writes_per_second": rate,
+        "failed_writes": failed,
+        "longest_gap_ms": longest_gap.as_millis() as u64,
+    });
+    disk.print_with_result(format, &text, json)
+}
+
+async fn highest_term(cluster: &Cluster) -> anyhow::Result<u64> {
+    let mut highest = 0;
+    for manager in &cluster.managers {
+        highest = highest.max(manager.status().await?.term);
     }
+    Ok(highest)
 }
 
-async fn create(
-    control: &mut ControlClient<tonic::transport::Channel>,
-) -> Result<String, tonic::Status> {
-    let mut request = tonic::Request::new(config_request(vec![b'x'; 1024]));
-    request.set_timeout(WRITE_TIMEOUT);
-    let response = control.create_config(request).await?.into_inner();
-    Ok(response.config.unwrap_or_default().id)
-}
-
-async fn remove(
-    control: &mut ControlClient<tonic::transport::Channel>,
-    config_id: String,
-) -> Result<(), tonic::Status> {
-    let mut request = tonic::Request::new(RemoveConfigRequest { config_id });
-    request.set_timeout(WRITE_TIMEOUT);
-    control.remove_config(request).await.map(drop)
+/// Creates and removes configs, one request at a time.
+async fn write_forever(mut control: Control, stats: &RefCell<WriteStats>) {
+    let mut config_ids = VecDeque::new();
+    loop {
+        let write = async {
+            if config_ids.len() < CONFIGS_MAX {
+                config_ids.push_back(create_config(&mut control, vec![b'x'; 1024]).await?);
+            } else if let Some(config_id) = config_ids.pop_front() {
+                control
+                    .remove_config(RemoveConfigRequest { config_id })
+                    .await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write).await {
+            stats.borrow_mut().record_ack();
+        } else {
+            stats.borrow_mut().failed += 1;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
 }

@@ -6,55 +6,70 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use tonic::transport::Channel;
 
-use crate::group::{Group, Plan, config_request};
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::cli::connect::control_socket;
+use crate::cluster::{Cluster, ClusterArgs};
+use crate::disk::DiskSpeed;
+use crate::requests::{ELECTION_TIMEOUT, probe_write};
+use crate::timing::{percentiles, retry};
+use swarm_manager::cli::output::Format;
 
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Short, so that a write forwarded to the dead leader is abandoned quickly.
-const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay between write attempts; determines the resolution of the measurement.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Returns each run's time from the kill to the next acknowledged write.
-pub async fn measure(
-    plan: &Plan,
-    runs: usize,
-    mut progress: impl FnMut(usize, Duration),
-) -> anyhow::Result<Vec<Duration>> {
-    anyhow::ensure!(plan.managers >= 3, "failover needs at least 3 managers");
-    let mut group = Group::start(plan).await?;
-    let mut times = Vec::with_capacity(runs);
-    for run in 0..runs {
-        let leader = group.wait_healthy().await?;
-        let members = &mut group.members;
-        // Rotate through the followers.
-        let other = (leader + 1) % members.len();
-        let mut control = ControlClient::new(control_socket(&members[other].socket).await?);
-        write(&mut control)
-            .await
-            .with_context(|| format!("cannot write through manager {}", members[other].number))?;
-        members[leader].kill()?;
-        let killed = Instant::now();
-        while let Err(error) = write(&mut control).await {
-            anyhow::ensure!(
-                killed.elapsed() < FAILOVER_TIMEOUT,
-                "no write for {FAILOVER_TIMEOUT:?} after the leader was killed: {error}"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        times.push(killed.elapsed());
-        progress(run, killed.elapsed());
-        members[leader].restart(&plan.swarmd)?;
-    }
-    Ok(times)
+#[derive(clap::Args)]
+pub struct FailoverArgs {
+    /// Number of managers
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=7))]
+    managers: u8,
+    /// Number of times to kill the leader
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    runs: u16,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
-/// Creates one small object.
-pub async fn write(control: &mut ControlClient<Channel>) -> Result<(), tonic::Status> {
-    let mut request = tonic::Request::new(config_request(vec![b'x']));
-    request.set_timeout(WRITE_TIMEOUT);
-    control.create_config(request).await.map(drop)
+pub async fn run(format: Format, args: FailoverArgs) -> anyhow::Result<()> {
+    let FailoverArgs { managers, runs, .. } = args;
+    args.cluster.prepare()?;
+    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let mut cluster = Cluster::start(&args.cluster, managers).await?;
+    let mut outages = Vec::new();
+    for run in 1..=runs {
+        let outage = measure_outage(&mut cluster).await?;
+        eprintln!("run {run} of {runs}: {outage:.2?}");
+        outages.push(outage);
+    }
+    let [min, median, max] = percentiles(outages, [0, 50, 100]);
+    let text = format!(
+        "{managers} managers, leader killed {runs} times: next acknowledged write after \
+         min {min:.2?}, median {median:.2?}, max {max:.2?}"
+    );
+    let json = serde_json::json!({
+        "managers": managers,
+        "runs": runs,
+        "min_ms": min.as_millis() as u64,
+        "median_ms": median.as_millis() as u64,
+        "max_ms": max.as_millis() as u64,
+    });
+    disk.print_with_result(format, &text, json)
+}
+
+/// Returns the time from killing the leader to the next acknowledged write.
+async fn measure_outage(cluster: &mut Cluster) -> anyhow::Result<Duration> {
+    // A write through every manager proves that the one restarted by the last run is back.
+    for manager in &cluster.managers {
+        cluster
+            .retry(ELECTION_TIMEOUT, async || {
+                probe_write(&mut manager.control().await?).await
+            })
+            .await?;
+    }
+    let leader = cluster.wait_healthy().await?;
+    let follower = (leader + 1) % cluster.managers.len();
+    let mut control = cluster.managers[follower].control().await?;
+    let killed_at = Instant::now();
+    cluster.managers[leader].kill();
+    retry(ELECTION_TIMEOUT, async || probe_write(&mut control).await)
+        .await
+        .context("cannot write after the leader was killed")?;
+    let outage = killed_at.elapsed();
+    cluster.managers[leader].spawn(&[])?;
+    Ok(outage)
 }

@@ -1,4 +1,4 @@
-//! Write latency while a second manager joins over a slow link.
+//! `swarm-bench join`: measures write latency while a manager joins over a slow link.
 //!
 //! One manager is the hardest case: if the joiner counted towards the quorum before it had caught
 //! up, every write would wait for it.
@@ -13,22 +13,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
-use crate::group::{Group, Member, Plan};
-use crate::{ClusterArgs, percentile, plan};
-use swarm_manager::api::ids::new_id;
-use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
-use swarm_manager::cli::connect::control_socket;
+use crate::cluster::{Cluster, ClusterArgs};
+use crate::requests::{create_config, fill_with_configs};
+use crate::timing::percentiles;
 use swarm_manager::cli::output::{Format, print_json, print_text};
 
-/// The size of each config in the initial state.
-const OBJECT_BYTES: usize = 400_000;
 /// The delay between measured writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long writes are measured after the promotion or the fault; several election timeouts.
-const TAIL: Duration = Duration::from_secs(5);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
 /// The time allowed for a join, in addition to three times the pure transfer time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -42,16 +36,16 @@ pub struct JoinArgs {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
     mbit: u64,
     #[command(flatten)]
-    cluster_args: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Measures three joins: one killed halfway, one frozen halfway, and one that completes.
 pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
-    let plan = plan(1, args.cluster_args)?;
+    args.cluster.require_swarmd()?;
     let state_bytes = args.state_mb * 1_000_000;
-    let group = Group::start(&plan).await?;
+    let cluster = Cluster::start(&args.cluster, 1).await?;
     eprintln!("writing {} MB of state", args.state_mb);
-    fill(&group.members[0], state_bytes).await?;
+    fill_with_configs(&mut cluster.managers[0].control().await?, state_bytes).await?;
     let cases = [
         ("killed", Some(Signal::KILL)),
         ("frozen", Some(Signal::STOP)),
@@ -61,17 +55,18 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     for (number, (outcome, fault)) in (1..).zip(cases) {
         eprintln!("join {number} of {}", cases.len());
         let link = Arc::new(Link::new(args.mbit));
-        let (took, latencies) = measure(&plan, &group, number, link, state_bytes, fault).await?;
-        let [median, p99, max] = [50, 99, 100].map(|percent| percentile(&latencies, percent));
+        let (join_time, latencies) =
+            measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
         let writes = latencies.len();
+        let [median, p99, max] = percentiles(latencies, [50, 99, 100]);
         match format {
             Format::Table => print_text(&format!(
-                "joiner {outcome} after {took:.1?}: {writes} writes, median {median:.1?}, \
+                "joiner {outcome} after {join_time:.1?}: {writes} writes, median {median:.1?}, \
                  p99 {p99:.1?}, max {max:.1?}\n"
             ))?,
             Format::Json => rows.push(serde_json::json!({
                 "joiner": outcome,
-                "after_ms": took.as_millis() as u64,
+                "after_ms": join_time.as_millis() as u64,
                 "writes": writes,
                 "median_us": median.as_micros() as u64,
                 "p99_us": p99.as_micros() as u64,
@@ -85,83 +80,59 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes incompressible configs.
-async fn fill(leader: &Member, bytes: u64) -> anyhow::Result<()> {
-    let mut control = ControlClient::new(control_socket(&leader.socket).await?);
-    let data: Vec<u8> = rand::random_iter().take(OBJECT_BYTES).collect();
-    for _ in 0..bytes.div_ceil(OBJECT_BYTES as u64) {
-        write(&mut control, data.clone()).await?;
-    }
-    Ok(())
-}
-
-async fn write(control: &mut ControlClient<Channel>, data: Vec<u8>) -> anyhow::Result<()> {
-    let spec = Some(ConfigSpec {
-        annotations: Some(Annotations {
-            name: new_id(),
-            ..Default::default()
-        }),
-        data,
-        ..Default::default()
-    });
-    tokio::time::timeout(
-        JOIN_TIMEOUT,
-        control.create_config(CreateConfigRequest { spec }),
-    )
-    .await??;
-    Ok(())
-}
-
-/// Returns the time until the promotion or the fault, and the sorted write latencies.
+/// Joins a manager, sending it `fault` halfway through the transfer. Returns the time until the
+/// promotion or the fault, and the write latencies.
 async fn measure(
-    plan: &Plan,
-    group: &Group,
-    number: usize,
+    args: &ClusterArgs,
+    cluster: &Cluster,
+    number: u8,
     link: Arc<Link>,
     state_bytes: u64,
     fault: Option<Signal>,
 ) -> anyhow::Result<(Duration, Vec<Duration>)> {
-    let leader = &group.members[0];
-    let mut control = ControlClient::new(control_socket(&leader.socket).await?);
+    let leader = &cluster.managers[0];
+    let mut control = leader.control().await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let advertise = listener.local_addr()?.to_string();
-    let mut plan = plan.clone();
-    plan.flags
-        .extend(["--advertise-addr".to_owned(), advertise.clone()]);
-    let joiner = group.start_joiner(&plan, number).await?;
-    tokio::spawn(link.clone().serve(listener, joiner.addr().parse()?));
+    let proxy_addr = listener.local_addr()?.to_string();
+    let mut joiner_args = args.clone();
+    joiner_args
+        .flags
+        .push(format!("--advertise-addr={proxy_addr}"));
+    let joiner = cluster.start_joiner(&joiner_args, number).await?;
+    tokio::spawn(link.clone().serve(listener, joiner.addr));
 
     let started = Instant::now();
-    let timeout = JOIN_TIMEOUT + 3 * link.duration_of(state_bytes);
+    let timeout = JOIN_TIMEOUT + 3 * link.transfer_time(state_bytes);
     let mut latencies = Vec::new();
-    let mut took = None;
+    let mut join_time = None;
     loop {
-        let sent = Instant::now();
-        write(&mut control, vec![0])
-            .await
+        let sent_at = Instant::now();
+        tokio::time::timeout(JOIN_TIMEOUT, create_config(&mut control, vec![0]))
+            .await?
             .context("write failed during the join")?;
-        latencies.push(sent.elapsed());
+        latencies.push(sent_at.elapsed());
         tokio::time::sleep(WRITE_INTERVAL).await;
         anyhow::ensure!(
             started.elapsed() < timeout,
             "join timed out after {timeout:.0?}"
         );
-        match (took, fault) {
-            (Some(took), _) if started.elapsed() >= took + TAIL => {
-                latencies.sort();
-                return Ok((took, latencies));
+        match (join_time, fault) {
+            (Some(join_time), _) if started.elapsed() >= join_time + OBSERVATION_PERIOD => {
+                return Ok((join_time, latencies));
             }
-            (None, Some(signal)) if link.bytes.load(Ordering::Relaxed) >= state_bytes / 2 => {
-                let pid = Pid::from_raw(joiner.pid().try_into()?).context("invalid process ID")?;
+            (None, Some(signal))
+                if link.forwarded_bytes.load(Ordering::Relaxed) >= state_bytes / 2 =>
+            {
+                let pid = Pid::from_raw(joiner.pid()?.try_into()?).context("invalid process ID")?;
                 kill_process(pid, signal)?;
-                took = Some(started.elapsed());
+                join_time = Some(started.elapsed());
             }
             (None, None) => {
-                let members = leader.status_with_timeout(TAIL).await?.members;
-                let votes = members
+                let members = leader.status().await?.members;
+                let is_voter = members
                     .iter()
-                    .any(|member| member.addr == advertise && !member.learner);
-                took = votes.then(|| started.elapsed());
+                    .any(|member| member.addr == proxy_addr && !member.learner);
+                join_time = is_voter.then(|| started.elapsed());
             }
             _ => {}
         }
@@ -173,7 +144,7 @@ struct Link {
     mbit: u64,
     /// When the bytes accepted so far will have been transmitted.
     busy_until: parking_lot::Mutex<Instant>,
-    bytes: AtomicU64,
+    forwarded_bytes: AtomicU64,
 }
 
 impl Link {
@@ -181,11 +152,11 @@ impl Link {
         Link {
             mbit,
             busy_until: Instant::now().into(),
-            bytes: AtomicU64::new(0),
+            forwarded_bytes: AtomicU64::new(0),
         }
     }
 
-    fn duration_of(&self, bytes: u64) -> Duration {
+    fn transfer_time(&self, bytes: u64) -> Duration {
         Duration::from_micros(bytes * 8 / self.mbit)
     }
 
@@ -221,9 +192,9 @@ impl Link {
 
     /// Queues `bytes` on the link and returns when they arrive.
     fn reserve(&self, bytes: u64) -> Instant {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.forwarded_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut busy_until = self.busy_until.lock();
-        *busy_until = Instant::now().max(*busy_until) + self.duration_of(bytes);
+        *busy_until = Instant::now().max(*busy_until) + self.transfer_time(bytes);
         *busy_until
     }
 }

@@ -10,22 +10,30 @@ const TICKS_PER_SECOND: u64 = 100;
 /// Writing this to `clear_refs` resets the peak RSS.
 const RESET_PEAK: &str = "5";
 
-/// A manager's CPU time, peak memory and log entries, either cumulative or over an interval.
+/// The CPU time and resident memory of a process. A megabyte is 2^20 bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
+    /// User and system time since the process started.
     pub cpu: Duration,
-    pub peak_rss_bytes: u64,
-    pub log_entries: u64,
+    pub rss_mb: u64,
+    /// The peak since the process started or since [`reset_peak`].
+    pub peak_rss_mb: u64,
 }
 
 impl Usage {
-    /// Returns the usage since an earlier sample. The peak RSS is taken from `self`.
-    pub fn since(self, earlier: Usage) -> Usage {
-        Usage {
-            cpu: self.cpu.saturating_sub(earlier.cpu),
-            peak_rss_bytes: self.peak_rss_bytes,
-            log_entries: self.log_entries.saturating_sub(earlier.log_entries),
-        }
+    pub fn of_process(pid: u32) -> anyhow::Result<Usage> {
+        let read = |file: &str| {
+            let path = format!("/proc/{pid}/{file}");
+            fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
+        };
+        let (stat, status) = (read("stat")?, read("status")?);
+        let memory =
+            |field| megabytes(&status, field).with_context(|| format!("process {pid} has exited"));
+        Ok(Usage {
+            cpu: cpu_time(&stat).context("cannot parse /proc/PID/stat")?,
+            rss_mb: memory("VmRSS:")?,
+            peak_rss_mb: memory("VmHWM:")?,
+        })
     }
 }
 
@@ -35,18 +43,9 @@ pub fn reset_peak(pid: u32) -> anyhow::Result<()> {
     fs::write(&path, RESET_PEAK).with_context(|| format!("cannot write {path}"))
 }
 
-/// Reads a process's CPU time and peak RSS.
-pub fn of_process(pid: u32) -> anyhow::Result<Usage> {
-    let read = |file: &str| {
-        let path = format!("/proc/{pid}/{file}");
-        fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
-    };
-    let (stat, status) = (read("stat")?, read("status")?);
-    Ok(Usage {
-        cpu: cpu_time(&stat).context("cannot parse /proc/PID/stat")?,
-        peak_rss_bytes: peak_rss(&status).context("cannot parse /proc/PID/status")?,
-        log_entries: 0,
-    })
+/// Counts a process's file descriptors.
+pub fn open_files(pid: u32) -> anyhow::Result<u64> {
+    Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64)
 }
 
 /// Sums user and system time (fields 14 and 15). Field 2, the name, may contain spaces.
@@ -60,12 +59,11 @@ fn cpu_time(stat: &str) -> Option<Duration> {
     ))
 }
 
-fn peak_rss(status: &str) -> Option<u64> {
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))?;
+/// Reads a memory field of `/proc/PID/status`.
+fn megabytes(status: &str, field: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib << 10)
+    Some(kib >> 10)
 }
 
 #[cfg(test)]
@@ -77,9 +75,9 @@ mod tests {
         let stat = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 1 1 1";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(3)));
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1 kB\n";
-        assert_eq!(peak_rss(status), Some(2 << 20));
+        assert_eq!(megabytes(status, "VmHWM:"), Some(2));
         assert_eq!(cpu_time("7 (x) S 1"), None);
-        let own = of_process(std::process::id()).unwrap();
-        assert!(own.peak_rss_bytes > 0);
+        let own = Usage::of_process(std::process::id()).unwrap();
+        assert!(own.peak_rss_mb > 0);
     }
 }

@@ -1,255 +1,162 @@
-//! `swarm-bench orchestrate`: measures service convergence with one real manager and simulated
-//! nodes in separate processes.
+//! `swarm-bench orchestrate`: measures how fast real managers converge, with simulated nodes.
 //!
-//! Each [`Workload`] is timed from the request until the store shows the desired state. All
-//! processes share the same CPUs, so the manager's CPU time is more meaningful than wall-clock
-//! time.
+//! Each [`Workload`] gets a new cluster and is timed from the first request until the store shows
+//! the desired state. All processes share the same CPUs, so the manager's CPU time is more
+//! meaningful than wall-clock time.
 
-mod testbed;
-mod usage;
+mod measurement;
+mod workloads;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueEnum;
-
-use crate::group::Plan;
-use swarm_manager::cli::calibrate::Calibration;
-use swarm_manager::cli::output::{Format, Row, print_json, print_text, table};
-use testbed::Testbed;
-use usage::Usage;
+use crate::cluster::{ClusterArgs, sibling_program};
+use crate::disk::DiskSpeed;
+use crate::testbed::Testbed;
+use measurement::Measurement;
+use swarm_manager::cli::output::{Format, Row, table};
+use workloads::Run;
 
 const EXAMPLES: &str = "\
 Examples:
   swarm-bench orchestrate
-      every row, about two minutes
-  swarm-bench orchestrate --work create --work update --dir /var/lib
-      two of them, on another disk
-  swarm-bench orchestrate --work crowd --rest 10m
-      ten thousand nodes on one manager: what they cost at rest, and how fast they are back after a crash
-  swarm-bench orchestrate --scale 0.01 --format json
-      a hundredth of the tasks and nodes, as a smoke test";
+      the default workloads, in about a minute
+  swarm-bench orchestrate --work create --tasks 5000 --engine
+      5,000 replicas on a Docker Engine manager
+  swarm-bench orchestrate --work million --scale 0.1
+      100,000 tasks on 1,000 nodes";
 
-/// Number of replicas in the one-at-a-time update.
-const STEPS: usize = 50;
-
-/// A benchmark workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Workload {
-    /// 10,000 replicas on 100 nodes, until all run
+/// A benchmark workload. The descriptions give the default sizes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Workload {
+    /// Start 10,000 replicas on 100 nodes
     Create,
-    /// Rolling update of all 10,000 at once
-    Update,
-    /// Removal of the service with its 10,000 tasks
-    Remove,
+    /// As `create`, then replace all tasks at once, then remove the service
+    Lifecycle,
     /// One step of an update that replaces one task at a time
     Step,
-    /// Rescheduling after 10 of 100 nodes fail, with 10,000 tasks
-    Vanish,
+    /// Reschedule after 10 of 100 nodes fail, with 10,000 tasks
+    NodeFailure,
     /// As `create`, with the tasks attached to an overlay network
     Overlay,
-    /// Create and list latency with up to 5,000 services on one overlay (not run by default)
-    Services,
-    /// 10,000 replicas on 10 nodes
+    /// Start 10,000 replicas on 10 nodes
     Dense,
-    /// 30,000 replicas on 1,000 nodes
+    /// Start 30,000 replicas on 1,000 nodes
     Wide,
-    /// 10,000 idle nodes, then a manager crash and restart (not run by default)
+    /// Start 2,000 small services with overlays, ports and secrets: 5,000 tasks on 100 nodes
+    Mix,
+    /// Create and list latency with up to 5,000 services on one overlay
+    Services,
+    /// 10,000 idle nodes, then a manager crash and restart
     Crowd,
+    /// Start 1,000,000 tasks on 10,000 nodes
+    Million,
+    /// Schedule a task after killing the leader of three managers, with 100,000 tasks on 1,000 nodes
+    NewLeader,
+    /// `swarmctl config ls` with 100 MB of configs
+    ConfigList,
+}
+
+impl Workload {
+    fn default_tasks(self) -> u64 {
+        match self {
+            Self::Crowd | Self::ConfigList => 0,
+            Self::Step => 50,
+            Self::Mix | Self::Services => 5_000,
+            Self::Create | Self::Lifecycle | Self::NodeFailure | Self::Overlay | Self::Dense => {
+                10_000
+            }
+            Self::Wide => 30_000,
+            Self::NewLeader => 100_000,
+            Self::Million => 1_000_000,
+        }
+    }
+
+    fn default_nodes(self) -> u64 {
+        match self {
+            Self::Dense => 10,
+            Self::Wide | Self::NewLeader => 1_000,
+            Self::Crowd | Self::Million => 10_000,
+            _ => 100,
+        }
+    }
 }
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct OrchestrateArgs {
-    /// Workloads to run; repeatable
-    #[arg(long, value_enum)]
+    /// Workloads to run, separated by commas
+    #[arg(long, value_enum, value_delimiter = ',')]
+    #[arg(default_value = "lifecycle,step,node-failure,overlay,dense,wide,mix")]
     work: Vec<Workload>,
-    /// Scale factor for task and node counts
+    /// Factor for the default sizes
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
+    /// Number of tasks, instead of the workload's default
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    tasks: Option<u64>,
+    /// Number of simulated nodes, instead of the workload's default
+    #[arg(long, value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    nodes: Option<u64>,
     /// With --work crowd: how long to measure the idle nodes
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
-    rest: Duration,
-    /// Path to swarmd [default: next to this program]
+    idle: Duration,
+    /// With --work config-list: path to swarmctl [default: next to this program]
     #[arg(long)]
-    pub swarmd: Option<PathBuf>,
-    /// Parent directory for the temporary state directory
-    #[arg(long, default_value = ".")]
-    pub dir: PathBuf,
-    /// Extra swarmd flags, after `--`
-    #[arg(last = true)]
-    pub flags: Vec<String>,
+    swarmctl: Option<PathBuf>,
+    /// Time allowed for each step to converge
+    #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
-/// One row of the result.
-#[derive(serde::Serialize)]
-pub struct Measurement {
-    work: String,
-    tasks: usize,
-    nodes: usize,
-    seconds: f64,
-    /// CPU time of the manager.
-    cpu_seconds: f64,
-    /// Peak RSS of the manager during the workload.
-    peak_rss_mb: u64,
-    /// Entries that the manager wrote to its log.
-    log_entries: u64,
-}
-
-impl Row for Measurement {
-    const COLUMNS: &'static [&'static str] =
-        &["WORK", "TIME", "MANAGER CPU", "PEAK MEMORY", "LOG ENTRIES"];
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.work.clone(),
-            format!("{:.3} s", self.seconds),
-            format!("{:.2} s", self.cpu_seconds),
-            format!("{} MB", self.peak_rss_mb),
-            self.log_entries.to_string(),
-        ]
-    }
-}
-
-/// A scale factor for task and node counts.
-#[derive(Clone, Copy)]
-struct Scale(f64);
-
-impl Scale {
-    /// Scales `count`, with a lower bound of `min`.
-    fn of(self, count: usize, min: usize) -> usize {
-        ((count as f64 * self.0).round() as usize).max(min)
-    }
-}
-
-/// Runs the selected workloads, calling `progress` with each result.
-pub async fn measure(
-    plan: &Plan,
-    args: &OrchestrateArgs,
-    mut progress: impl FnMut(&Measurement),
-) -> anyhow::Result<Vec<Measurement>> {
+pub async fn run(format: Format, args: OrchestrateArgs) -> anyhow::Result<()> {
     anyhow::ensure!(
         args.scale > 0.0 && args.scale <= 10.0,
         "--scale must be above 0 and at most 10"
     );
-    let scale = Scale(args.scale);
-    let selected = |work: Workload| args.work.is_empty() || args.work.contains(&work);
+    args.cluster.prepare()?;
+    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
     let mut rows = Vec::new();
-    let mut record = |row: Measurement| {
-        progress(&row);
-        rows.push(row);
+    for workload in &args.work {
+        rows.extend(measure(*workload, &args).await?);
+    }
+    let text = table(Measurement::COLUMNS, rows.iter().map(Row::cells));
+    disk.print_with_result(format, &text, serde_json::json!({ "rows": rows }))
+}
+
+/// Runs one workload on a new cluster.
+async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<Vec<Measurement>> {
+    let scaled = |size: u64| ((size as f64 * args.scale).round() as u64).max(2);
+    let tasks = args.tasks.unwrap_or(scaled(workload.default_tasks()));
+    let nodes = args.nodes.unwrap_or(scaled(workload.default_nodes()));
+    let managers = if workload == Workload::NewLeader {
+        3
+    } else {
+        1
     };
-    let shared = [
-        Workload::Create,
-        Workload::Update,
-        Workload::Remove,
-        Workload::Step,
-        Workload::Vanish,
-    ];
-    if shared.into_iter().any(selected) {
-        let (vanishing, staying) = (scale.of(10, 1), scale.of(90, 2));
-        let mut testbed = Testbed::start(plan, &[staying, vanishing]).await?;
-        run_shared_workloads(&mut testbed, scale, selected, &mut record).await?;
-    }
-    if selected(Workload::Overlay) {
-        let mut testbed = Testbed::start(plan, &[scale.of(90, 2), scale.of(10, 1)]).await?;
-        testbed.add_overlay().await?;
-        let mut row = testbed.create(scale.of(10_000, 10)).await?;
-        row.work.push_str(", on an overlay");
-        record(row);
-    }
-    for (work, tasks, nodes) in [
-        (Workload::Dense, 10_000, 10),
-        (Workload::Wide, 30_000, 1_000),
-    ] {
-        if selected(work) {
-            let mut testbed = Testbed::start(plan, &[scale.of(nodes, 2)]).await?;
-            record(testbed.create(scale.of(tasks, 10)).await?);
+    let testbed = Testbed::start(&args.cluster, managers, args.timeout).await?;
+    let mut run = Run::new(testbed, tasks, nodes);
+    match workload {
+        Workload::Create | Workload::Dense | Workload::Wide => run.create(None).await.map(drop)?,
+        Workload::Lifecycle => run.lifecycle().await?,
+        Workload::Step => run.serial_update().await?,
+        Workload::NodeFailure => run.node_failure().await?,
+        Workload::Overlay => run.create_on_overlay().await?,
+        Workload::Mix => run.deploy_stacks().await?,
+        Workload::Services => run.service_latency().await?,
+        Workload::Crowd => run.idle_then_restart(args.idle).await?,
+        Workload::Million => run.create_large_services().await?,
+        Workload::NewLeader => run.new_leader().await?,
+        Workload::ConfigList => {
+            args.cluster.require_swarmd()?;
+            let swarmctl = args
+                .swarmctl
+                .clone()
+                .unwrap_or(sibling_program("swarmctl")?);
+            run.list_configs(&swarmctl, scaled(100)).await?;
         }
     }
-    if args.work.contains(&Workload::Services) {
-        let mut testbed = Testbed::start(plan, &[scale.of(100, 2)]).await?;
-        testbed.add_overlay().await?;
-        let step = scale.of(500, 2);
-        for numbers in [0..step, step..9 * step, 9 * step..10 * step] {
-            record(testbed.create_services(numbers).await?);
-        }
-        record(testbed.list_services().await?);
-    }
-    if args.work.contains(&Workload::Crowd) {
-        let mut testbed = Testbed::start(plan, &[scale.of(10_000, 2)]).await?;
-        record(testbed.rest(args.rest).await?);
-        record(testbed.restart_manager(plan).await?);
-    }
-    Ok(rows)
-}
-
-/// Runs the workloads that share one set of nodes, in dependency order.
-async fn run_shared_workloads(
-    testbed: &mut Testbed,
-    scale: Scale,
-    selected: impl Fn(Workload) -> bool,
-    record: &mut impl FnMut(Measurement),
-) -> anyhow::Result<()> {
-    let tasks = scale.of(10_000, 10);
-    if [Workload::Create, Workload::Update, Workload::Remove]
-        .into_iter()
-        .any(&selected)
-    {
-        let created = testbed.create(tasks).await?;
-        if selected(Workload::Create) {
-            record(created);
-        }
-        if selected(Workload::Update) {
-            record(testbed.update_at_once().await?);
-        }
-        let removed = testbed.remove().await?;
-        if selected(Workload::Remove) {
-            record(removed);
-        }
-    }
-    if selected(Workload::Step) {
-        testbed.create(scale.of(STEPS, 5)).await?;
-        record(testbed.update_in_steps().await?);
-        testbed.remove().await?;
-    }
-    if selected(Workload::Vanish) {
-        testbed.create(tasks).await?;
-        record(testbed.kill_nodes().await?);
-    }
-    Ok(())
-}
-
-fn row(work: String, tasks: usize, nodes: usize, time: Duration, used: Usage) -> Measurement {
-    Measurement {
-        work,
-        tasks,
-        nodes,
-        seconds: time.as_secs_f64(),
-        cpu_seconds: used.cpu.as_secs_f64(),
-        peak_rss_mb: used.peak_rss_bytes >> 20,
-        log_entries: used.log_entries,
-    }
-}
-
-pub fn print(
-    format: Format,
-    calibration: &Calibration,
-    disk_text: &str,
-    rows: &[Measurement],
-) -> anyhow::Result<()> {
-    match format {
-        Format::Json => print_json(&serde_json::json!({
-            "syncs_per_second": calibration.syncs_per_second,
-            "rows": rows,
-        }))?,
-        Format::Table => {
-            let cells = rows.iter().map(Row::cells);
-            print_text(&format!(
-                "{disk_text}{}",
-                table(Measurement::COLUMNS, cells)
-            ))?;
-        }
-    }
-    Ok(())
+    Ok(run.into_rows())
 }

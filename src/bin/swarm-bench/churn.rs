@@ -1,0 +1,269 @@
+//! `swarm-bench churn`: checks that a manager's resource use levels off under constant change.
+//!
+//! The number of live objects stays constant, so any lasting growth is a leak. On top of a fixed
+//! set of stacks, each cycle deploys one more stack, updates some of the fixed services and removes
+//! the new stack again. Meanwhile one service crashes in a loop and one watch client never reads.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use tokio::time::MissedTickBehavior;
+use tonic::Streaming;
+
+use crate::cluster::{ClusterArgs, Manager, usage};
+use crate::services::{self, STACK_REPLICAS, Stack, bare_container, service_spec};
+use crate::testbed::Testbed;
+use swarm_manager::api::ids::new_id;
+use swarm_manager::api::types::watch_client::WatchClient;
+use swarm_manager::api::types::watch_request::WatchEntry;
+use swarm_manager::api::types::{
+    RestartPolicy, ServiceSpec, WatchActionKind, WatchMessage, WatchRequest,
+};
+use swarm_manager::api::{defaults, time};
+use swarm_manager::cli::connect::control_socket;
+use swarm_manager::cli::output::{Format, Row, print_rows};
+
+const LABEL_UPDATES_PER_CYCLE: usize = 50;
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(clap::Args)]
+pub struct ChurnArgs {
+    /// Duration of the run. A short run fails, because caches and the raft log are still filling
+    #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
+    duration: Duration,
+    /// Maximum number of cycles per second; each has about 75 write requests and 30 new tasks
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rate: u32,
+    /// Number of fixed stacks, each with 10 services and 25 tasks
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=2000))]
+    stacks: u64,
+    /// Number of simulated nodes
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    nodes: u64,
+    /// Allowed growth in percent, from the peak of the second third of the run to that of the last
+    #[arg(long, default_value_t = 5)]
+    max_growth: u32,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+/// The manager's resource use after one cycle.
+struct Sample {
+    memory_mb: u64,
+    disk_mb: u64,
+    open_files: u64,
+    objects: u64,
+}
+
+impl Sample {
+    async fn take(manager: &Manager) -> Result<Sample> {
+        let status = manager.status().await?;
+        Ok(Sample {
+            memory_mb: manager.usage()?.rss_mb,
+            disk_mb: status.data_dir_bytes >> 20,
+            open_files: usage::open_files(manager.pid()?)?,
+            objects: status.object_counts.values().sum(),
+        })
+    }
+}
+
+/// The development of one resource over the run.
+#[derive(serde::Serialize)]
+struct Trend {
+    resource: &'static str,
+    /// The peak in each third of the run. Peaks are compared because compactions make memory and
+    /// disk use rise and fall. The first third is the warm-up.
+    peaks: [u64; 3],
+    levels_off: bool,
+}
+
+impl Trend {
+    fn new(resource: &'static str, values: &[u64], max_growth_percent: u32) -> Trend {
+        let peaks = [0, 1, 2].map(|third| {
+            let range = values.len() * third / 3..values.len() * (third + 1) / 3;
+            values[range].iter().copied().max().unwrap_or(0)
+        });
+        let [_, middle, last] = peaks;
+        let allowed_growth = (middle * u64::from(max_growth_percent)).div_ceil(100);
+        Trend {
+            resource,
+            peaks,
+            levels_off: last <= middle + allowed_growth,
+        }
+    }
+}
+
+impl Row for Trend {
+    const COLUMNS: &'static [&'static str] = &[
+        "PEAK OF",
+        "FIRST THIRD",
+        "SECOND THIRD",
+        "LAST THIRD",
+        "TREND",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let [first, middle, last] = self.peaks.map(|peak| peak.to_string());
+        let trend = if self.levels_off { "level" } else { "growing" };
+        vec![
+            self.resource.to_owned(),
+            first,
+            middle,
+            last,
+            trend.to_owned(),
+        ]
+    }
+}
+
+pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
+    args.cluster.require_swarmd()?;
+    let mut testbed = Testbed::start(&args.cluster, 1, CONVERGENCE_TIMEOUT).await?;
+    services::enlarge_ingress(&testbed.control).await?;
+    testbed.add_nodes(args.nodes).await?;
+    let mut fixed_services = Vec::new();
+    for _ in 0..args.stacks {
+        fixed_services.extend(Stack::deploy(&testbed.control).await?.service_ids);
+    }
+    services::create_service(&testbed.control, crash_loop_spec()).await?;
+    let _unread_watch = watch_updates(testbed.leader()).await?;
+
+    let samples = run_cycles(&testbed, &fixed_services, &args).await?;
+    let trend = |resource, value: fn(&Sample) -> u64| {
+        let values: Vec<_> = samples.iter().map(value).collect();
+        Trend::new(resource, &values, args.max_growth)
+    };
+    let trends = [
+        trend("memory (MB)", |sample| sample.memory_mb),
+        trend("disk (MB)", |sample| sample.disk_mb),
+        trend("open files", |sample| sample.open_files),
+        trend("objects", |sample| sample.objects),
+    ];
+    print_rows(format, &trends)?;
+    for trend in trends {
+        ensure!(
+            trend.levels_off,
+            "{} grew by more than {}%",
+            trend.resource,
+            args.max_growth
+        );
+    }
+    Ok(())
+}
+
+/// Runs cycles for the requested duration, and at least one for each third of the run.
+async fn run_cycles(
+    testbed: &Testbed,
+    fixed_services: &[String],
+    args: &ChurnArgs,
+) -> Result<Vec<Sample>> {
+    let mut ticks = tokio::time::interval(Duration::from_secs(1) / args.rate);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let start = Instant::now();
+    let mut last_progress = start;
+    let mut samples = Vec::new();
+    while start.elapsed() < args.duration || samples.len() < 3 {
+        ticks.tick().await;
+        run_cycle(testbed, fixed_services, samples.len()).await?;
+        let sample = Sample::take(testbed.leader()).await?;
+        if last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            eprintln!(
+                "after {:.0?}: {} cycles, memory {} MB, disk {} MB, {} open files, {} objects, \
+                 {:.0?} of CPU",
+                start.elapsed(),
+                samples.len() + 1,
+                sample.memory_mb,
+                sample.disk_mb,
+                sample.open_files,
+                sample.objects,
+                testbed.leader().usage()?.cpu,
+            );
+        }
+        samples.push(sample);
+    }
+    Ok(samples)
+}
+
+async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -> Result<()> {
+    let control = &testbed.control;
+    let stack = Stack::deploy(control).await?;
+
+    let next_services = fixed_services
+        .iter()
+        .cycle()
+        .skip(cycle * LABEL_UPDATES_PER_CYCLE % fixed_services.len());
+    let label_updates = next_services
+        .take(LABEL_UPDATES_PER_CYCLE.min(fixed_services.len()))
+        .map(|id| {
+            services::update_service(control, id, |spec| {
+                let labels = &mut spec.annotations.get_or_insert_default().labels;
+                labels.insert("revision".to_owned(), new_id());
+            })
+        });
+    futures::future::try_join_all(label_updates).await?;
+    // Only the first stack's tasks are replaced, so that the task history fills during the warm-up.
+    let replace_tasks =
+        |spec: &mut ServiceSpec| spec.task.get_or_insert_default().force_update += 1;
+    services::update_service(
+        control,
+        &fixed_services[cycle % STACK_REPLICAS.len()],
+        replace_tasks,
+    )
+    .await?;
+
+    testbed
+        .wait_running(&stack.service_ids, STACK_REPLICAS.iter().sum())
+        .await?;
+    stack.remove(control).await
+}
+
+/// Returns a service whose task fails soon after it starts and is restarted without delay.
+fn crash_loop_spec() -> ServiceSpec {
+    let mut container = bare_container();
+    for (key, value) in [("sim.run", "200ms"), ("sim.exit", "1")] {
+        container.labels.insert(key.to_owned(), value.to_owned());
+    }
+    let mut spec = service_spec(1, container, None);
+    spec.task.get_or_insert_default().restart = Some(RestartPolicy {
+        delay: Some(time::from_std(Duration::ZERO)),
+        ..defaults::restart_policy()
+    });
+    spec
+}
+
+/// Watches service and task updates on a separate connection.
+async fn watch_updates(manager: &Manager) -> Result<Streaming<WatchMessage>> {
+    let entries = ["service", "task"].map(|kind| WatchEntry {
+        kind: kind.to_owned(),
+        action: WatchActionKind::WatchActionUpdate as i32,
+        filters: Vec::new(),
+    });
+    let request = WatchRequest {
+        entries: entries.into(),
+        ..Default::default()
+    };
+    let mut client = WatchClient::new(control_socket(&manager.control_socket).await?);
+    Ok(client.watch(request).await?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn levels_off(value_at_cycle: fn(u64) -> u64) -> bool {
+        let values: Vec<_> = (0..300).map(value_at_cycle).collect();
+        Trend::new("memory", &values, 5).levels_off
+    }
+
+    #[test]
+    fn warm_up_and_compaction_cycles_are_level() {
+        assert!(levels_off(|cycle| cycle.min(120)));
+        assert!(levels_off(|cycle| 100 + cycle % 70));
+    }
+
+    #[test]
+    fn slow_leak_is_detected_under_compaction_cycles() {
+        assert!(!levels_off(|cycle| 100 + cycle % 20 + cycle / 8));
+    }
+}

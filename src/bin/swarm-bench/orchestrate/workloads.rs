@@ -1,0 +1,381 @@
+//! The steps of each workload.
+
+use std::path::Path;
+use std::slice;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use super::measurement::{Measurement, Stopwatch};
+use crate::requests::{fill_with_configs, probe_write};
+use crate::services::{self, STACK_REPLICAS, Stack, bare_container, overlay_spec, service_spec};
+use crate::testbed::Testbed;
+use crate::timing::percentiles;
+use swarm_manager::api::types::update_status::UpdateState;
+use swarm_manager::api::types::{ListServicesRequest, ListTasksRequest, list_tasks_request};
+use swarm_manager::cli::output::Row as _;
+
+/// A subnet with a million addresses.
+const LARGE_SUBNET: &str = "10.128.0.0/12";
+/// The size of each service in [`Run::create_large_services`].
+const LARGE_SERVICE_REPLICAS: u64 = 1_000;
+/// Number of stacks that are deployed at the same time.
+const CONCURRENT_DEPLOYS: usize = 8;
+/// The update parallelism that replaces all tasks at once.
+const UNLIMITED_PARALLELISM: u64 = 0;
+
+/// One run of a workload: its cluster, its size and its results.
+pub struct Run {
+    testbed: Testbed,
+    tasks: u64,
+    nodes: u64,
+    rows: Vec<Measurement>,
+}
+
+impl Run {
+    /// Prepares a run on a testbed that has no nodes yet.
+    pub fn new(testbed: Testbed, tasks: u64, nodes: u64) -> Run {
+        Run {
+            testbed,
+            tasks,
+            nodes,
+            rows: Vec::new(),
+        }
+    }
+
+    pub fn into_rows(self) -> Vec<Measurement> {
+        self.rows
+    }
+
+    /// Measures the start of one service and returns its ID.
+    pub async fn create(&mut self, network_id: Option<&str>) -> Result<String> {
+        self.testbed.add_nodes(self.nodes).await?;
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let service_id = self.start_service(network_id).await?;
+        let suffix = network_id.map_or("", |_| ", on an overlay");
+        let work = format!("{} replicas on {} nodes{suffix}", self.tasks, self.nodes);
+        self.record(&stopwatch, work).await?;
+        Ok(service_id)
+    }
+
+    pub async fn create_on_overlay(&mut self) -> Result<()> {
+        let network_id = self.create_large_overlay().await?;
+        self.create(Some(&network_id)).await.map(drop)
+    }
+
+    /// Measures the start, the update and the removal of one service.
+    pub async fn lifecycle(&mut self) -> Result<()> {
+        let service_id = self.create(None).await?;
+
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        self.replace_tasks(&service_id, UNLIMITED_PARALLELISM)
+            .await?;
+        self.record(&stopwatch, format!("update of all {} at once", self.tasks))
+            .await?;
+
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        services::remove_service(&self.testbed.control, service_id).await?;
+        self.wait_stored_tasks(|count| count == 0).await?;
+        self.record(&stopwatch, format!("removal of {} replicas", self.tasks))
+            .await
+    }
+
+    /// Replaces tasks one at a time and reports the average per step.
+    pub async fn serial_update(&mut self) -> Result<()> {
+        self.testbed.add_nodes(self.nodes).await?;
+        let service_id = self.start_service(None).await?;
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        self.replace_tasks(&service_id, 1).await?;
+        let steps = self.tasks;
+        let work = format!("one of {steps} steps of an update");
+        let total = stopwatch.read(&self.testbed, work, self.tasks).await?;
+        self.add_row(Measurement {
+            seconds: total.seconds / steps as f64,
+            cpu_seconds: total.cpu_seconds / steps as f64,
+            generator_cpu_seconds: total.generator_cpu_seconds / steps as f64,
+            log_entries: total.log_entries.map(|entries| entries / steps),
+            ..total
+        });
+        Ok(())
+    }
+
+    /// Kills a tenth of the nodes and waits until their tasks run elsewhere. The time includes the
+    /// heartbeat timeout.
+    pub async fn node_failure(&mut self) -> Result<()> {
+        // An even spread makes the number of lost tasks known without listing them.
+        self.tasks = self.tasks.next_multiple_of(self.nodes);
+        let failing_nodes = self.nodes.div_ceil(10);
+        let lost_tasks = self.tasks / self.nodes * failing_nodes;
+        self.testbed.add_nodes(self.nodes - failing_nodes).await?;
+        self.testbed.add_nodes(failing_nodes).await?;
+        let service_id = self.start_service(None).await?;
+
+        self.testbed.kill_newest_nodes();
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        // The lost tasks stay in the store beside their replacements, last reported as running.
+        let expected = self.tasks + lost_tasks;
+        self.wait_stored_tasks(|count| count >= expected).await?;
+        self.testbed.wait_running(&[service_id], expected).await?;
+        let work = format!(
+            "{failing_nodes} of {} nodes fail with {lost_tasks} tasks",
+            self.nodes
+        );
+        self.record(&stopwatch, work).await
+    }
+
+    /// Measures the start of as many [`Stack`]s as the task count requires.
+    pub async fn deploy_stacks(&mut self) -> Result<()> {
+        let tasks_per_stack: u64 = STACK_REPLICAS.iter().sum();
+        self.tasks = self.tasks.next_multiple_of(tasks_per_stack);
+        services::enlarge_ingress(&self.testbed.control).await?;
+        self.testbed.add_nodes(self.nodes).await?;
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let service_ids = futures::stream::iter(0..self.tasks / tasks_per_stack)
+            .map(|_| Stack::deploy(&self.testbed.control))
+            .buffer_unordered(CONCURRENT_DEPLOYS)
+            .map_ok(|stack| stack.service_ids)
+            .try_concat()
+            .await?;
+        self.testbed.wait_running(&service_ids, self.tasks).await?;
+        let work = format!(
+            "{} services with overlays, ports and secrets",
+            service_ids.len()
+        );
+        self.record(&stopwatch, work).await
+    }
+
+    /// Creates single-replica services one at a time, and reports the latency of the first tenth,
+    /// the middle and the last tenth. Then reports the latency of listing them.
+    pub async fn service_latency(&mut self) -> Result<()> {
+        self.testbed.add_nodes(self.nodes).await?;
+        let network_id = self.create_large_overlay().await?;
+        let control = self.testbed.control.clone();
+        let tenth = self.tasks.div_ceil(10);
+        for numbers in [0..tenth, tenth..9 * tenth, 9 * tenth..10 * tenth] {
+            let work = format!(
+                "create services {} to {}, p99",
+                numbers.start + 1,
+                numbers.end
+            );
+            let create = async || {
+                let spec = service_spec(1, bare_container(), Some(&network_id));
+                services::create_service(&control, spec).await
+            };
+            self.record_p99(work, numbers.count(), create).await?;
+        }
+        let list = async || {
+            Ok(control
+                .clone()
+                .list_services(ListServicesRequest::default())
+                .await?)
+        };
+        self.record_p99("list services, p99".to_owned(), 100, list)
+            .await
+    }
+
+    /// Measures idle nodes, then the time from killing the manager until all are ready again.
+    pub async fn idle_then_restart(&mut self, idle_time: Duration) -> Result<()> {
+        self.tasks = 0;
+        self.testbed.add_nodes(self.nodes).await?;
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        tokio::time::sleep(idle_time).await;
+        self.record(&stopwatch, format!("{} idle nodes", self.nodes))
+            .await?;
+
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let killed_at = SystemTime::now();
+        self.testbed.restart_leader().await?;
+        self.testbed.wait_nodes_ready(killed_at).await?;
+        self.record(
+            &stopwatch,
+            format!("{} nodes ready again after a crash", self.nodes),
+        )
+        .await
+    }
+
+    /// Measures the start of all tasks, in services of [`LARGE_SERVICE_REPLICAS`].
+    pub async fn create_large_services(&mut self) -> Result<()> {
+        self.testbed.add_nodes(self.nodes).await?;
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let specs = (0..self.tasks)
+            .step_by(LARGE_SERVICE_REPLICAS as usize)
+            .map(|earlier_tasks| {
+                let replicas = LARGE_SERVICE_REPLICAS.min(self.tasks - earlier_tasks);
+                service_spec(replicas, bare_container(), None)
+            });
+        // Requests are sent all at once, so that they do not queue behind the tasks they cause.
+        let requests = specs.map(|spec| services::create_service(&self.testbed.control, spec));
+        let service_ids = futures::future::try_join_all(requests).await?;
+        self.testbed.wait_running(&service_ids, self.tasks).await?;
+        self.record(
+            &stopwatch,
+            format!("{} tasks on {} nodes", self.tasks, self.nodes),
+        )
+        .await
+    }
+
+    /// Measures the time from killing the leader until a new service's task is assigned to a node,
+    /// and until all nodes are ready.
+    pub async fn new_leader(&mut self) -> Result<()> {
+        self.create_large_services().await?;
+        let testbed = &mut self.testbed;
+        let managers = testbed.cluster.managers.len();
+        testbed.follow_leader(managers).await?;
+
+        let stopwatch = Stopwatch::start(testbed).await?;
+        let killed_at = SystemTime::now();
+        testbed.cluster.managers[testbed.leader_position].kill();
+        testbed.follow_leader(managers - 1).await?;
+        let spec = || service_spec(1, bare_container(), None);
+        let service_id = testbed
+            .wait(async || services::create_service(&testbed.control, spec()).await)
+            .await?;
+        self.wait_assigned(service_id).await?;
+        self.record(
+            &stopwatch,
+            format!("new leader schedules, with {} tasks", self.tasks),
+        )
+        .await?;
+
+        self.testbed.wait_nodes_ready(killed_at).await?;
+        self.record(
+            &stopwatch,
+            format!("{} nodes ready on the new leader", self.nodes),
+        )
+        .await
+    }
+
+    /// Measures `swarmctl config ls` with `total_mb` of configs.
+    pub async fn list_configs(&mut self, swarmctl: &Path, total_mb: u64) -> Result<()> {
+        self.tasks = 0;
+        let testbed = &mut self.testbed;
+        fill_with_configs(&mut testbed.control, total_mb * 1_000_000).await?;
+        // Otherwise the list could reuse memory that the writes have freed, which hides its cost.
+        testbed.restart_leader().await?;
+        testbed
+            .wait(async || probe_write(&mut testbed.control.clone()).await)
+            .await?;
+
+        let stopwatch = Stopwatch::start(testbed).await?;
+        let output = tokio::process::Command::new(swarmctl)
+            .env("SWARM_SOCKET", &testbed.leader().control_socket)
+            .args(["config", "ls"])
+            .output()
+            .await
+            .with_context(|| format!("cannot run {}; see --swarmctl", swarmctl.display()))?;
+        ensure!(
+            output.status.success(),
+            "swarmctl failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        self.record(
+            &stopwatch,
+            format!("config ls with {total_mb} MB of configs"),
+        )
+        .await
+    }
+
+    async fn create_large_overlay(&self) -> Result<String> {
+        services::create_network(&self.testbed.control, overlay_spec(Some(LARGE_SUBNET))).await
+    }
+
+    /// Creates one service with all tasks, waits until they run, and returns its ID.
+    async fn start_service(&self, network_id: Option<&str>) -> Result<String> {
+        let spec = service_spec(self.tasks, bare_container(), network_id);
+        let service_id = services::create_service(&self.testbed.control, spec).await?;
+        self.testbed
+            .wait_running(slice::from_ref(&service_id), self.tasks)
+            .await?;
+        Ok(service_id)
+    }
+
+    /// Forces the first update of a service and waits until it completes.
+    async fn replace_tasks(&self, service_id: &str, parallelism: u64) -> Result<()> {
+        let control = &self.testbed.control;
+        services::update_service(control, service_id, |spec| {
+            spec.task.get_or_insert_default().force_update += 1;
+            spec.update.get_or_insert_default().parallelism = parallelism;
+        })
+        .await?;
+        let final_state = async || match services::get_service(control, service_id)
+            .await?
+            .update_status()
+            .state()
+        {
+            state @ (UpdateState::Completed | UpdateState::Paused) => Ok(state),
+            _ => anyhow::bail!("the update is still in progress"),
+        };
+        let state = self.testbed.wait(final_state).await?;
+        ensure!(state == UpdateState::Completed, "the update was paused");
+        Ok(())
+    }
+
+    async fn wait_stored_tasks(&self, is_expected: impl Fn(u64) -> bool) -> Result<()> {
+        let check = async || {
+            let count = self.testbed.stored_tasks().await?;
+            ensure!(is_expected(count), "the store has {count} tasks");
+            Ok(())
+        };
+        self.testbed.wait(check).await
+    }
+
+    /// Waits until a task of the service has a node.
+    async fn wait_assigned(&self, service_id: String) -> Result<()> {
+        let request = ListTasksRequest {
+            filters: Some(list_tasks_request::Filters {
+                service_ids: vec![service_id],
+                ..Default::default()
+            }),
+        };
+        let check = async || {
+            let response = self
+                .testbed
+                .control
+                .clone()
+                .list_tasks(request.clone())
+                .await?;
+            let tasks = response.into_inner().tasks;
+            ensure!(
+                tasks.iter().any(|task| !task.node_id.is_empty()),
+                "no task is assigned"
+            );
+            Ok(())
+        };
+        self.testbed.wait(check).await
+    }
+
+    /// Sends a request `count` times. The row has the p99 latency and the total resource usage.
+    async fn record_p99<T>(
+        &mut self,
+        work: String,
+        count: usize,
+        request: impl AsyncFn() -> Result<T>,
+    ) -> Result<()> {
+        let stopwatch = Stopwatch::start(&self.testbed).await?;
+        let mut latencies = Vec::new();
+        for _ in 0..count {
+            let start = Instant::now();
+            request().await?;
+            latencies.push(start.elapsed());
+        }
+        let [p99] = percentiles(latencies, [99]);
+        let total = stopwatch.read(&self.testbed, work, self.tasks).await?;
+        self.add_row(Measurement {
+            seconds: p99.as_secs_f64(),
+            ..total
+        });
+        Ok(())
+    }
+
+    async fn record(&mut self, stopwatch: &Stopwatch, work: String) -> Result<()> {
+        self.add_row(stopwatch.read(&self.testbed, work, self.tasks).await?);
+        Ok(())
+    }
+
+    /// Keeps a row for the final table and prints it as progress.
+    fn add_row(&mut self, row: Measurement) {
+        eprintln!("{}", row.cells().join("  "));
+        self.rows.push(row);
+    }
+}

@@ -1,0 +1,106 @@
+//! Control API requests that several benchmarks send.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use futures::{StreamExt as _, TryStreamExt as _};
+use tonic::transport::Channel;
+
+use crate::timing::retry;
+use swarm_manager::api::ids::new_id;
+use swarm_manager::api::types::control_client::ControlClient;
+use swarm_manager::api::types::*;
+
+pub type Control = ControlClient<Channel>;
+
+/// Time allowed for a cluster to elect a leader and serve requests.
+pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of requests in flight while objects are created or removed outside a measurement.
+pub const BULK_CONCURRENCY: usize = 64;
+
+/// Returns annotations that hold only a name.
+pub fn named(name: impl Into<String>) -> Option<Annotations> {
+    Some(Annotations {
+        name: name.into(),
+        ..Default::default()
+    })
+}
+
+/// Fetches the join tokens, waiting for a new leader to create them.
+pub async fn join_tokens(control: &Control) -> anyhow::Result<JoinTokens> {
+    retry(ELECTION_TIMEOUT, async || {
+        let response = control
+            .clone()
+            .list_clusters(ListClustersRequest::default())
+            .await?;
+        let cluster = response.into_inner().clusters.pop();
+        cluster
+            .and_then(|cluster| cluster.root_ca?.join_tokens)
+            .context("the cluster has no join tokens")
+    })
+    .await
+}
+
+/// Returns the raft status of every manager.
+pub async fn manager_statuses(mut control: Control) -> anyhow::Result<Vec<ManagerStatus>> {
+    let filters = Some(list_nodes_request::Filters {
+        roles: vec![NodeRole::Manager as i32],
+        ..Default::default()
+    });
+    let nodes = control
+        .list_nodes(ListNodesRequest { filters })
+        .await?
+        .into_inner()
+        .nodes;
+    Ok(nodes
+        .into_iter()
+        .filter_map(|node| node.manager_status)
+        .collect())
+}
+
+/// Creates a uniquely named config and returns its ID.
+pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Result<String> {
+    let spec = Some(ConfigSpec {
+        annotations: named(format!("bench-{}", new_id())),
+        data,
+        ..Default::default()
+    });
+    let response = control.create_config(CreateConfigRequest { spec }).await?;
+    Ok(response.into_inner().config.unwrap_or_default().id)
+}
+
+/// Creates `count` configs with `callers` requests in flight. Returns their IDs and latencies.
+pub async fn create_configs(
+    control: &Control,
+    count: usize,
+    data: &[u8],
+    callers: usize,
+) -> tonic::Result<(Vec<String>, Vec<Duration>)> {
+    let writes = futures::stream::iter(0..count).map(async |_| {
+        let start = Instant::now();
+        let id = create_config(&mut control.clone(), data.to_vec()).await?;
+        Ok((id, start.elapsed()))
+    });
+    writes.buffer_unordered(callers).try_collect().await
+}
+
+/// Adds about `total_bytes` of incompressible configs to the store.
+pub async fn fill_with_configs(control: &mut Control, total_bytes: u64) -> tonic::Result<()> {
+    const CONFIG_BYTES: usize = 400_000;
+    for _ in 0..total_bytes.div_ceil(CONFIG_BYTES as u64) {
+        let mut data = vec![0; CONFIG_BYTES];
+        rand::fill(&mut data[..]);
+        create_config(control, data).await?;
+    }
+    Ok(())
+}
+
+/// Attempts one small write. Gives up quickly, since it may have been forwarded to a dead leader.
+pub async fn probe_write(control: &mut Control) -> anyhow::Result<()> {
+    tokio::time::timeout(
+        Duration::from_millis(500),
+        create_config(control, vec![b'x']),
+    )
+    .await??;
+    Ok(())
+}
