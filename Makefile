@@ -1,18 +1,21 @@
 # `make demo` runs the demo and `make test` runs every test. On Debian, both install dependencies.
 
 CARGO ?= cargo
+TARGET_DIR = $(or $(CARGO_TARGET_DIR),target)
 # Demos and tests must not use the settings of an installed swarmd.
 export SWARMD_CONFIG = /dev/null
 
-.PHONY: help demo demo-engine test test-compat soak bench lint doc build check-build release dist test-dist deps deps-test
+.PHONY: help demo demo-engine test test-compat soak churn bench bench-compare lint doc build check-build release dist test-dist deps deps-test
 
 help:
 	@echo "make demo         build, start a one-manager cluster, run a service, kill the manager, start it again"
 	@echo "make demo-engine  deploy a stack on two Docker Engines with the docker CLI (root)"
 	@echo "make test         every test, a tenth of the full counts (without root, lists those that it skips)"
 	@echo "make test-compat  tests with newer Engines, third-party clients and QEMU (root; downloads them)"
-	@echo "make soak         the same tests with full counts"
+	@echo "make soak         the same tests with full counts, after make churn"
+	@echo "make churn        30 minutes of constant change; fails unless memory and disk use level off"
 	@echo "make bench        benchmarks, with the disk's fsync rate as a baseline"
+	@echo "make bench-compare  swarmd beside Docker Engine managers (root; ARGS=--help lists the sizes)"
 	@echo "make lint         formatting, clippy, documentation"
 	@echo "make check-build  build as a new machine does: from nothing, without network and protoc (some minutes)"
 	@echo "make release      optimised binaries"
@@ -44,8 +47,14 @@ test-compat: build
 		echo "== $$script"; $$script || failed="$$failed $$script"; \
 	done; [ -z "$$failed" ] || { echo "failed:$$failed"; exit 1; }
 
-soak: deps-test
+soak: deps-test churn
 	SWARM_TEST_SCALE=1.0 NEXTEST_PROFILE=soak $(MAKE) test CI=
+
+churn: release
+	$(TARGET_DIR)/release/swarm-bench churn --dir $(TARGET_DIR)
+
+bench-compare: deps-test release
+	@scripts/bench-compare $(ARGS)
 
 bench: deps
 	$(CARGO) bench --locked $(if $(FEATURES),--features $(FEATURES))

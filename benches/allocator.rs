@@ -19,13 +19,14 @@ use swarm_manager::storage::{Store, Subscription};
 
 const TASKS_PER_NODE: usize = 100;
 
+/// The allocator of one leadership term, driven step by step so that it can be timed.
 struct Leader {
     store: Store,
     allocation: Allocation,
     events: Subscription,
     /// Time spent observing and planning, which excludes the store.
-    busy: Duration,
-    observed: usize,
+    allocator_time: Duration,
+    event_count: usize,
 }
 
 impl Leader {
@@ -37,8 +38,8 @@ impl Leader {
             store,
             allocation,
             events,
-            busy: Duration::ZERO,
-            observed: 0,
+            allocator_time: Duration::ZERO,
+            event_count: 0,
         })
     }
 
@@ -46,11 +47,11 @@ impl Leader {
         loop {
             let (start, now) = (Instant::now(), Now::system());
             while let Some(batch) = self.events.try_recv()? {
-                self.observed += batch.changes.len();
+                self.event_count += batch.changes.len();
                 self.allocation.observe(&batch, now);
             }
             let pass = self.allocation.plan(now);
-            self.busy += start.elapsed();
+            self.allocator_time += start.elapsed();
             if let Some(pass) = pass {
                 let result = Allocation::perform(self.store.clone(), pass).await?;
                 self.allocation.settle(result, now);
@@ -136,7 +137,7 @@ async fn main() -> Result<()> {
     println!("{allocated} tasks on {nodes} nodes");
     println!(
         "time per event  {:.1?}",
-        leader.busy.div_f64(leader.observed as f64)
+        leader.allocator_time.div_f64(leader.event_count as f64)
     );
     drop((leader, store));
 
@@ -148,8 +149,8 @@ async fn main() -> Result<()> {
     println!(
         "restore         {:.1?}, {} writes",
         start.elapsed(),
-        leader.observed
+        leader.event_count
     );
-    ensure!(leader.observed == 0, "restoring changed the store");
+    ensure!(leader.event_count == 0, "restoring changed the store");
     Ok(())
 }

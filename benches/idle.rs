@@ -14,11 +14,11 @@ use swarm_manager::cli::connect::control_socket;
 /// Number of starts. The median is reported.
 const STARTS: usize = 10;
 /// Duration of the idle measurement.
-const IDLE: Duration = Duration::from_secs(20);
+const IDLE_TIME: Duration = Duration::from_secs(20);
 /// Clock ticks per second of `/proc/<pid>/stat` on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-fn start(dir: &Path) -> Child {
+fn spawn_manager(dir: &Path) -> Child {
     Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .arg("--state-dir")
         .arg(dir.join("state"))
@@ -37,17 +37,17 @@ fn start(dir: &Path) -> Child {
 }
 
 /// Starts a manager and returns the time to its first acknowledged write.
-async fn first_write(dir: &Path) -> (Child, Duration) {
-    let begin = Instant::now();
-    let child = start(dir);
-    while !write(dir).await {
+async fn time_to_first_write(dir: &Path) -> (Child, Duration) {
+    let start = Instant::now();
+    let child = spawn_manager(dir);
+    while !try_write(dir).await {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    (child, begin.elapsed())
+    (child, start.elapsed())
 }
 
 /// Attempts a write and returns true if it was acknowledged.
-async fn write(dir: &Path) -> bool {
+async fn try_write(dir: &Path) -> bool {
     let Ok(channel) = control_socket(&dir.join("control.sock")).await else {
         return false;
     };
@@ -69,7 +69,7 @@ async fn write(dir: &Path) -> bool {
 fn stop(mut child: Child) {
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("a signal");
-    child.wait().expect("an end");
+    child.wait().expect("swarmd exits");
 }
 
 fn resident_kb(pid: u32) -> u64 {
@@ -89,6 +89,7 @@ fn cpu_seconds(pid: u32) -> f64 {
     let after_name = stat.rsplit_once(") ").expect("a name").1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
+    // User and system time, counted from the field after the name.
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
@@ -115,14 +116,14 @@ async fn main() {
             .expect("a directory");
     let disk = sync_rate(root.path(), Duration::from_secs(2)).expect("a calibration");
     println!(
-        "F = {:.0} appends of 4 KiB with fdatasync per second",
+        "disk: {:.0} appends of 4 KiB with fdatasync per second",
         disk.syncs_per_second
     );
     let mut times = Vec::new();
     for number in 0..STARTS {
         let dir = root.path().join(number.to_string());
         std::fs::create_dir(&dir).expect("a directory");
-        let (child, time) = first_write(&dir).await;
+        let (child, time) = time_to_first_write(&dir).await;
         times.push(time);
         stop(child);
     }
@@ -134,11 +135,11 @@ async fn main() {
     );
     let dir = root.path().join("idle");
     std::fs::create_dir(&dir).expect("a directory");
-    let (child, _) = first_write(&dir).await;
+    let (child, _) = time_to_first_write(&dir).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let before = cpu_seconds(child.id());
-    tokio::time::sleep(IDLE).await;
-    let cpu = (cpu_seconds(child.id()) - before) / IDLE.as_secs_f64() * 100.0;
+    tokio::time::sleep(IDLE_TIME).await;
+    let cpu = (cpu_seconds(child.id()) - before) / IDLE_TIME.as_secs_f64() * 100.0;
     println!(
         "idle: {:.1} MB resident, {:.1} MB of disk, {cpu:.2} % of a core",
         resident_kb(child.id()) as f64 / 1024.0,

@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 const ROUNDS: usize = 3;
 const ROUND_TIME: Duration = Duration::from_secs(3);
 
+/// A `swarmd` process that is killed when dropped.
 struct Manager(Child);
 
 impl Manager {

@@ -28,26 +28,35 @@ struct Case {
     constrained: bool,
 }
 
-const fn case(name: &'static str, nodes: usize, tasks: usize, constrained: bool) -> Case {
-    Case {
-        name,
-        nodes,
-        tasks,
-        constrained,
+impl Case {
+    const fn new(name: &'static str, nodes: usize, tasks: usize) -> Case {
+        Case {
+            name,
+            nodes,
+            tasks,
+            constrained: false,
+        }
+    }
+
+    const fn constrained(self) -> Case {
+        Case {
+            constrained: true,
+            ..self
+        }
     }
 }
 
 const CASES: [Case; 10] = [
-    case("1kNodes1kTasks", 1_000, 1_000, false),
-    case("1kNodes10kTasks", 1_000, 10_000, false),
-    case("1kNodes100kTasks", 1_000, 100_000, false),
-    case("100kNodes1kTasks", 100_000, 1_000, false),
-    case("100kNodes100kTasks", 100_000, 100_000, false),
-    case("100kNodes1MTasks", 100_000, 1_000_000, false),
-    case("Constraints1kNodes1kTasks", 1_000, 1_000, true),
-    case("Constraints1kNodes10kTasks", 1_000, 10_000, true),
-    case("Constraints1kNodes100kTasks", 1_000, 100_000, true),
-    case("Constraints5kNodes100kTasks", 5_000, 100_000, true),
+    Case::new("1kNodes1kTasks", 1_000, 1_000),
+    Case::new("1kNodes10kTasks", 1_000, 10_000),
+    Case::new("1kNodes100kTasks", 1_000, 100_000),
+    Case::new("100kNodes1kTasks", 100_000, 1_000),
+    Case::new("100kNodes100kTasks", 100_000, 100_000),
+    Case::new("100kNodes1MTasks", 100_000, 1_000_000),
+    Case::new("Constraints1kNodes1kTasks", 1_000, 1_000).constrained(),
+    Case::new("Constraints1kNodes10kTasks", 1_000, 10_000).constrained(),
+    Case::new("Constraints1kNodes100kTasks", 1_000, 100_000).constrained(),
+    Case::new("Constraints5kNodes100kTasks", 5_000, 100_000).constrained(),
 ];
 
 /// Each case repeats for this long, up to [`RUNS_MAX`] times. The median is reported.
@@ -130,17 +139,17 @@ fn run(case: &Case) -> Run {
         .collect();
     let mut state = State::default();
     let mut loading = Duration::ZERO;
-    let begin = Instant::now();
+    let start = Instant::now();
     for node in &nodes {
         state.observe_node(node, false);
     }
-    loading += begin.elapsed();
+    loading += start.elapsed();
     for number in 0..case.tasks {
         // Create tasks lazily so that they do not inflate memory use.
         let task = task(number, case.constrained);
-        let begin = Instant::now();
+        let start = Instant::now();
         state.observe_task(&task, now);
-        loading += begin.elapsed();
+        loading += start.elapsed();
     }
 
     // Record the cumulative task count and time after each pass.
@@ -148,9 +157,9 @@ fn run(case: &Case) -> Run {
     let mut samples = vec![(0, Duration::ZERO)];
     let mut passes = Duration::ZERO;
     while placed < case.tasks {
-        let begin = Instant::now();
+        let start = Instant::now();
         let (decisions, _) = state.pass(now);
-        passes += begin.elapsed();
+        passes += start.elapsed();
         let assigned = decisions
             .iter()
             .filter(|decision| matches!(decision.kind, DecisionKind::Assign(_)));
@@ -171,7 +180,7 @@ fn run(case: &Case) -> Run {
     }
 }
 
-/// Computes [`Run::growth`] from the per-pass samples.
+/// Computes [`Run::growth`] from the cumulative task count and time after each pass.
 fn growth(samples: &[(usize, Duration)], tasks: usize) -> Option<f64> {
     if samples.len() <= 10 {
         return None;
@@ -182,9 +191,15 @@ fn growth(samples: &[(usize, Duration)], tasks: usize) -> Option<f64> {
         .iter()
         .rev()
         .find(|(placed, _)| *placed <= tasks - tenth);
-    let (first, last, end) = (first?, last?, samples.last()?);
-    let per_task = |(count, took): (usize, Duration)| took.as_secs_f64() / count as f64;
-    Some(per_task((end.0 - last.0, end.1 - last.1)) / per_task(*first))
+    let (first_tasks, first_time) = *first?;
+    let (tasks_before_last, time_before_last) = *last?;
+    let (total_tasks, total_time) = *samples.last()?;
+    let per_task = |count: usize, time: Duration| time.as_secs_f64() / count as f64;
+    let last_cost = per_task(
+        total_tasks - tasks_before_last,
+        total_time - time_before_last,
+    );
+    Some(last_cost / per_task(first_tasks, first_time))
 }
 
 fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
@@ -206,13 +221,13 @@ fn main() {
         if !filters.is_empty() && !filters.iter().any(|part| case.name.contains(part.as_str())) {
             continue;
         }
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut runs = vec![run(case)];
-        while runs.len() < RUNS_MAX && begin.elapsed() < REPEAT_FOR {
+        while runs.len() < RUNS_MAX && start.elapsed() < REPEAT_FOR {
             runs.push(run(case));
         }
-        let seconds = |took: fn(&Run) -> Duration| {
-            median(runs.iter().map(|run| took(run).as_secs_f64())).unwrap_or_default()
+        let seconds = |phase: fn(&Run) -> Duration| {
+            median(runs.iter().map(|run| phase(run).as_secs_f64())).unwrap_or_default()
         };
         let passes = seconds(|run| run.passes);
         let growth = median(runs.iter().filter_map(|run| run.growth));

@@ -35,11 +35,11 @@ use swarm_manager::storage::{By, RaftStoreOptions, RaftStores, Store, StoreError
 
 const TASKS_PER_NODE: u64 = 100;
 const TASKS_PER_SERVICE: u64 = 1000;
-/// Selects the phase that a child process runs: `load|open|busy TASKS DIR`.
-const PART: &str = "SWARM_BENCH_PART";
+/// Selects the phase that a child process runs: `load|open|write TASKS DIR`.
+const PHASE_VARIABLE: &str = "SWARM_BENCH_PHASE";
 
 /// Loads the data key from the node key file, creating the file if needed.
-fn ring(certificates: &Path) -> DekRing {
+fn load_data_keys(certificates: &Path) -> DekRing {
     let file = KeyFile::new(certificates, Kek::default());
     if !file.key_path().exists() {
         let key = PrivateKey::generate().expect("a key");
@@ -110,11 +110,11 @@ fn service(number: u64) -> Service {
 }
 
 /// Starts a single-member raft group in `dir` and waits for leadership.
-async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
+async fn start_member(dir: &Path) -> (Handle, Store, Arc<Db>) {
     let state_dir = StateDir::open(dir).expect("the directory");
-    let ring = ring(&state_dir.certificates());
+    let ring = load_data_keys(&state_dir.certificates());
     let RaftStores { db, mut log, .. } =
-        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("engines");
+        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("stores");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
         None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377").expect("a log"),
@@ -125,7 +125,7 @@ async fn member(dir: &Path) -> (Handle, Store, Arc<Db>) {
         .expect("a member");
     let mut leadership = member.leadership();
     leadership
-        .wait_for(|now| now.term().is_some())
+        .wait_for(|state| state.term().is_some())
         .await
         .expect("leadership");
     // The lock is held for as long as the process lives.
@@ -143,7 +143,7 @@ fn resident_mb() -> f64 {
 }
 
 /// Formats the store's memory use by component.
-fn memory_parts(store: &Store, db: &Db) -> String {
+fn memory_breakdown(store: &Store, db: &Db) -> String {
     let buffers = ColumnFamily::ALL.into_iter().map(|family| {
         let bytes = db.property(family, "rocksdb.size-all-mem-tables");
         bytes.ok().flatten().unwrap_or(0)
@@ -157,9 +157,9 @@ fn memory_parts(store: &Store, db: &Db) -> String {
     )
 }
 
-async fn load(dir: &Path, tasks: u64) {
-    let (member, store, db) = member(dir).await;
-    let begin = Instant::now();
+async fn measure_load(dir: &Path, tasks: u64) {
+    let (member, store, db) = start_member(dir).await;
+    let start = Instant::now();
     let mut batch = store.batch();
     for number in 0..tasks.div_ceil(TASKS_PER_SERVICE) {
         let created = batch
@@ -172,49 +172,48 @@ async fn load(dir: &Path, tasks: u64) {
         let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
         created.expect("a task");
     }
-    batch.commit().await.expect("the last part");
-    let seconds = begin.elapsed().as_secs_f64();
+    batch.commit().await.expect("the batch commits");
+    let seconds = start.elapsed().as_secs_f64();
     println!(
         "load {tasks} tasks: {seconds:.1} s, {:.0}/s; resident {:.0} MB ({})",
         tasks as f64 / seconds.max(1e-9),
         resident_mb(),
-        memory_parts(&store, &db)
+        memory_breakdown(&store, &db)
     );
     drop(db);
-    member.stop().await.expect("an orderly end");
+    member.stop().await.expect("a clean shutdown");
 }
 
-async fn open(dir: &Path, tasks: u64) {
-    let begin = Instant::now();
+async fn measure_open(dir: &Path, tasks: u64) {
+    let start = Instant::now();
     let state_dir = StateDir::open(dir).expect("the directory");
-    let ring = ring(&state_dir.certificates());
-    let engines =
-        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("engines");
-    let engines_ms = begin.elapsed().as_secs_f64() * 1e3;
-    let store = Store::open(engines.db.clone()).expect("a store");
+    let ring = load_data_keys(&state_dir.certificates());
+    let stores = RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("stores");
+    let open_ms = start.elapsed().as_secs_f64() * 1e3;
+    let store = Store::open(stores.db.clone()).expect("a store");
     if tasks > 0 {
         let found = store.view(|tx| tx.get::<Task>(&task_id(tasks / 2)));
         assert!(found.expect("a read").is_some());
     }
-    let first_ms = begin.elapsed().as_secs_f64() * 1e3;
+    let first_ms = start.elapsed().as_secs_f64() * 1e3;
     println!(
-        "open with {tasks} tasks: first read after {first_ms:.0} ms (engines {engines_ms:.0}); \
+        "open with {tasks} tasks: first read after {first_ms:.0} ms (log and database open after {open_ms:.0}); \
          resident {:.0} MB",
         resident_mb()
     );
     if tasks > 0 {
-        operations(&store, tasks);
+        measure_reads(&store, tasks);
     }
 }
 
 /// Returns the mean time per call in microseconds.
 fn mean_us(calls: u64, mut call: impl FnMut(u64)) -> f64 {
-    let begin = Instant::now();
+    let start = Instant::now();
     (0..calls).for_each(&mut call);
-    begin.elapsed().as_secs_f64() * 1e6 / calls as f64
+    start.elapsed().as_secs_f64() * 1e6 / calls as f64
 }
 
-fn operations(store: &Store, tasks: u64) {
+fn measure_reads(store: &Store, tasks: u64) {
     let get = |number: u64| {
         let found = store.view(|tx| tx.get::<Task>(&task_id(number)));
         black_box(found.expect("a read"));
@@ -227,11 +226,11 @@ fn operations(store: &Store, tasks: u64) {
         let found = store.view(|tx| tx.find::<Task>(By::NodeId(node_id(node))));
         assert_eq!(found.expect("a read").len(), expected);
     };
-    let all = TASKS_PER_NODE.min(tasks) as usize;
+    let tasks_per_node = TASKS_PER_NODE.min(tasks) as usize;
     let node_cold = mean_us(200.min(nodes), |n| {
-        by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), all)
+        by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), tasks_per_node)
     });
-    let node_warm = mean_us(2000, |_| by_node(3 % nodes, all));
+    let node_warm = mean_us(2000, |_| by_node(3 % nodes, tasks_per_node));
     // Every index must return the exact set.
     let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
     let service_id = service_id(0);
@@ -268,8 +267,8 @@ fn operations(store: &Store, tasks: u64) {
 }
 
 /// Measures the time and peak memory of `swarm-db inspect`.
-fn inspect(dir: &Path) {
-    let begin = Instant::now();
+fn measure_inspect(dir: &Path) {
+    let start = Instant::now();
     let mut child = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("inspect")
         .arg(dir)
@@ -291,28 +290,28 @@ fn inspect(dir: &Path) {
     assert!(exit_status.success(), "{exit_status}");
     println!(
         "  swarm-db inspect: {:.2} s, {} MB",
-        begin.elapsed().as_secs_f64(),
+        start.elapsed().as_secs_f64(),
         peak_kb / 1024
     );
 }
 
 /// Number of concurrent writers.
 const WRITERS: u64 = 16;
-const WRITE_FOR: Duration = Duration::from_secs(8);
+const WRITE_DURATION: Duration = Duration::from_secs(8);
 
 /// Returns the median and p99 write latency in milliseconds.
-async fn write_times(store: &Store, next: &Arc<AtomicU64>) -> (f64, f64) {
-    let end = Instant::now() + WRITE_FOR;
+async fn write_latency(store: &Store, next_task_number: &Arc<AtomicU64>) -> (f64, f64) {
+    let end = Instant::now() + WRITE_DURATION;
     let writers = (0..WRITERS).map(|_| {
-        let (store, next) = (store.clone(), next.clone());
+        let (store, next_task_number) = (store.clone(), next_task_number.clone());
         tokio::spawn(async move {
             let mut times = Vec::new();
             while Instant::now() < end {
-                let object = task(next.fetch_add(1, Ordering::Relaxed));
-                let begin = Instant::now();
+                let object = task(next_task_number.fetch_add(1, Ordering::Relaxed));
+                let start = Instant::now();
                 let created = store.update::<_, StoreError>(|tx| tx.create(object)).await;
                 created.expect("a task");
-                times.push(begin.elapsed());
+                times.push(start.elapsed());
             }
             times
         })
@@ -323,11 +322,11 @@ async fn write_times(store: &Store, next: &Arc<AtomicU64>) -> (f64, f64) {
         times.extend(writer.await.expect("a writer"));
     }
     times.sort_unstable();
-    let at = |part: f64| times[(times.len() as f64 * part) as usize].as_secs_f64() * 1e3;
+    let at = |quantile: f64| times[(times.len() as f64 * quantile) as usize].as_secs_f64() * 1e3;
     (at(0.5), at(0.99))
 }
 
-async fn set_interval(store: &Store, snapshot_interval: u64) {
+async fn set_snapshot_interval(store: &Store, snapshot_interval: u64) {
     let raft = RaftConfig {
         snapshot_interval,
         log_entries_for_slow_followers: 500,
@@ -352,14 +351,14 @@ async fn set_interval(store: &Store, snapshot_interval: u64) {
     set.await.expect("a cluster");
 }
 
-/// Writes a backup of the running store, as the manager does.
+/// Writes a backup of the running store, as the manager does, and returns its size in bytes.
 fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     let _ = rustix::process::nice(10);
     let staging = dir.join("raft/backup");
-    store.checkpoint(&staging).expect("a copy");
+    store.checkpoint(&staging).expect("a checkpoint");
     let directory = dir.with_extension("backups");
     backup::prepare_directory(&directory).expect("a directory");
-    let facts = backup::SourceInfo {
+    let source = backup::SourceInfo {
         cluster_id: "cluster".into(),
         node_id: "node".into(),
         raft_id: 1,
@@ -380,20 +379,22 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         throttle.pause();
         ControlFlow::Continue(())
     };
-    let written = backup::write(&plan, &facts, &[], &staging, ring, on_progress).expect("a backup");
+    let written =
+        backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("a backup");
     std::fs::remove_dir_all(&staging).expect("the copy");
     std::fs::remove_dir_all(&directory).expect("the backup");
     written.label.bytes
 }
 
-async fn busy(dir: &Path, tasks: u64) {
-    let (member, store, _) = member(dir).await;
-    let next = Arc::new(AtomicU64::new(tasks + 1_000_000));
-    set_interval(&store, 0).await;
-    let (median, baseline) = write_times(&store, &next).await;
+/// Measures write latency alone, during log compactions and during backups.
+async fn measure_writes(dir: &Path, tasks: u64) {
+    let (member, store, _) = start_member(dir).await;
+    let next_task_number = Arc::new(AtomicU64::new(tasks + 1_000_000));
+    set_snapshot_interval(&store, 0).await;
+    let (median, baseline) = write_latency(&store, &next_task_number).await;
     println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {baseline:.2} ms");
-    set_interval(&store, 1000).await;
-    let (_, compacting) = write_times(&store, &next).await;
+    set_snapshot_interval(&store, 1000).await;
+    let (_, compacting) = write_latency(&store, &next_task_number).await;
     let increase = |p99: f64| (p99 / baseline - 1.0) * 100.0;
     println!(
         "  with a compaction every 1000 entries: p99 {compacting:.2} ms, {:+.0} %",
@@ -402,7 +403,7 @@ async fn busy(dir: &Path, tasks: u64) {
     let done = Arc::new(AtomicBool::new(false));
     let backups = {
         let (store, dir, done) = (store.clone(), dir.to_owned(), done.clone());
-        let ring = ring(&dir.join("certificates"));
+        let ring = load_data_keys(&dir.join("certificates"));
         std::thread::spawn(move || {
             let (mut count, mut bytes) = (0, 0);
             while !done.load(Ordering::Relaxed) {
@@ -412,7 +413,7 @@ async fn busy(dir: &Path, tasks: u64) {
             (count, bytes)
         })
     };
-    let (_, backing_up) = write_times(&store, &next).await;
+    let (_, backing_up) = write_latency(&store, &next_task_number).await;
     done.store(true, Ordering::Relaxed);
     let (count, bytes) = backups.join().expect("backups");
     println!(
@@ -420,13 +421,14 @@ async fn busy(dir: &Path, tasks: u64) {
         bytes >> 20,
         increase(backing_up)
     );
-    member.stop().await.expect("an orderly end");
+    member.stop().await.expect("a clean shutdown");
 }
 
-fn part(name: &str, dir: &Path, tasks: u64) {
+/// Runs one phase in a child process.
+fn run_phase(name: &str, dir: &Path, tasks: u64) {
     let program = std::env::current_exe().expect("this program");
     let status = Command::new(program)
-        .env(PART, format!("{name} {tasks} {}", dir.display()))
+        .env(PHASE_VARIABLE, format!("{name} {tasks} {}", dir.display()))
         .stdin(Stdio::null())
         .status()
         .expect("a process");
@@ -442,9 +444,9 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Runs Criterion benchmarks of single operations on a medium-sized store.
-fn criterion_part(dir: &Path, tasks: u64) {
+fn run_criterion(dir: &Path, tasks: u64) {
     let runtime = runtime();
-    let (member, store, _) = runtime.block_on(member(dir));
+    let (member, store, _) = runtime.block_on(start_member(dir));
     let mut criterion = Criterion::default()
         .sample_size(20)
         .measurement_time(Duration::from_secs(2))
@@ -466,29 +468,29 @@ fn criterion_part(dir: &Path, tasks: u64) {
             current = runtime.block_on(update).expect("an update");
         });
     });
-    let mut next = tasks + 1;
+    let mut next_task_number = tasks + 1;
     criterion.bench_function("store/create one task", |b| {
         b.iter(|| {
-            next += 1;
-            let object = task(next);
+            next_task_number += 1;
+            let object = task(next_task_number);
             let create = store.update::<_, StoreError>(|tx| tx.create(object));
             runtime.block_on(create).expect("a create")
         });
     });
-    runtime.block_on(member.stop()).expect("an orderly end");
+    runtime.block_on(member.stop()).expect("a clean shutdown");
 }
 
 fn main() {
-    if let Ok(part) = std::env::var(PART) {
-        let mut words = part.splitn(3, ' ');
+    if let Ok(phase) = std::env::var(PHASE_VARIABLE) {
+        let mut words = phase.splitn(3, ' ');
         let name = words.next().unwrap_or_default().to_owned();
         let tasks = words.next().and_then(|n| n.parse().ok()).unwrap_or(0);
         let dir = words.next().unwrap_or_default().to_owned();
         let runtime = runtime();
         return match name.as_str() {
-            "load" => runtime.block_on(load(Path::new(&dir), tasks)),
-            "busy" => runtime.block_on(busy(Path::new(&dir), tasks)),
-            _ => runtime.block_on(open(Path::new(&dir), tasks)),
+            "load" => runtime.block_on(measure_load(Path::new(&dir), tasks)),
+            "write" => runtime.block_on(measure_writes(Path::new(&dir), tasks)),
+            _ => runtime.block_on(measure_open(Path::new(&dir), tasks)),
         };
     }
     let max_tasks = std::env::var("SWARM_BENCH_TASKS").ok();
@@ -496,7 +498,7 @@ fn main() {
     let temp = tempfile::tempdir().expect("a directory");
     let rate = sync_rate(temp.path(), Duration::from_secs(2)).expect("a rate");
     println!(
-        "F, 4 KiB append + fdatasync: {:.0}/s",
+        "disk, 4 KiB append + fdatasync: {:.0}/s",
         rate.syncs_per_second
     );
     let mut sizes = vec![0, (max_tasks / 10).max(1), max_tasks];
@@ -504,14 +506,14 @@ fn main() {
     for tasks in sizes {
         let dir = temp.path().join(tasks.to_string());
         std::fs::create_dir(&dir).expect("a directory");
-        part("load", &dir, tasks);
-        part("open", &dir, tasks);
+        run_phase("load", &dir, tasks);
+        run_phase("open", &dir, tasks);
         if tasks == max_tasks / 10 {
-            criterion_part(&dir, tasks);
+            run_criterion(&dir, tasks);
         }
         if tasks == max_tasks {
-            inspect(&dir);
-            part("busy", &dir, tasks);
+            measure_inspect(&dir);
+            run_phase("write", &dir, tasks);
         }
     }
 }

@@ -2,7 +2,7 @@
 //! Each write creates an indexed, encrypted 1 KiB object.
 //!
 //! Rates are reported relative to F, the disk's rate of synced 4 KiB appends, along with CPU time
-//! per write. [`Kind::goal`] lists the goals for an otherwise idle machine; gRPC with 256 callers
+//! per write. [`WritePath::goal`] lists the goals for an otherwise idle machine; gRPC with 256 callers
 //! should also keep p99 below 60 ms.
 //!
 //! To run one case: `cargo bench --bench store_write -- in-process/256`.
@@ -38,7 +38,7 @@ struct Stats {
     total: Duration,
     /// CPU time of the process, including the callers.
     cpu: Duration,
-    times_us: Histogram<u64>,
+    latencies_us: Histogram<u64>,
 }
 
 impl Default for Stats {
@@ -47,76 +47,80 @@ impl Default for Stats {
             writes: 0,
             total: Duration::ZERO,
             cpu: Duration::ZERO,
-            times_us: Histogram::new(3).expect("three digits"),
+            latencies_us: Histogram::new(3).expect("three digits"),
         }
     }
 }
 
-type Summary = Arc<Mutex<BTreeMap<(Kind, u64), Stats>>>;
+/// The results by write path and number of callers.
+type Summary = Arc<Mutex<BTreeMap<(WritePath, u64), Stats>>>;
 
 /// The write path under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum WritePath {
     InProcess,
     Bulk,
     Grpc,
-    Three,
+    ThreeManagers,
 }
 
 /// A throughput goal.
 enum Goal {
     /// A multiple of the disk's sync rate.
-    F(f64),
+    TimesSyncRate(f64),
     PerSecond(f64),
 }
 
-impl Kind {
+impl WritePath {
     fn name(self) -> &'static str {
         match self {
-            Kind::InProcess => "in-process",
-            Kind::Bulk => "bulk",
-            Kind::Grpc => "grpc",
-            Kind::Three => "three",
+            WritePath::InProcess => "in-process",
+            WritePath::Bulk => "bulk",
+            WritePath::Grpc => "grpc",
+            WritePath::ThreeManagers => "three",
         }
     }
 
     fn callers(self) -> &'static [u64] {
         match self {
-            Kind::Bulk => &[1, 4],
+            WritePath::Bulk => &[1, 4],
             _ => &CALLERS,
         }
     }
 
-    fn changes(self) -> u64 {
+    fn objects_per_write(self) -> u64 {
         match self {
-            Kind::Bulk => BATCH_CHANGES_MAX as u64,
+            WritePath::Bulk => BATCH_CHANGES_MAX as u64,
             _ => 1,
         }
     }
 
     fn goal(self, callers: u64) -> Option<Goal> {
         Some(match (self, callers) {
-            (Kind::InProcess, 1) => Goal::F(0.6),
-            (Kind::InProcess, 16) => Goal::F(5.0),
-            (Kind::InProcess, 64) => Goal::F(9.0),
-            (Kind::InProcess, 256) => Goal::F(15.0),
-            (Kind::Bulk, 4) => Goal::F(20.0),
-            (Kind::Grpc, 256) => Goal::F(3.0),
-            (Kind::Three, 1) => Goal::PerSecond(800.0),
-            (Kind::Three, 16) => Goal::F(1.5),
-            (Kind::Three, 64) => Goal::PerSecond(5000.0),
+            (WritePath::InProcess, 1) => Goal::TimesSyncRate(0.6),
+            (WritePath::InProcess, 16) => Goal::TimesSyncRate(5.0),
+            (WritePath::InProcess, 64) => Goal::TimesSyncRate(9.0),
+            (WritePath::InProcess, 256) => Goal::TimesSyncRate(15.0),
+            (WritePath::Bulk, 4) => Goal::TimesSyncRate(20.0),
+            (WritePath::Grpc, 256) => Goal::TimesSyncRate(3.0),
+            (WritePath::ThreeManagers, 1) => Goal::PerSecond(800.0),
+            (WritePath::ThreeManagers, 16) => Goal::TimesSyncRate(1.5),
+            (WritePath::ThreeManagers, 64) => Goal::PerSecond(5000.0),
             _ => return None,
         })
     }
 }
 
 /// Keeps object names unique across benchmarks.
-static NEXT: AtomicU64 = AtomicU64::new(0);
+static NEXT_CONFIG_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 fn spec(payload_bytes: usize) -> ConfigSpec {
     ConfigSpec {
         annotations: Some(Annotations {
-            name: format!("bench-{}", NEXT.fetch_add(1, Ordering::Relaxed)),
+            name: format!(
+                "bench-{}",
+                NEXT_CONFIG_NUMBER.fetch_add(1, Ordering::Relaxed)
+            ),
             ..Default::default()
         }),
         data: vec![b'x'; payload_bytes],
@@ -132,30 +136,31 @@ fn config(payload_bytes: usize) -> Config {
     }
 }
 
+/// A client of one [`WritePath`].
 #[derive(Clone)]
-enum Path {
+enum Writer {
     Store(Store),
     /// Writes the maximum number of objects per transaction.
     Bulk(Store),
     Grpc(ControlClient<Channel>),
 }
 
-impl Path {
+impl Writer {
     async fn write(&mut self) {
         match self {
-            Path::Store(store) => {
+            Writer::Store(store) => {
                 let config = config(PAYLOAD_BYTES);
                 let created = store.update::<_, StoreError>(|tx| tx.create(config)).await;
                 black_box(created.expect("a write"));
             }
-            Path::Bulk(store) => {
+            Writer::Bulk(store) => {
                 let created = store.update::<_, StoreError>(|tx| {
                     (0..BATCH_CHANGES_MAX)
                         .try_for_each(|_| tx.create(config(BULK_PAYLOAD_BYTES)).map(drop))
                 });
                 created.await.expect("a transaction");
             }
-            Path::Grpc(client) => {
+            Writer::Grpc(client) => {
                 let request = CreateConfigRequest {
                     spec: Some(spec(PAYLOAD_BYTES)),
                 };
@@ -166,12 +171,17 @@ impl Path {
 }
 
 /// Performs `writes` writes from `callers` tasks and returns the elapsed time.
-async fn run(path: &Path, callers: u64, writes: u64, times: &Mutex<Histogram<u64>>) -> Duration {
+async fn run(
+    writer: &Writer,
+    callers: u64,
+    writes: u64,
+    times: &Mutex<Histogram<u64>>,
+) -> Duration {
     let remaining = Arc::new(AtomicU64::new(writes));
-    let begin = Instant::now();
+    let start = Instant::now();
     let tasks: Vec<_> = (0..callers.min(writes))
         .map(|_| {
-            let (mut path, remaining) = (path.clone(), remaining.clone());
+            let (mut writer, remaining) = (writer.clone(), remaining.clone());
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while remaining
@@ -181,7 +191,7 @@ async fn run(path: &Path, callers: u64, writes: u64, times: &Mutex<Histogram<u64
                     .is_ok()
                 {
                     let write_start = Instant::now();
-                    path.write().await;
+                    writer.write().await;
                     latencies.push(write_start.elapsed().as_micros() as u64);
                 }
                 latencies
@@ -192,7 +202,7 @@ async fn run(path: &Path, callers: u64, writes: u64, times: &Mutex<Histogram<u64
     for task in tasks {
         all.extend(task.await.expect("a caller"));
     }
-    let total = begin.elapsed();
+    let total = start.elapsed();
     let mut times = times.lock();
     for time in all {
         times.record(time).expect("a histogram that grows");
@@ -204,16 +214,16 @@ fn bench(
     criterion: &mut Criterion,
     runtime: &tokio::runtime::Runtime,
     name: &str,
-    kind: Kind,
-    path: &Path,
+    path: WritePath,
+    writer: &Writer,
     summary: &Summary,
 ) {
     let mut group = criterion.benchmark_group(name);
     group
         .sample_size(10)
         .measurement_time(Duration::from_secs(6))
-        .throughput(Throughput::Elements(kind.changes()));
-    for &callers in kind.callers() {
+        .throughput(Throughput::Elements(path.objects_per_write()));
+    for &callers in path.callers() {
         group.bench_with_input(
             BenchmarkId::from_parameter(callers),
             &callers,
@@ -221,16 +231,16 @@ fn bench(
                 bencher.iter_custom(|writes| {
                     let times = Mutex::new(Histogram::new(3).expect("three digits"));
                     let before = cpu_time();
-                    let total = runtime.block_on(run(path, callers, writes, &times));
+                    let total = runtime.block_on(run(writer, callers, writes, &times));
                     // Ignore runs too short to keep all callers busy.
                     if writes >= callers * 4 {
                         let mut summary = summary.lock();
-                        let stats = summary.entry((kind, callers)).or_default();
-                        stats.writes += writes * kind.changes();
+                        let stats = summary.entry((path, callers)).or_default();
+                        stats.writes += writes * path.objects_per_write();
                         stats.total += total;
                         stats.cpu += cpu_time().saturating_sub(before);
                         stats
-                            .times_us
+                            .latencies_us
                             .add(times.into_inner())
                             .expect("equal precision");
                     }
@@ -247,13 +257,14 @@ fn cpu_time() -> Duration {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default();
+    // User and system time, counted from the field after the name.
     let times = fields.split_whitespace().skip(11).take(2);
     let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
 }
 
-/// Starts a manager under `dir` that bootstraps or joins a cluster.
-fn start(
+/// Starts a manager under `dir` that bootstraps a cluster, or joins one by address and token.
+fn start_manager(
     runtime: &tokio::runtime::Runtime,
     dir: &std::path::Path,
     name: &str,
@@ -292,18 +303,22 @@ fn start(
 }
 
 /// Adds two managers to the cluster of `first`.
-fn join_two(runtime: &tokio::runtime::Runtime, dir: &std::path::Path, first: &Node) -> [Node; 2] {
+fn add_two_managers(
+    runtime: &tokio::runtime::Runtime,
+    dir: &std::path::Path,
+    first: &Node,
+) -> [Node; 2] {
     let manager = first.manager().expect("a manager");
     let clusters = manager.store().view(|tx| tx.find::<Cluster>(By::All));
     let cluster = clusters.expect("clusters").remove(0);
     let tokens = cluster.root_ca.clone().and_then(|root| root.join_tokens);
     let token = tokens.expect("join tokens").manager;
     let join = (manager.advertise().to_string(), token);
-    ["two", "three"].map(|name| start(runtime, dir, name, Some(join.clone())))
+    ["two", "three"].map(|name| start_manager(runtime, dir, name, Some(join.clone())))
 }
 
 /// Returns the leader's store. Leadership may have moved while the others joined.
-fn leading_store(runtime: &tokio::runtime::Runtime, nodes: [&Node; 3]) -> Store {
+fn leader_store(runtime: &tokio::runtime::Runtime, nodes: [&Node; 3]) -> Store {
     loop {
         for node in nodes {
             let manager = node.manager().expect("a manager");
@@ -328,7 +343,7 @@ fn main() {
         disk.syncs_per_second, disk.median, disk.p99
     );
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let node = start(&runtime, dir.path(), "one", None);
+    let node = start_manager(&runtime, dir.path(), "one", None);
     let store = node.manager().expect("a manager").store().clone();
     let client = ControlClient::new(
         runtime
@@ -342,57 +357,57 @@ fn main() {
         &mut criterion,
         &runtime,
         "store_write/in-process",
-        Kind::InProcess,
-        &Path::Store(store.clone()),
+        WritePath::InProcess,
+        &Writer::Store(store.clone()),
         &summary,
     );
     bench(
         &mut criterion,
         &runtime,
         "store_write/bulk",
-        Kind::Bulk,
-        &Path::Bulk(store),
+        WritePath::Bulk,
+        &Writer::Bulk(store),
         &summary,
     );
     bench(
         &mut criterion,
         &runtime,
         "store_write/grpc-unix",
-        Kind::Grpc,
-        &Path::Grpc(client),
+        WritePath::Grpc,
+        &Writer::Grpc(client),
         &summary,
     );
-    let others = join_two(&runtime, dir.path(), &node);
-    let store = leading_store(&runtime, [&node, &others[0], &others[1]]);
+    let others = add_two_managers(&runtime, dir.path(), &node);
+    let store = leader_store(&runtime, [&node, &others[0], &others[1]]);
     bench(
         &mut criterion,
         &runtime,
         "store_write/three-members",
-        Kind::Three,
-        &Path::Store(store),
+        WritePath::ThreeManagers,
+        &Writer::Store(store),
         &summary,
     );
     criterion.final_summary();
     let after = sync_rate(dir.path(), CALIBRATION).expect("a calibration");
-    let f = (disk.syncs_per_second + after.syncs_per_second) / 2.0;
+    let mean_sync_rate = (disk.syncs_per_second + after.syncs_per_second) / 2.0;
     println!(
-        "\nF = {:.0} before, {:.0} after: ratios to {f:.0}",
+        "\nF = {:.0} before, {:.0} after: ratios to {mean_sync_rate:.0}",
         disk.syncs_per_second, after.syncs_per_second
     );
     println!("path        callers   writes/s       F    p50 ms    p99 ms    cpu us  goal");
-    for ((kind, callers), stats) in summary.lock().iter() {
+    for ((path, callers), stats) in summary.lock().iter() {
         let rate = stats.writes as f64 / stats.total.as_secs_f64();
-        let goal = kind.goal(*callers).map(|goal| match goal {
-            Goal::F(ratio) => (format!("{ratio} F"), rate >= ratio * f),
-            Goal::PerSecond(least) => (format!("{least}/s"), rate >= least),
+        let goal = path.goal(*callers).map(|goal| match goal {
+            Goal::TimesSyncRate(ratio) => (format!("{ratio} F"), rate >= ratio * mean_sync_rate),
+            Goal::PerSecond(minimum) => (format!("{minimum}/s"), rate >= minimum),
         });
         let goal = goal.map(|(text, met)| format!("{text} {}", if met { "met" } else { "missed" }));
         println!(
             "{:<12}{callers:>6}{rate:>11.0}{:>8.2}{:>10.2}{:>10.2}{:>10.1}  {}",
-            kind.name(),
-            rate / f,
-            stats.times_us.value_at_quantile(0.5) as f64 / 1e3,
-            stats.times_us.value_at_quantile(0.99) as f64 / 1e3,
+            path.name(),
+            rate / mean_sync_rate,
+            stats.latencies_us.value_at_quantile(0.5) as f64 / 1e3,
+            stats.latencies_us.value_at_quantile(0.99) as f64 / 1e3,
             stats.cpu.as_secs_f64() * 1e6 / stats.writes as f64,
             goal.unwrap_or_default(),
         );

@@ -23,6 +23,12 @@ pub struct NodeManagers {
 }
 
 impl NodeManagers {
+    /// Returns the managers for a node that has no ID and no local manager yet.
+    pub fn remote_only(remotes: SharedRemotes) -> NodeManagers {
+        let (_, no_local_manager) = watch::channel(None);
+        NodeManagers::new(String::new(), remotes, no_local_manager, PathBuf::new())
+    }
+
     pub fn new(
         node_id: String,
         remotes: SharedRemotes,

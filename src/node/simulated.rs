@@ -7,10 +7,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use backon::{ConstantBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::watch;
 
-use super::remotes::NodeDialer;
+use super::remotes::{NodeDialer, NodeManagers};
 use crate::agent::connect::Broker;
 use crate::agent::exec::sim::{Capacity, Plan, SimExecutor};
 use crate::agent::remotes::{Remote, SharedRemotes};
@@ -25,6 +26,8 @@ use crate::identity::{Clock, JoinToken, Kek, KeyFile, RootCa, SecurityConfig};
 
 /// The number of concurrent joins; more would only queue at the managers.
 const MAX_CONCURRENT_JOINS: usize = 32;
+/// Retries of a failed join. One failure would abort the whole fleet, so they outlast an election.
+const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
 
 /// The configuration of a [`Fleet`].
 pub struct FleetConfig {
@@ -81,7 +84,10 @@ impl Fleet {
             .map_err(FleetError::Root)?;
         let context = JoinContext {
             config: &config,
-            manager,
+            first_node_remotes: SharedRemotes::new([Remote {
+                node_id: String::new(),
+                addr: config.join_addr.clone(),
+            }]),
             root,
             clock,
         };
@@ -122,7 +128,9 @@ impl Fleet {
 /// The state shared by all joins.
 struct JoinContext<'a> {
     config: &'a FleetConfig,
-    manager: Address,
+    /// The managers that the first node knows. Its session keeps the list current, so that later
+    /// nodes can join after the manager at the join address has failed.
+    first_node_remotes: SharedRemotes,
     root: RootCa,
     clock: Clock,
 }
@@ -135,10 +143,12 @@ impl JoinContext<'_> {
             self.config.plan.clone(),
             self.config.capacity,
         ));
-        let remotes = SharedRemotes::new([Remote {
-            node_id: String::new(),
-            addr: self.config.join_addr.clone(),
-        }]);
+        // Like real nodes, each has its own list and must find out for itself that a manager is down.
+        let remotes = if number == 0 {
+            self.first_node_remotes.clone()
+        } else {
+            SharedRemotes::new(self.first_node_remotes.watch().borrow().clone())
+        };
         let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
         let id = security.current().node_id().to_owned();
         let agent = Agent::start_simulated(SimAgentConfig {
@@ -158,12 +168,16 @@ impl JoinContext<'_> {
     }
 
     async fn identity(&self, name: &str) -> Result<Arc<SecurityConfig>, FleetError> {
+        let managers = NodeManagers::remote_only(self.first_node_remotes.clone());
         let credential = JoinCredential::Token {
             token: self.config.join_token.clone(),
             availability: Availability::Active as i32,
         };
         let obtained =
-            join::obtain_certificate(&self.manager, &self.root, &credential, &self.clock).await;
+            (|| join::obtain_certificate(&managers, &self.root, &credential, &self.clock))
+                .retry(JOIN_RETRY)
+                .when(|error| !error.is_permanent())
+                .await;
         let obtained = obtained.map_err(|source| FleetError::Join {
             name: name.to_owned(),
             source,

@@ -1,59 +1,71 @@
 //! Simulated nodes and the orchestration benchmarks.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scale, wait_for};
+use crate::harness::{SOON, assert_within, short_or_full, wait_for};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 fn bench() -> Command {
     Command::new(env!("CARGO_BIN_EXE_swarm-bench"))
 }
 
-/// Runs a benchmark in a temporary directory, checks that it cleans up, and returns its rows.
-fn rows(flags: &[&str]) -> Vec<serde_json::Value> {
+/// Runs a benchmark in a temporary directory, checks that it cleans up, and returns its report.
+fn run_benchmark(args: &str) -> serde_json::Value {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = bench();
-    command
-        .args(["orchestrate", "--format", "json"])
-        .args(flags);
-    let output = command.arg("--dir").arg(dir.path()).output().unwrap();
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{text}");
+    let output = bench()
+        .args(args.split(' '))
+        .args(["--format", "json", "--dir"])
+        .arg(dir.path())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    report["rows"].as_array().unwrap().clone()
+    serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Every workload completes. Each node has its own certificate and session.
+/// Each node has its own certificate and session.
 #[test]
 fn services_converge_on_simulated_nodes() {
-    let mut flags = vec!["--scale", "0.01"];
-    for work in ["create", "update", "step", "remove", "overlay"] {
-        flags.extend(["--work", work]);
-    }
-    let rows = rows(&flags);
-    let number = |row: &serde_json::Value, name: &str| row[name].as_u64().unwrap();
-    let seen: Vec<_> = rows
-        .iter()
-        .map(|row| (number(row, "tasks"), number(row, "nodes")))
-        .collect();
-    assert_eq!(seen, [(100, 3), (100, 3), (100, 3), (5, 3), (100, 3)]);
+    let report = run_benchmark(
+        "orchestrate --scale 0.01 --nodes 3 --work lifecycle,step,overlay,mix,config-list",
+    );
+    let rows = report["rows"].as_array().unwrap();
+    let steps: Vec<_> = rows.iter().map(|row| &row["work"]).collect();
+    assert_eq!(
+        steps,
+        [
+            "100 replicas on 3 nodes",
+            "update of all 100 at once",
+            "removal of 100 replicas",
+            "one of 2 steps of an update",
+            "100 replicas on 3 nodes, on an overlay",
+            "20 services with overlays, ports and secrets",
+            "config ls with 2 MB of configs"
+        ]
+    );
 }
 
-// `make soak` uses ten times as many nodes.
 #[test]
 fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
-    let full = scale() >= 1.0;
-    let (part, rest) = if full {
-        ("0.1", "10m")
-    } else {
-        ("0.003", "1s")
-    };
-    let rows = rows(&["--work", "crowd", "--scale", part, "--rest", rest]);
-    assert_eq!(rows[0]["log_entries"], 0, "a node was taken as down");
-    let back = rows[1]["seconds"].as_f64().unwrap();
-    assert!(back <= 30.0, "all nodes are ready again after {back} s");
+    let size = short_or_full("--nodes 30 --idle 1s", "--nodes 1000 --idle 10m");
+    let report = run_benchmark(&format!("orchestrate --work crowd {size}"));
+    let (idle, restart) = (&report["rows"][0], &report["rows"][1]);
+    assert_eq!(idle["nodes_marked_down"], 0);
+    assert_eq!(restart["nodes_marked_down"], 0);
+    let reconnect_time = Duration::from_secs_f64(restart["seconds"].as_f64().unwrap());
+    assert_within(reconnect_time, Duration::from_secs(30));
+}
+
+/// A run this short cannot level off, so it checks only that the cycles work. See `make churn`.
+#[test]
+fn churn_cycles_complete() {
+    let trends =
+        run_benchmark("churn --duration 0s --rate 100 --stacks 1 --nodes 2 --max-growth 100000");
+    assert_eq!(trends[0]["resource"], "memory (MB)");
+    assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
 }
 
 #[test]

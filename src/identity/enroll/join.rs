@@ -101,7 +101,7 @@ pub enum JoinError {
 
 impl JoinError {
     /// Returns whether retrying a join is pointless, as after a trust failure or clock skew.
-    fn is_permanent(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
             JoinError::Fingerprint { .. } | JoinError::Root(_) | JoinError::Failed(_) => true,
             JoinError::Connect(error) => error.is_untrusted(),
