@@ -29,6 +29,7 @@ use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
     self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
+    has_overflow_revocation,
 };
 use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
@@ -363,12 +364,19 @@ const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
 /// cluster object, which a long list makes too large for the store's cache.
 pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
-    let load = move || store.view_and_watch(&[Interest::Table(Table::Cluster)], default_cluster);
-    let loaded = Mutex::new(load());
+    let load =
+        |store: &Store| store.view_and_watch(&[Interest::Table(Table::Cluster)], default_cluster);
+    let loaded = Mutex::new(load(&store));
     move |node_id| {
+        if matches!(
+            store.view(|tx| has_overflow_revocation(tx, node_id)),
+            Ok(true)
+        ) {
+            return true;
+        }
         let (cluster, changes) = &mut *loaded.lock();
         if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
-            (*cluster, *changes) = load();
+            (*cluster, *changes) = load(&store);
         }
         matches!(cluster, Ok(Some(cluster)) if cluster.blacklisted_certificates.contains_key(node_id))
     }

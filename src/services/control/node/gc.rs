@@ -17,7 +17,7 @@ use prost_types::Timestamp;
 
 use super::orphans::{self, Orphaned};
 use super::remove;
-use super::removed::Removal;
+use super::removed::{Removal, purge_expired_overflow};
 use crate::api::time;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -61,7 +61,8 @@ impl LeaderService for NodeGc {
     }
 }
 
-/// Removes nodes whose registration timeout or down retention has expired at `now`.
+/// Removes nodes whose registration timeout or down retention has expired at `now`, and purges
+/// expired overflow revocations.
 pub(crate) async fn sweep(
     store: &Store,
     group: &dyn MembershipView,
@@ -99,7 +100,7 @@ pub(crate) async fn sweep(
             tracing::info!(node_id = node.id, "removed stale node");
         }
     }
-    Ok(())
+    purge_expired_overflow(store, now).await
 }
 
 /// Returns the cluster's retention for down workers, if set.

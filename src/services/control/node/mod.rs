@@ -6,7 +6,7 @@
 pub(super) mod gc;
 pub(super) mod orphans;
 mod pairs;
-mod removed;
+pub(super) mod removed;
 
 use std::sync::Arc;
 
@@ -310,17 +310,8 @@ pub(super) fn remove(
     // certificate expired long ago.
     purge_expired_revocations(tx, &mut cluster)?;
     if !waits_for_first_certificate(&node) {
-        let revoked = BlacklistedCertificate {
-            expiry: Some(revocation_expiry(
-                tx,
-                &cluster,
-                certificate_not_after(&node),
-            )?),
-        };
-        cluster
-            .blacklisted_certificates
-            .insert(id.to_owned(), revoked);
-        removed::record(tx, &node, removal)?;
+        let expiry = revocation_expiry(tx, &cluster, certificate_not_after(&node))?;
+        removed::revoke(tx, &mut cluster, &node, expiry, removal)?;
     }
     tx.update(cluster)?;
     let orphaned = orphans::orphan_now(tx, id)?;

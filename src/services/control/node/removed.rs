@@ -3,12 +3,15 @@
 //! A removed node's certificate is revoked until it expires. The cluster's revocation list holds
 //! only the expiry, so each entry has a [`StoredRemovedNode`] record with the time and origin of
 //! the removal and the data needed to restore the node.
+//!
+//! The cluster object must fit into one log entry. Once its list is full, a revocation *overflows*:
+//! it is stored only in the record. Docker Engine managers enforce only the list.
 
 use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
-use super::default_cluster;
+use super::{REVOCATION_GRACE_SECONDS, default_cluster};
 use crate::api::admin::nodes_server::{Nodes, NodesServer};
 use crate::api::admin::*;
 use crate::api::naming::node_name;
@@ -20,13 +23,17 @@ use crate::api::types::{
     NodeSpec, NodeStatus, Resource,
 };
 use crate::identity::{Caller, Clock};
+use crate::runtime::blocking;
 use crate::services::ca::history::certificate_not_after;
 use crate::services::ca::rotation::request_renewal;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::lookup::load_root_ca;
 use crate::services::control::{ControlService, required};
 use crate::services::records::{self, Record};
-use crate::storage::Tx;
+use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+
+/// Maximum length of the cluster's revocation list, which then takes about 400 kB.
+pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
 
 impl Record for StoredRemovedNode {
     const KIND: &'static str = "swarmmanager.removed-node";
@@ -57,16 +64,32 @@ impl Removal {
     }
 }
 
-/// Records the removal of a node.
-pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResult<()> {
+/// Revokes a node's certificate, which expires at `expiry`, and records the removal.
+pub(super) fn revoke(
+    tx: &mut Tx,
+    cluster: &mut Cluster,
+    node: &Node,
+    expiry: Timestamp,
+    removal: &Removal,
+) -> ControlResult<()> {
+    let list = &mut cluster.blacklisted_certificates;
+    let overflows = list.len() >= LISTED_REVOCATIONS_MAX;
+    if !overflows {
+        list.insert(
+            node.id.clone(),
+            BlacklistedCertificate {
+                expiry: Some(expiry),
+            },
+        );
+    }
     let stored = StoredRemovedNode {
         info: Some(RemovedNode {
             node_id: node.id.clone(),
             name: node_name(node),
             removed_unix_seconds: removal.unix_seconds,
             removed_by: removal.by.clone(),
-            // Filled in from the revocation list when the record is read.
-            certificate_expires_unix_seconds: 0,
+            // Zero means that the revocation list has the expiry.
+            certificate_expires_unix_seconds: if overflows { expiry.seconds } else { 0 },
         }),
         node: restorable_fields(node).encode_to_vec(),
     };
@@ -74,6 +97,51 @@ pub(crate) fn record(tx: &mut Tx, node: &Node, removal: &Removal) -> ControlResu
     delete_record(tx, &node.id)?;
     tx.create(records::resource(&node.id, &stored))?;
     Ok(())
+}
+
+/// Returns the removed node in `resource`, if its revocation overflowed.
+fn read_overflow(resource: &Resource) -> Option<RemovedNode> {
+    let info = records::read::<StoredRemovedNode>(resource)?.info?;
+    (info.certificate_expires_unix_seconds != 0).then_some(info)
+}
+
+/// Returns whether a node has a revocation that did not fit into the cluster's list.
+pub(crate) fn has_overflow_revocation(tx: &ReadTx, node_id: &str) -> Result<bool, StoreError> {
+    Ok(tx
+        .get::<Resource>(node_id)?
+        .as_deref()
+        .and_then(read_overflow)
+        .is_some())
+}
+
+fn list_overflow(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
+    let mut nodes = Vec::new();
+    tx.each::<Resource>(By::Kind(StoredRemovedNode::KIND.to_owned()), |resource| {
+        nodes.extend(read_overflow(resource))
+    })?;
+    Ok(nodes)
+}
+
+/// Deletes the overflow revocations that are past their grace period at `now`.
+pub(super) async fn purge_expired_overflow(store: &Store, now: Timestamp) -> ControlResult<()> {
+    let is_expired = |node: &RemovedNode| {
+        node.certificate_expires_unix_seconds <= now.seconds - REVOCATION_GRACE_SECONDS
+    };
+    let reader = store.clone();
+    let nodes = blocking(move || reader.view(list_overflow)).await?;
+    let mut batch = store.batch();
+    for node in nodes.into_iter().filter(is_expired) {
+        let purge = |tx: &mut Tx| -> Result<(), StoreError> {
+            // The node may have been restored and removed again since the scan.
+            let current = tx.get::<Resource>(&node.node_id)?;
+            if current.as_deref().and_then(read_overflow).as_ref() == Some(&node) {
+                tx.delete::<Resource>(&node.node_id)?;
+            }
+            Ok(())
+        };
+        batch.update(purge).await?;
+    }
+    Ok(batch.commit().await?)
 }
 
 /// Deletes a node's removal record, if any.
@@ -153,7 +221,7 @@ impl Nodes for ControlService {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let listed = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
-            let mut nodes = Vec::with_capacity(cluster.blacklisted_certificates.len());
+            let mut nodes = list_overflow(tx)?;
             for (id, revoked) in &cluster.blacklisted_certificates {
                 let resource = tx.get::<Resource>(id)?;
                 let stored = resource.and_then(|resource| records::read(&resource));
@@ -207,10 +275,14 @@ fn order(node: &RemovedNode) -> (i64, &str) {
 /// Lifts a node's revocation and recreates the node.
 fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
-    let revoked = cluster.blacklisted_certificates.remove(id);
-    let revoked = revoked.ok_or_else(|| ControlError::not_found("removed node", id))?;
+
     let resource = tx.get::<Resource>(id)?;
-    let stored: Option<StoredRemovedNode> = resource.and_then(|resource| records::read(&resource));
+    let stored: Option<StoredRemovedNode> = resource.as_deref().and_then(records::read);
+    let removed = match cluster.blacklisted_certificates.remove(id) {
+        Some(revoked) => Some(describe(id, &revoked, stored.clone())),
+        None => resource.as_deref().and_then(read_overflow),
+    };
+    let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
     let before = stored.as_ref().map(|stored| stored.node.as_slice());
     let mut node = Node::decode(before.unwrap_or_default()).unwrap_or_default();
     id.clone_into(&mut node.id);
@@ -230,7 +302,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     tx.update(cluster)?;
     delete_record(tx, id)?;
     tx.create(node)?;
-    Ok(describe(id, &revoked, stored))
+    Ok(removed)
 }
 
 /// Fails if the node's certificate is no longer valid.

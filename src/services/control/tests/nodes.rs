@@ -6,7 +6,14 @@ use prost_types::Timestamp;
 use raft_member_status::Reachability;
 
 use super::*;
+use crate::api::admin::nodes_server::Nodes as _;
+use crate::api::admin::{ListRemovedNodesRequest, RestoreNodeRequest};
 use crate::api::time;
+use crate::services::control::node::gc::sweep;
+use crate::services::control::node::removed::{LISTED_REVOCATIONS_MAX, has_overflow_revocation};
+use crate::services::testutil::scaled;
+
+const DAY: i64 = 86_400;
 
 async fn get(env: &Fixture, id: &str) -> Node {
     let request = Request::new(GetNodeRequest { node_id: id.into() });
@@ -325,7 +332,6 @@ fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
 
 #[tokio::test]
 async fn removal_revokes_certificate_and_orphans_tasks() {
-    const DAY: i64 = 86_400;
     let env = Fixture::new();
     let root =
         crate::identity::pki::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
@@ -434,13 +440,68 @@ async fn removal_record_is_purged_with_its_revocation() {
 }
 
 #[tokio::test]
+async fn revocations_overflow_instead_of_growing_the_cluster_object() {
+    let env = Fixture::new();
+    let full_list = (0..LISTED_REVOCATIONS_MAX).map(|n| revoked(&format!("old{n}"), Some(DAY)));
+    env.put([Cluster {
+        blacklisted_certificates: full_list.collect(),
+        ..default_cluster()
+    }])
+    .await;
+    let is_revoked = |id| {
+        env.store
+            .view(|tx| has_overflow_revocation(tx, id))
+            .unwrap()
+    };
+    for id in ["n1", "n2"] {
+        env.put([node(id, Worker, Down)]).await;
+        assert!(!is_revoked(id));
+        assert_eq!(remove(&env, id, false).await, "OK");
+        assert!(is_revoked(id));
+    }
+    let cluster = env.get::<Cluster>("cluster").unwrap();
+    assert_eq!(
+        cluster.blacklisted_certificates.len(),
+        LISTED_REVOCATIONS_MAX
+    );
+
+    // The nodes are listed and restored like any others.
+    let request = Request::new(ListRemovedNodesRequest::default());
+    let removed = ok(env.control.list_removed_nodes(request).await).nodes;
+    let n1 = removed.iter().find(|node| node.node_id == "n1").unwrap();
+    let request = Request::new(RestoreNodeRequest {
+        node_id: "n2".into(),
+    });
+    ok(env.control.restore_node(request).await);
+    assert!(!is_revoked("n2"));
+
+    // A revocation outlasts the certificate by a week.
+    for (days_after_expiry, expected) in [(6, true), (8, false)] {
+        let now = Timestamp {
+            seconds: n1.certificate_expires_unix_seconds + days_after_expiry * DAY,
+            nanos: 0,
+        };
+        sweep(&env.store, &*env.group, now).await.unwrap();
+        assert_eq!(is_revoked("n1"), expected);
+    }
+}
+
+/// The tasks take several times the size limit of a log entry.
+#[tokio::test]
 async fn removal_orphans_many_tasks_in_batches() {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
     env.put([node("n1", Worker, Down)]).await;
-    let tasks = 450;
-    env.put((0..tasks).map(|n| task(&format!("t{n}"), "s1", "n1", TaskState::Running)))
-        .await;
+    let tasks = scaled(20_000).max(1_000);
+    env.put((0..tasks).map(|n| {
+        let mut task = task(&format!("t{n}"), "s1", "n1", TaskState::Running);
+        task.annotations
+            .get_or_insert_default()
+            .labels
+            .insert("padding".into(), "x".repeat(5_000));
+        task
+    }))
+    .await;
     assert_eq!(remove(&env, "n1", false).await, "OK");
     assert!(env.all::<Task>().iter().all(|task| is_orphaned(task)));
     assert_eq!(env.all::<Task>().len(), tasks);
