@@ -63,7 +63,7 @@ fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
 #[test]
 fn churn_cycles_complete() {
     let trends =
-        run_benchmark("churn --duration 0s --rate 100 --stacks 1 --nodes 2 --max-growth 100000");
+        run_benchmark("churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000");
     assert_eq!(trends[0]["resource"], "memory (MB)");
     assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
 }

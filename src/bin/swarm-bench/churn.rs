@@ -7,7 +7,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tokio::time::MissedTickBehavior;
 use tonic::Streaming;
 
 use crate::cluster::{ClusterArgs, Manager, usage};
@@ -32,9 +31,9 @@ pub struct ChurnArgs {
     /// Duration of the run. A short run fails, because caches and the raft log are still filling
     #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// Maximum number of cycles per second; each has about 75 write requests and 30 new tasks
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    rate: u32,
+    /// Minimum time per cycle; each has about 75 write requests and 30 new tasks
+    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    interval: Duration,
     /// Number of fixed stacks, each with 10 services and 25 tasks
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=2000))]
     stacks: u64,
@@ -52,7 +51,7 @@ pub struct ChurnArgs {
 struct Sample {
     memory_mb: u64,
     disk_mb: u64,
-    open_files: u64,
+    sockets: u64,
     objects: u64,
 }
 
@@ -62,7 +61,7 @@ impl Sample {
         Ok(Sample {
             memory_mb: manager.usage()?.rss_mb,
             disk_mb: status.data_dir_bytes >> 20,
-            open_files: usage::open_files(manager.pid()?)?,
+            sockets: usage::open_sockets(manager.pid()?)?,
             objects: status.object_counts.values().sum(),
         })
     }
@@ -136,7 +135,7 @@ pub async fn run(format: Format, args: ChurnArgs) -> Result<()> {
     let trends = [
         trend("memory (MB)", |sample| sample.memory_mb),
         trend("disk (MB)", |sample| sample.disk_mb),
-        trend("open files", |sample| sample.open_files),
+        trend("sockets", |sample| sample.sockets),
         trend("objects", |sample| sample.objects),
     ];
     print_rows(format, &trends)?;
@@ -157,30 +156,29 @@ async fn run_cycles(
     fixed_services: &[String],
     args: &ChurnArgs,
 ) -> Result<Vec<Sample>> {
-    let mut ticks = tokio::time::interval(Duration::from_secs(1) / args.rate);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let start = Instant::now();
     let mut last_progress = start;
     let mut samples = Vec::new();
     while start.elapsed() < args.duration || samples.len() < 3 {
-        ticks.tick().await;
+        let next_cycle = tokio::time::sleep(args.interval);
         run_cycle(testbed, fixed_services, samples.len()).await?;
         let sample = Sample::take(testbed.leader()).await?;
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             eprintln!(
-                "after {:.0?}: {} cycles, memory {} MB, disk {} MB, {} open files, {} objects, \
+                "after {:.0?}: {} cycles, memory {} MB, disk {} MB, {} sockets, {} objects, \
                  {:.0?} of CPU",
                 start.elapsed(),
                 samples.len() + 1,
                 sample.memory_mb,
                 sample.disk_mb,
-                sample.open_files,
+                sample.sockets,
                 sample.objects,
                 testbed.leader().usage()?.cpu,
             );
         }
         samples.push(sample);
+        next_cycle.await;
     }
     Ok(samples)
 }

@@ -43,9 +43,13 @@ pub fn reset_peak(pid: u32) -> anyhow::Result<()> {
     fs::write(&path, RESET_PEAK).with_context(|| format!("cannot write {path}"))
 }
 
-/// Counts a process's file descriptors.
-pub fn open_files(pid: u32) -> anyhow::Result<u64> {
-    Ok(fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64)
+/// Counts a process's sockets.
+pub fn open_sockets(pid: u32) -> anyhow::Result<u64> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?;
+    let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    Ok(targets
+        .filter(|target| target.to_string_lossy().starts_with("socket:"))
+        .count() as u64)
 }
 
 /// Sums user and system time (fields 14 and 15). Field 2, the name, may contain spaces.
