@@ -41,8 +41,8 @@ pub enum PreflightError {
     #[error("cannot use {0}: this node is a worker; start without the flag")]
     Worker(OneShotFlag),
     #[error(
-        "cannot use {flag} (raft data unchanged): it has already acted on this node; start without \
-         the flag, or run `{rearm}` to let it act once more"
+        "cannot use {flag} (raft data unchanged): it was already used or refused on this node; \
+         start without the flag, or run `{rearm}` to let it act"
     )]
     AlreadyUsed { flag: OneShotFlag, rearm: String },
     #[error(

@@ -34,8 +34,8 @@ pub(crate) enum FlagState {
     Armed,
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
-    /// The flag has acted and was omitted later. A start with it is refused, because a new request
-    /// looks the same as an old unit file.
+    /// The flag has acted and was omitted later, or a forced start has failed. A start with it is
+    /// refused, because a new request looks the same as an old unit file.
     Withdrawn,
 }
 
@@ -65,7 +65,7 @@ impl OneShotFlag {
         })
     }
 
-    /// Returns whether the flag has acted since it was last armed.
+    /// Returns whether the flag has acted or was withdrawn since it was last armed.
     pub(crate) fn is_used(self, dir: &StateDir) -> Result<bool, StateDirError> {
         Ok(self.state(dir)? != FlagState::Armed)
     }
@@ -86,6 +86,12 @@ impl OneShotFlag {
         fs::rename(&path, self.withdrawn_path(dir))
             .map_err(|error| StateDirError::io("rename", &path, error))?;
         state_dir::sync_dir(&dir.safety())
+    }
+
+    /// Durably disarms a flag that has not acted.
+    pub(crate) fn withdraw(self, dir: &StateDir) -> Result<(), StateDirError> {
+        state_dir::create_dir(&dir.safety())?;
+        state_dir::write_atomic(&self.withdrawn_path(dir), b"", FILE_MODE)
     }
 
     /// Lets the flag act once more. Only an operator's explicit command may cause this.

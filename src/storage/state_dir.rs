@@ -137,7 +137,8 @@ impl StateDir {
             .open(&lock_path)
             .map_err(|error| StateDirError::io("open", &lock_path, error))?;
         take_lock(&path, &mut lock, FlockOperation::NonBlockingLockExclusive)?;
-        write_pid(&lock).map_err(|error| StateDirError::io("write", &lock_path, error))?;
+        // The process ID only improves an error message, so a full disk must not fail the open.
+        let _ = write_pid(&lock);
         Ok(StateDir {
             path,
             access: Access::Exclusive,

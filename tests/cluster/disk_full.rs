@@ -1,8 +1,8 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
+use crate::harness::SOON;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::*;
 use tonic::Code;
@@ -109,31 +109,12 @@ async fn kill_on_a_full_disk_loses_nothing() {
     create_until_refused(&mut client, "full").await;
     node.kill();
 
-    // The manager either starts or reports the full disk.
+    // The start waits, and continues by itself.
+    disk.fill(0);
     node.spawn();
-    let started = wait_for("swarmd starts or ends on a full disk", SOON, || {
-        if !node.is_running() {
-            return Ok(false);
-        }
-        if has_logged_ready(&mut node) {
-            Ok(true)
-        } else {
-            Err("neither".to_owned())
-        }
-    });
-    if started {
-        let mut client = node.control().await;
-        assert_eq!(create_until_refused(&mut client, "again").await, 0);
-        assert!(names(&mut client).await.len() >= written);
-        node.kill();
-    } else {
-        let log = node.drain().join("\n");
-        assert!(log.contains("free some space"), "{log}");
-        node.kill();
-    }
-
+    node.wait_line("waiting for disk space");
     disk.clear();
-    node.restart();
+    node.wait_ready();
     let mut client = node.control().await;
     let found = names(&mut client).await;
     for number in 0..written {
@@ -142,10 +123,4 @@ async fn kill_on_a_full_disk_loses_nothing() {
     accepted(&mut client, "after").await;
     drop(node);
     drop(disk);
-}
-
-fn has_logged_ready(node: &mut Swarmd) -> bool {
-    node.drain()
-        .iter()
-        .any(|line| line.contains("node is ready"))
 }

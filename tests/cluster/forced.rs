@@ -2,7 +2,7 @@
 
 use crate::harness::members::{
     IDLE, clone_node, config_count, content, create, group, id_of, kill_together, leader_of,
-    raft_ids, status, wait_acknowledged, wait_applied, wait_converged,
+    raft_ids, rearm, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, assert_within, free_port, scaled, wait_for};
@@ -235,6 +235,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     node.set_clock(-DAY);
     assert!(refused(&mut node).contains("not valid before"));
     assert_eq!(certificate(), before);
+    rearm(&node, "force-new-cluster");
     node.set_clock(100 * DAY);
     node.restart();
     assert_eq!(config_count(&node).await, 1);

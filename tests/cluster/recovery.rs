@@ -301,14 +301,23 @@ fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovery_beside_a_longer_log_is_refused() {
+async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
     let mut nodes = group(3);
     nodes[2].kill();
     create(&nodes[0], "acked").await;
     kill_together(&mut nodes);
     nodes[1].restart_manager();
     set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(&refused(&mut nodes[2]), "has entries that this one lacks");
+    let log = refused(&mut nodes[2]);
+    assert_contains(&log, "has entries that this one lacks");
+    assert_contains(&log, "swarm-db rearm");
+
+    // The flag stays in the unit file, and no peer is up to object at the next start.
+    nodes[1].kill();
+    assert_contains(&refused(&mut nodes[2]), "already used or refused");
+    rearm(&nodes[2], "force-new-cluster");
+    nodes[2].restart_manager();
+    wait_converged(&nodes[2..]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

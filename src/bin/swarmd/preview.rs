@@ -11,7 +11,7 @@ pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
     println!("Dry run: nothing is changed.\n");
     if preview.already_used {
         let rearm = OneShotFlag::ForceNewCluster.rearm_command(&flags.state_dir);
-        println!("--force-new-cluster was already used; run `{rearm}` to use it again.\n");
+        println!("--force-new-cluster was already used or refused; run `{rearm}` first.\n");
     }
     println!(
         "Node {} would be the only manager of its cluster.",

@@ -22,7 +22,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use http::StatusCode;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Node;
 use super::NodeConfig;
-use super::error::LeaveError;
+use super::error::{LeaveError, NodeError};
 use super::leave::{self, NodeSocket};
 use super::locked::{self, LockedServer};
 use crate::api::roles::Role;
@@ -40,7 +40,8 @@ use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::UnlockKey;
 use crate::storage::quarantine;
-use crate::storage::safety::OneShotFlag;
+use crate::storage::recovery::OPEN_BYTES_MIN;
+use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::StateDir;
 use launch::Launch;
 use monitor::Monitor;
@@ -320,7 +321,7 @@ impl Daemon {
         launch.settings.apply(&mut launch.config, &self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
-            let mut starting = pin!(async {
+            let start_node = async {
                 launch.settings.save(&self.state_dir)?;
                 let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
                 // An Engine leader would schedule containers on this node.
@@ -331,6 +332,11 @@ impl Daemon {
                     config.availability = Availability::Drain;
                 }
                 anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
+            };
+            let mut starting = pin!(async {
+                start_node
+                    .await
+                    .map_err(|error| self.disarm_force(&launch, &on_failure, error))
             });
             tokio::select! {
                 started = &mut starting => started,
@@ -357,13 +363,18 @@ impl Daemon {
         };
         cancel.cancel();
         let message = error.to_string();
+        let is_force_refused = launch.config.force_new_cluster
+            && OneShotFlag::ForceNewCluster.state(&self.state_dir)? != FlagState::Used;
         let next = match on_failure {
+            OnFailure::Keep if is_force_refused => return Err(error),
+            OnFailure::Keep if self.is_disk_full(&error) => {
+                tracing::warn!(retry_in = ?START_RETRY_DELAY, "waiting for disk space");
+                Phase::Failed(launch.into(), message.clone())
+            }
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
-            // A retry could force a new cluster during a brief outage of the other managers.
-            OnFailure::Keep if launch.config.force_new_cluster => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
             OnFailure::Resume(previous) => {
-                // A refused request must not leave a flag in the unit file armed.
+                // The request has rearmed the used flag in the unit file, which must stay ignored.
                 if self.config.force_new_cluster {
                     OneShotFlag::ForceNewCluster.mark_used(&self.state_dir)?;
                 }
@@ -386,6 +397,39 @@ impl Daemon {
             fail(reply, Error::internal(message));
         }
         Ok(next)
+    }
+
+    /// Disarms `--force-new-cluster` after a start with it failed, and adds that to `error`. Left in
+    /// a unit file, the flag would otherwise act at a reboot during which the peers are down.
+    fn disarm_force(
+        &self,
+        launch: &Launch,
+        on_failure: &OnFailure,
+        error: anyhow::Error,
+    ) -> anyhow::Error {
+        let (flag, dir) = (OneShotFlag::ForceNewCluster, &self.state_dir);
+        let is_armed = launch.config.force_new_cluster && !flag.is_used(dir).unwrap_or_default();
+        if !is_armed || !locked::has_node(dir) {
+            return error;
+        }
+        match flag.withdraw(dir) {
+            // A request through the Docker API rearms the flag by itself.
+            Ok(()) if matches!(on_failure, OnFailure::Resume(_)) => error,
+            Ok(()) => anyhow!(
+                "{error}. Before you use {flag} again, run `{}`",
+                flag.rearm_command(dir.path())
+            ),
+            Err(cause) => anyhow!("{error}. Remove {flag}, which is still armed: {cause}"),
+        }
+    }
+
+    /// Returns whether a failed start may succeed once disk space is freed.
+    fn is_disk_full(&self, error: &anyhow::Error) -> bool {
+        matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full())
+            || self
+                .state_dir
+                .free_bytes()
+                .is_ok_and(|free| free < OPEN_BYTES_MIN)
     }
 
     /// Rejects commands until a forced leave, whose reply it returns, or shutdown.

@@ -40,7 +40,7 @@ pub use validate::ValidationError;
 /// The text before the version number in `FORMAT`.
 const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
 /// Disk space needed to open the database and log: a 9 MiB WAL, 2 MiB of raft log and small files.
-const OPEN_BYTES_MIN: u64 = 16 << 20;
+pub(crate) const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
 /// Bound on repair iterations. Each kind of loss occurs at most once.
@@ -81,7 +81,7 @@ pub enum OpenError {
     /// Opening writes to disk, and RocksDB and raft-engine cannot handle running out of space then.
     #[error(
         "cannot open the raft data in {dir}: {free_mib} MiB are free on its file system and \
-         {needed_mib} MiB are needed; nothing was changed, free some space and start again"
+         {needed_mib} MiB are needed; nothing was changed, free some space"
     )]
     NoSpace {
         dir: String,

@@ -312,7 +312,12 @@ impl Cluster {
                 self.log(host, format!("starting in mode {mode:?}"));
                 self.enter(host, &mode, request)?;
             }
-            Err(error) => self.log(host, format!("start refused: {error:?}")),
+            Err(error) => {
+                self.log(host, format!("start refused: {error:?}"));
+                if request == Request::ForceNewCluster {
+                    self.hosts[host].flag.as_mut().unwrap().state = FlagState::Withdrawn;
+                }
+            }
         }
         Ok(())
     }
