@@ -3,7 +3,7 @@
 //! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
 //! mode, and runs the function for that mode. A refused start leaves the raft data unchanged.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::config::ManagerConfig;
 use super::error::ManagerError;
-use super::join::{self, Admission, Joiner};
+use super::join::{self, Admission, Joiner, RaftIdPolicy};
 use super::recovery::probe::{find_engines, probe_all};
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
@@ -43,6 +43,11 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const REJOIN_ROUNDS: usize = 2;
 /// The log marker with which version 0.1 recorded `--rejoin`.
 const REJOINED_MARKER: &str = "rejoined";
+/// The log marker for [`RaftIdPolicy::log_predates_membership`].
+const UNLISTED_MARKER: &str = "unlisted";
+/// The log marker of an admission to a group that may have Docker Engines. It holds the members'
+/// addresses by raft ID, as JSON.
+const ADMITTED_MARKER: &str = "admitted";
 
 /// A running raft member and its state.
 pub struct Started {
@@ -344,10 +349,32 @@ async fn join(
         .identity()
         .map_or_else(raft::new_raft_id, |own| own.raft_id);
     store_raft_id(config, &mut data.log, raft_id)?;
-    let joiner = joiner(config, raft_id, data.log.last_index());
     let managers = join_addrs(config, target, history, &[]);
+    let was_admitted = data.log.marker(ADMITTED_MARKER)?.is_some();
+    if config.allow_engine_managers && !was_admitted {
+        let is_unlisted = join::is_unlisted(&config.security, &managers);
+        if config.stop.run_until_cancelled(is_unlisted).await == Some(true) {
+            data.log.set_marker(UNLISTED_MARKER, Some(""))?;
+        }
+    }
+    let raft_ids = RaftIdPolicy {
+        requested: raft_id,
+        previous: history.last_raft_id(),
+        log_predates_membership: data.log.marker(UNLISTED_MARKER)?.is_some(),
+    };
+    let joiner = joiner(config, raft_ids, data.log.last_index());
     let accepts = |epoch| target.accepts(epoch, history);
-    let admission = join::join(joiner, &managers, &accepts, join::ROUNDS_MAX).await?;
+    let can_resume = was_admitted && *target == JoinTarget::Known;
+    let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
+    let admission = match join::join(joiner, &managers, &accepts, rounds).await {
+        // A group with Engines has made this node a voter, and may have no quorum until it runs.
+        Err(error) if can_resume && !error.is_final() => {
+            tracing::info!("resuming an earlier admission");
+            return Ok(data);
+        }
+        admission => admission?,
+    };
+    fail::fail_point!("join::responded");
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let changed = admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if changed && data.log.last_index() > 0 {
@@ -367,6 +394,11 @@ async fn rejoin(
     history: &EpochHistory,
     request: Request,
 ) -> Result<Data, ManagerError> {
+    let mut raft_ids = RaftIdPolicy {
+        requested: raft::new_raft_id(),
+        previous: history.last_raft_id(),
+        log_predates_membership: false,
+    };
     let members = match old {
         Ok(Data {
             log,
@@ -374,6 +406,7 @@ async fn rejoin(
             members,
         }) => {
             store.close();
+            raft_ids.previous = raft_ids.previous.or(log.identity().map(|own| own.raft_id));
             // Data from a backup or from version 0.1 is not in the history yet.
             if history.current().is_none() {
                 EpochHistory::record(&config.state_dir, log.epoch()?.id, None)?;
@@ -387,13 +420,10 @@ async fn rejoin(
     };
     let managers = join_addrs(config, target, history, &members);
     let accepts = |epoch| target.accepts(epoch, history);
-    let joiner = joiner(config, raft::new_raft_id(), 0);
+    let joiner = joiner(config, raft_ids, 0);
     let admission = join::join(joiner, &managers, &accepts, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
-    if members.iter().any(|old| old.raft_id == admission.raft_id) {
-        return Err(ManagerError::Rejoin(join::JoinGroupError::OldRaftId));
-    }
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let kind = if request == Request::Rejoin {
         Kind::Raft
@@ -428,13 +458,19 @@ fn join_addrs(
     }
 }
 
-fn joiner(config: &ManagerConfig, raft_id: u64, last_index: u64) -> Joiner<'_> {
+fn joiner(config: &ManagerConfig, raft_ids: RaftIdPolicy, last_index: u64) -> Joiner<'_> {
     let credentials = config.security.current();
     Joiner {
         security: &config.security,
         remote: &config.remote,
         advertise: config.advertise,
-        capabilities: handshake::own(credentials.node_id(), raft_id, last_index, config.raft_tick),
+        capabilities: handshake::own(
+            credentials.node_id(),
+            raft_ids.requested,
+            last_index,
+            config.raft_tick,
+        ),
+        raft_ids,
         allow_engine_managers: config.allow_engine_managers,
         stop: &config.stop,
     }
@@ -448,6 +484,12 @@ async fn adopt(
 ) -> Result<Data, ManagerError> {
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
+    if config.allow_engine_managers {
+        let members = admission.members.iter();
+        let addrs: BTreeMap<_, _> = members.map(|peer| (peer.raft_id, &peer.addr)).collect();
+        let json = serde_json::json!(addrs).to_string();
+        data.log.set_marker(ADMITTED_MARKER, Some(&json))?;
+    }
     fail::fail_point!("join::admitted");
     if !admission.awaited {
         join::adopt_unlock_key(&config.security, &admission).await?;
@@ -527,11 +569,20 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
         raft_id,
         config.advertise.to_string(),
     ));
-    // A leader of version 0.1 does not announce itself.
-    for member in members {
+    // Engines and version 0.1 do not announce themselves.
+    for member in &members {
         directory.announce(member.raft_id, &member.addr);
     }
-    let history = EpochHistory::record(&config.state_dir, directory.epoch().id, None)?;
+    // A log that does not reach this member's admission may not list the leader either.
+    if members.iter().all(|member| member.raft_id != raft_id)
+        && let Some(json) = log.marker(ADMITTED_MARKER)?
+    {
+        let addrs: BTreeMap<u64, String> = serde_json::from_str(&json).unwrap_or_default();
+        for (peer, addr) in addrs {
+            directory.announce(peer, &addr);
+        }
+    }
+    let history = EpochHistory::record_start(&config.state_dir, directory.epoch().id, raft_id)?;
     let incoming = Arc::new(Incoming::new(config.state_dir.clone(), store.clone()));
     let mut raft_config = raft::Config::new(raft_id, config.state_dir.path().to_owned());
     raft_config.tick = config.raft_tick;

@@ -136,6 +136,8 @@ pub struct EpochHistory {
     epochs: Vec<u64>,
     /// The address through which the manager last joined.
     join_addr: Option<String>,
+    /// The raft ID under which the manager last ran. It must not be used with another log.
+    last_raft_id: Option<u64>,
 }
 
 impl EpochHistory {
@@ -158,9 +160,28 @@ impl EpochHistory {
         epoch: u64,
         join_addr: Option<&str>,
     ) -> Result<EpochHistory, StateDirError> {
+        EpochHistory::update(dir, |history| history.enter(epoch, join_addr))
+    }
+
+    /// Durably records that the manager runs in `epoch` as `raft_id`, and returns the new history.
+    pub(crate) fn record_start(
+        dir: &StateDir,
+        epoch: u64,
+        raft_id: u64,
+    ) -> Result<EpochHistory, StateDirError> {
+        EpochHistory::update(dir, |history| {
+            history.enter(epoch, None);
+            history.last_raft_id = Some(raft_id);
+        })
+    }
+
+    fn update(
+        dir: &StateDir,
+        change: impl FnOnce(&mut EpochHistory),
+    ) -> Result<EpochHistory, StateDirError> {
         let stored = EpochHistory::load(dir)?;
         let mut history = stored.clone();
-        history.enter(epoch, join_addr);
+        change(&mut history);
         if history != stored {
             let path = dir.safety().join(EPOCHS_FILE);
             let bytes = serde_json::to_vec(&history)
@@ -194,6 +215,10 @@ impl EpochHistory {
     /// Returns whether the manager has left `epoch` for another one.
     pub(crate) fn has_left(&self, epoch: u64) -> bool {
         self.epochs.contains(&epoch) && self.current() != Some(epoch)
+    }
+
+    pub(crate) fn last_raft_id(&self) -> Option<u64> {
+        self.last_raft_id
     }
 
     pub(crate) fn join_addr(&self) -> Option<&String> {

@@ -1,9 +1,10 @@
-//! Guards against accidental raft groups of Engine and `swarmd` managers.
+//! Raft groups of Engine and `swarmd` managers: the guards against them, and faults during a join.
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
+use crate::harness::members::{IDLE, id_of};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{engine_available, stdout};
+use crate::harness::{SOON, engine_available, stdout, wait_for};
 
 #[test]
 fn engine_cannot_be_promoted() {
@@ -44,4 +45,78 @@ fn joining_engine_managers_requires_the_flag() {
     node.extra.push("--allow-engine-managers".into());
     node.restart();
     assert_eq!(managers(), "2");
+}
+
+#[test]
+#[ignore = "slow; run by make test-compat"]
+fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
+    if !engine_available("joiner_under_an_engine_resumes_but_never_reuses_a_raft_id") {
+        return;
+    }
+    let lan = Lan::new();
+    let host = lan.host();
+    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
+    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
+    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
+    let flags = [
+        "--allow-engine-managers",
+        "--join-addr",
+        &ip,
+        "--join-token",
+        &token,
+    ];
+    let start_until = |failpoint| {
+        let mut node = Swarmd::prepare_on(&lan.host(), &[IDLE, &flags].concat());
+        node.hold_at(failpoint);
+        node.spawn();
+        node
+    };
+    let restart = |node: &mut Swarmd| {
+        node.kill();
+        node.release();
+        node.restart();
+    };
+    let list_nodes = || stdout(engine.docker_output(&["node", "ls"]));
+
+    // Two joiners die before they have stored the raft ID that the Engine chose.
+    let [mut second, mut third] = [1, 2].map(|followers| {
+        let mut node = start_until("join::responded");
+        wait_for("the Engine adds a voter", SOON, || {
+            let text = list_nodes()?.to_lowercase();
+            (text.matches("reachable").count() == followers)
+                .then_some(())
+                .ok_or(text)
+        });
+        restart(&mut node);
+        node
+    });
+
+    // A member that gives up its log is offered its old raft ID, through an Engine or a `swarmd`.
+    third.kill();
+    let join_flags = third.extra.clone();
+    let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
+    for flags in [join_flags.clone(), through_swarmd] {
+        third.extra = [flags, vec!["--rejoin".to_owned()]].concat();
+        third.spawn();
+        third.wait_line("old raft ID");
+        assert!(!third.wait_exit().success());
+    }
+    third.extra = join_flags;
+    third.restart();
+
+    // A manager dies while a fourth voter joins, so there is no leader without the joiner.
+    let mut fourth = start_until("join::Snapshot");
+    fourth.wait_line("joined the raft group");
+    second.kill();
+    wait_for("the Engine steps down", SOON, || {
+        list_nodes().err().ok_or_else(String::new)
+    });
+    restart(&mut fourth);
+    fourth.ctl(&[
+        "node",
+        "update",
+        "--label-add",
+        "written=yes",
+        &id_of(&fourth),
+    ]);
 }

@@ -96,7 +96,7 @@ pub enum JoinGroupError {
     NoRaftId(String),
     #[error(
         "the leader kept this node's old raft ID, as Docker Engines do; demote the node and \
-         promote it again"
+         promote it again. In a group of two, first force a new cluster on the Engine"
     )]
     OldRaftId,
     #[error("{0} is this node's own address; name another manager with --join-addr")]
@@ -132,6 +132,31 @@ impl JoinGroupError {
 /// A predicate for the epochs that a manager may join.
 type EpochFilter<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
+/// The rule for which raft ID a joiner may accept.
+///
+/// An Engine leader ignores the requested ID, and gives a known node its old one even if the node
+/// has lost that log. The joiner could then vote twice in a term, or elect a leader that lacks
+/// entries which it has acknowledged.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RaftIdPolicy {
+    /// The ID stored in the joiner's log, or a new one.
+    pub requested: u64,
+    /// The ID under which this node last ran.
+    pub previous: Option<u64>,
+    /// The node was not a member when its log was created, so any ID that the group lists for it
+    /// was issued for this log.
+    pub log_predates_membership: bool,
+}
+
+impl RaftIdPolicy {
+    /// Returns whether `offered` is safe. `listed` is this node's ID before the join request.
+    fn accepts(self, offered: u64, listed: Option<u64>) -> bool {
+        let belongs_to_another_log = self.previous == Some(offered)
+            || (listed == Some(offered) && !self.log_predates_membership);
+        offered == self.requested || !belongs_to_another_log
+    }
+}
+
 /// A manager that joins a group.
 pub struct Joiner<'a> {
     pub security: &'a Arc<SecurityConfig>,
@@ -140,6 +165,7 @@ pub struct Joiner<'a> {
     pub advertise: SocketAddr,
     /// The response to the leader's probe, including the requested raft ID.
     pub capabilities: Capabilities,
+    pub raft_ids: RaftIdPolicy,
     /// Whether to join through a Docker Engine.
     pub allow_engine_managers: bool,
     /// Cancels the attempt, which can take minutes without a leader.
@@ -159,6 +185,7 @@ pub async fn join(
         remote,
         advertise,
         capabilities,
+        raft_ids,
         allow_engine_managers,
         stop: stopping,
     } = joiner;
@@ -166,7 +193,7 @@ pub async fn join(
         return Err(JoinGroupError::NoManager);
     }
     JoinStage::RaftJoin.begin();
-    let raft_id = capabilities.raft_id;
+
     let stop = CancellationToken::new();
     let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
@@ -179,7 +206,7 @@ pub async fn join(
     let client = JoinClient {
         security,
         advertise,
-        raft_id,
+        raft_ids,
         hello: None,
         allow_engine_managers,
         accepts,
@@ -203,7 +230,10 @@ pub async fn update_address(
     let client = JoinClient {
         security: &security,
         advertise,
-        raft_id: member.raft_id(),
+        raft_ids: RaftIdPolicy {
+            requested: member.raft_id(),
+            ..RaftIdPolicy::default()
+        },
         hello: Some(directory.hello()),
         allow_engine_managers: true,
         accepts: &|epoch| epoch == directory.epoch().id,
@@ -298,8 +328,7 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
 struct JoinClient<'a> {
     security: &'a SecurityConfig,
     advertise: SocketAddr,
-    /// The raft ID of the local log, or a new one.
-    raft_id: u64,
+    raft_ids: RaftIdPolicy,
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
     allow_engine_managers: bool,
@@ -335,21 +364,22 @@ impl JoinClient<'_> {
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));
         }
-        // An Engine leader gives a known node its old raft ID, even if the node has lost that log.
-        let mut old_raft_id = None;
-        if self.allow_engine_managers && self.hello.is_none() {
+        let may_have_engines = self.allow_engine_managers
+            || peer
+                .as_ref()
+                .is_some_and(|peer| peer.allows_engine_managers);
+        let mut listed_id = None;
+        if may_have_engines && self.hello.is_none() {
             let members = list_members(channel.clone()).await.map_err(refused)?;
-            let credentials = self.security.current();
-            let own = members
-                .iter()
-                .find(|member| member.node_id == credentials.node_id());
-            old_raft_id = own.map(|member| member.raft_id);
+            listed_id = own_raft_id(self.security, &members);
             // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
-            // Voting with an empty log is safe: the other of two voters has every committed entry.
-            if let Some(raft_id) = old_raft_id
+            if let Some(raft_id) = listed_id
                 && peer.is_none()
                 && members.len() == 2
             {
+                if !self.raft_ids.accepts(raft_id, listed_id) {
+                    return Err(JoinGroupError::OldRaftId);
+                }
                 return Ok(Admission {
                     raft_id,
                     members,
@@ -382,7 +412,7 @@ impl JoinClient<'_> {
         if response.raft_id == 0 {
             return Err(JoinGroupError::NoRaftId(address.to_owned()));
         }
-        if old_raft_id == Some(response.raft_id) && response.raft_id != self.raft_id {
+        if !self.raft_ids.accepts(response.raft_id, listed_id) {
             return Err(JoinGroupError::OldRaftId);
         }
         let epoch = match epoch {
@@ -401,7 +431,27 @@ impl JoinClient<'_> {
     }
 }
 
-/// Lists the raft members through the control API, which an Engine serves even without a quorum.
+/// Returns whether one of `managers` confirms that this node is not a raft member.
+pub async fn is_unlisted(security: &SecurityConfig, managers: &[String]) -> bool {
+    for address in managers {
+        if let Ok(channel) = connect_manager(security, address).await
+            && let Ok(members) = list_members(channel).await
+        {
+            return own_raft_id(security, &members).is_none();
+        }
+    }
+    false
+}
+
+fn own_raft_id(security: &SecurityConfig, members: &[RaftMember]) -> Option<u64> {
+    let credentials = security.current();
+    let own = members
+        .iter()
+        .find(|member| member.node_id == credentials.node_id());
+    own.map(|member| member.raft_id)
+}
+
+/// Lists the raft members through the control API, which an Engine leader serves without a quorum.
 async fn list_members(channel: Channel) -> Result<Vec<RaftMember>, Status> {
     let filters = Some(list_nodes_request::Filters {
         roles: vec![NodeRole::Manager.into()],
@@ -528,6 +578,32 @@ mod tests {
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
 
+    #[test]
+    fn raft_id_of_another_log_is_rejected() {
+        const OFFERED: u64 = 7;
+        let new_log = RaftIdPolicy {
+            requested: 1,
+            ..RaftIdPolicy::default()
+        };
+        let interrupted_join = RaftIdPolicy {
+            log_predates_membership: true,
+            ..new_log
+        };
+        let lost_log = RaftIdPolicy {
+            previous: Some(OFFERED),
+            ..interrupted_join
+        };
+        let same_log = RaftIdPolicy {
+            requested: OFFERED,
+            ..lost_log
+        };
+        assert!(new_log.accepts(OFFERED, None));
+        assert!(!new_log.accepts(OFFERED, Some(OFFERED)));
+        assert!(interrupted_join.accepts(OFFERED, Some(OFFERED)));
+        assert!(!lost_log.accepts(OFFERED, None), "the member list is stale");
+        assert!(same_log.accepts(OFFERED, Some(OFFERED)));
+    }
+
     #[tokio::test]
     async fn join_is_cancelled_on_shutdown() {
         let node = TestCluster::new().node("node", Role::Manager);
@@ -542,6 +618,7 @@ mod tests {
             remote: &remote,
             advertise: remote.local_addr().unwrap(),
             capabilities: Capabilities::default(),
+            raft_ids: RaftIdPolicy::default(),
             allow_engine_managers: false,
             stop: &stop,
         };
