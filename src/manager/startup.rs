@@ -22,7 +22,7 @@ use crate::raft::membership::start_mode::{
     self, JoinTarget, LocalLog, RaftData, Request, StartError, StartFacts, StartMode,
 };
 use crate::raft::transport::handshake::{self, Hello, PeerDirectory};
-use crate::raft::{self, ForcePlan, Handle, Transport};
+use crate::raft::{self, ForcePlan, Handle, ROLLBACK_MARKER, Transport};
 use crate::runtime::blocking;
 use crate::storage::log::{FORCED_MARKER, Identity, RESTORED_MARKER, RaftLog};
 use crate::storage::quarantine::{self, Kind};
@@ -399,6 +399,14 @@ async fn rejoin(
         previous: history.last_raft_id(),
         log_predates_membership: false,
     };
+    let is_requested = request == Request::Rejoin;
+    let kind = match &old {
+        // After a rollback, a fork point does not prove that the successor holds this data.
+        Ok(data) if !is_requested && data.log.marker(ROLLBACK_MARKER)?.is_none() => {
+            Kind::Superseded
+        }
+        _ => Kind::Raft,
+    };
     let members = match old {
         Ok(Data {
             log,
@@ -425,13 +433,14 @@ async fn rejoin(
         .await
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
-    let kind = if request == Request::Rejoin {
-        Kind::Raft
-    } else {
-        Kind::Superseded
-    };
     let dir = config.state_dir.clone();
-    blocking(move || quarantine::create(&dir, kind)).await?;
+    blocking(move || {
+        if is_requested {
+            quarantine::evict_oldest(&dir, kind)?;
+        }
+        quarantine::create(&dir, kind)
+    })
+    .await?;
     fail::fail_point!("join::quarantined");
     adopt(config, open(config).await?, admission).await
 }

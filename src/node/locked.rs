@@ -96,7 +96,10 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
 /// new path is returned. Blocks.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
     let path = (dir.has_raft_data() || is_locked(dir))
-        .then(|| quarantine::create(dir, Kind::Node))
+        .then(|| {
+            quarantine::evict_oldest(dir, Kind::Node)?;
+            quarantine::create(dir, Kind::Node)
+        })
         .transpose()
         .map_err(LeaveError::StateDir)?;
     leave::wipe(dir)?;

@@ -1,7 +1,7 @@
 //! The raft log as seen by the raft loop ([`LogStore`]) and by raft-rs ([`LogView`]).
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,11 @@ const ENTRY_OVERHEAD_BYTES: u64 = 128;
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
 /// The log marker that holds `raft_id:index:term`. A new raft ID voids it.
 pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
+/// The log marker that holds `raft_id:` and the [`TermStarts`] as JSON. A new raft ID voids it.
+const TERM_STARTS_MARKER: &str = "term-starts";
+
+/// The lowest known index of a committed entry in each recent term, by term. It outlives compaction.
+pub type TermStarts = BTreeMap<u64, u64>;
 
 /// A failed read or write of the log or the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,6 +79,14 @@ pub trait LogStore: Send + 'static {
     fn lost_position(&self) -> Result<LogPosition, DiskError>;
     /// Durably sets [`LogStore::lost_position`].
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
+    /// Returns the stored term starts.
+    fn term_starts(&self) -> Result<TermStarts, DiskError> {
+        Ok(TermStarts::new())
+    }
+    /// Durably sets [`LogStore::term_starts`].
+    fn set_term_starts(&mut self, _starts: &TermStarts) -> Result<(), DiskError> {
+        Ok(())
+    }
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log, so that the next start can detect a lost tail.
@@ -133,7 +146,7 @@ impl LogStore for RaftLog {
         let marker = self.marker(ROLLBACK_MARKER)?.unwrap_or_default();
         let parse = || {
             let (index, term) = marker
-                .strip_prefix(&rollback_prefix(self))?
+                .strip_prefix(&raft_id_prefix(self))?
                 .split_once(':')?;
             Some(LogPosition {
                 index: index.parse().ok()?,
@@ -145,8 +158,19 @@ impl LogStore for RaftLog {
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
         let LogPosition { index, term } = lost;
-        let marker = (index != 0).then(|| format!("{}{index}:{term}", rollback_prefix(self)));
+        let marker = (index != 0).then(|| format!("{}{index}:{term}", raft_id_prefix(self)));
         Ok(self.set_marker(ROLLBACK_MARKER, marker.as_deref())?)
+    }
+
+    fn term_starts(&self) -> Result<TermStarts, DiskError> {
+        let marker = self.marker(TERM_STARTS_MARKER)?.unwrap_or_default();
+        let json = marker.strip_prefix(&raft_id_prefix(self));
+        Ok(serde_json::from_str(json.unwrap_or_default()).unwrap_or_default())
+    }
+
+    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
+        let marker = format!("{}{}", raft_id_prefix(self), serde_json::json!(starts));
+        Ok(self.set_marker(TERM_STARTS_MARKER, Some(&marker))?)
     }
 
     fn size_bytes(&self) -> u64 {
@@ -172,7 +196,7 @@ impl From<log::LogError> for DiskError {
     }
 }
 
-fn rollback_prefix(log: &RaftLog) -> String {
+fn raft_id_prefix(log: &RaftLog) -> String {
     format!("{}:", log.identity().map_or(0, |identity| identity.raft_id))
 }
 
@@ -241,7 +265,15 @@ impl<L: LogStore> LogView<L> {
 
     /// See [`LogStore::append`].
     pub fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
+        let last = self.log.last_index();
         self.log.append(entries, hard_state)?;
+        if let Some(first) = entries.first().filter(|first| first.index <= last) {
+            tracing::warn!(
+                first = first.index,
+                last,
+                "leader replaced uncommitted log entries"
+            );
+        }
         self.cache.append(entries);
         Ok(())
     }
@@ -308,6 +340,14 @@ impl<L: LogStore> LogView<L> {
             .map(|entry| (entry.index, entry.data.to_vec()))
             .collect();
         Ok(HistoryPart { requests, through })
+    }
+
+    /// Returns the stored entry at `index`, unless it is absent or unreadable.
+    pub fn entry(&self, index: u64) -> Option<Entry> {
+        if index < self.log.first_index() || index > self.log.last_index() {
+            return None;
+        }
+        self.read(index, index + 1, u64::MAX).ok()?.pop()
     }
 
     fn read(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {

@@ -20,7 +20,7 @@ use super::files;
 use super::safety::EpochHistory;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
-/// Copies kept of each kind. The oldest is removed first.
+/// Copies of one kind that remain after an eviction.
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL: &str = ".partial";
@@ -61,9 +61,23 @@ impl Kind {
     }
 }
 
+/// Erases the oldest copies of `kind` to make room for one more. A copy with keys may be the last
+/// one of a write, so only an operator's command on this node may evict it.
+pub(crate) fn evict_oldest(dir: &StateDir, kind: Kind) -> Result<(), StateDirError> {
+    resume(dir)?;
+    for path in list(dir, kind)?.iter().rev().skip(COPIES_MAX - 1) {
+        tracing::warn!(path = %path.display(), "removing oldest quarantined copy");
+        erase(path)?;
+    }
+    Ok(())
+}
+
 /// Moves state into a new copy and returns its path.
 pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
     resume(dir)?;
+    if kind == Kind::Superseded {
+        evict_oldest(dir, kind)?;
+    }
     let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
     let name = format!("{}{}{PARTIAL}", kind.prefix(), time.replace(':', ""));
     let partial = dir.quarantine().join(name);
@@ -147,14 +161,6 @@ fn finish_move(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, St
         .map_err(|error| StateDirError::io("move state to", partial, error))?;
     sync_dir(&dir.quarantine())?;
     tracing::warn!(path = %target.display(), "state quarantined");
-
-    // The new copy may not sort last if the clock was set back.
-    let mut older = list(dir, kind)?;
-    older.retain(|path| *path != target);
-    for path in older.iter().rev().skip(COPIES_MAX - 1) {
-        tracing::warn!(path = %path.display(), "removing oldest quarantined copy");
-        erase(path)?;
-    }
     Ok(target)
 }
 
@@ -325,6 +331,16 @@ mod tests {
         erase_node(&dir).unwrap();
         assert!(list(&dir, Kind::Superseded).unwrap().is_empty());
         assert_complete(&unique);
+    }
+
+    #[test]
+    fn unique_data_is_evicted_only_on_request() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::open(temp.path()).unwrap();
+        let copies = [Kind::Raft; COPIES_MAX + 1].map(|kind| create(&dir, kind).unwrap());
+        assert_eq!(list(&dir, Kind::Raft).unwrap(), copies);
+        evict_oldest(&dir, Kind::Raft).unwrap();
+        assert_eq!(list(&dir, Kind::Raft).unwrap(), copies[2..]);
     }
 
     #[test]

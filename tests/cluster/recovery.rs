@@ -64,11 +64,11 @@ pub fn wait_config(node: &Swarmd, name: &str) {
     wait_output(node, &["config", "ls"], name);
 }
 
-fn text(output: &Output) -> String {
+pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
-fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
+pub fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg(verb)
         .args(paths)

@@ -2,11 +2,11 @@
 
 use crate::harness::members::{
     IDLE, clone_node, config_count, content, create, group, id_of, kill_together, raft_ids, rearm,
-    status, wait_acknowledged, wait_converged,
+    status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{SOON, scaled, wait_for};
-use crate::recovery::{quarantined, wait_config, wait_status};
+use crate::recovery::{quarantined, swarm_db, text, wait_config, wait_status};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -282,4 +282,46 @@ async fn rejoin_survives_kills() {
         wait_converged(&nodes);
         assert_eq!(raft_ids(&nodes[0]), before);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
+    let mut nodes = group(3);
+    nodes[0].compact_often().await;
+    nodes[2].kill();
+    // Repeat if there is an election in between, because the copy would also forget its vote.
+    let mut attempt = 0;
+    let earlier = loop {
+        attempt += 1;
+        create(&nodes[0], &format!("shared-{attempt}")).await;
+        let term = status(&nodes[1])["term"].clone();
+        nodes[1].freeze();
+        let copy = clone_node(&nodes[1]);
+        nodes[1].thaw();
+        create(&nodes[0], &format!("last-copy-{attempt}")).await;
+        if status(&nodes[0])["term"] == term {
+            break copy;
+        }
+    };
+    wait_applied(&nodes[..2]);
+    kill_together(&mut nodes);
+
+    // The other two continue without that write, and compact the entries that replace it.
+    let mut holder = nodes.remove(0);
+    roll_back(&nodes[0], &earlier);
+    nodes.iter_mut().for_each(Swarmd::restart_manager);
+    for number in 0..50 {
+        create(&nodes[0], &format!("c{number}")).await;
+    }
+    holder.restart_manager();
+    wait_status(&holder, "holds committed entries that the leader lacks");
+
+    nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
+    holder.wait_line("state quarantined");
+    let copy = &quarantined(&holder)[0];
+    let inspection = text(&swarm_db("inspect", &[copy]));
+    assert!(
+        inspection.contains(&format!("last-copy-{attempt}")),
+        "{inspection}"
+    );
 }

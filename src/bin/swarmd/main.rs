@@ -185,7 +185,7 @@ async fn run_node(
     };
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // A retry could force a new cluster during a brief outage of the other managers.
+        // The flag is disarmed now, so a restart by the service manager would only fail again.
         Err(error) if is_forced && !has_started => {
             eprintln!("Error: {}", causes(&error));
             Ok(ExitCode::from(EXIT_USAGE))

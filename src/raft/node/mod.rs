@@ -145,7 +145,7 @@ impl<L: LogStore> Node<L> {
             shared,
             apply,
             timer: ElectionTimer::new(config, now),
-            rollback: RollbackGuard::new(log.log().lost_position()?),
+            rollback: RollbackGuard::load(log.log(), applied.index)?,
             leader_state: LeaderState::new(log.log().hard_state().term),
             transfer: LeaderTransfer::default(),
             reads: ReadIndex::default(),
@@ -585,6 +585,9 @@ impl<L: LogStore> Node<L> {
                 learners::attach_report(message, self.apply.applied(), out_of_space);
             }
         }
+        for message in &mut messages {
+            self.rollback.attach_term_starts(message);
+        }
         // SwarmKit's forced recovery panics on a learner entry, so an Engine gets a snapshot.
         messages.retain(|message| {
             let withheld =
@@ -605,6 +608,7 @@ impl<L: LogStore> Node<L> {
         self.publish_indexes();
         let mut batch = Vec::with_capacity(committed.len());
         for entry in committed {
+            self.rollback.observe_commit(entry.index, entry.term);
             let membership = match entry.get_entry_type() {
                 EntryType::EntryNormal => None,
                 EntryType::EntryConfChange if entry.data.is_empty() => None,

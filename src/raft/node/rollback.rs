@@ -1,12 +1,14 @@
-//! The voting restrictions of a member whose disk was rolled back.
+//! Detection of a rolled-back disk, on this member or in the leader's quorum.
 
 use crate::raft::logging::LogRateLimiter;
-use crate::raft::storage::{DiskError, LogStore};
+use crate::raft::storage::{DiskError, LogStore, LogView, TermStarts};
 use crate::storage::log::LogPosition;
-use raft::eraftpb::{Message, MessageType};
-use raft::{Raft, Storage};
+use raft::Raft;
+use raft::eraftpb::{Entry, Message, MessageType};
 use std::time::Instant;
 
+/// Terms whose start is remembered.
+const TERMS_MAX: usize = 256;
 /// The lost position of a member whose leader lacks committed entries. No log ever reaches it.
 const DIVERGED: LogPosition = LogPosition {
     index: u64::MAX,
@@ -22,52 +24,84 @@ const DIVERGED: LogPosition = LogPosition {
 ///
 /// If a rollback goes unnoticed and such a leader is elected, the filter protects the members that
 /// still have the entries: they stop taking part and keep their data for the operator.
+#[derive(Default)]
 pub(super) struct RollbackGuard {
     /// The highest committed index that this member acknowledged and no longer has, and the term
     /// of the leader that revealed it. A log that ends in an earlier term may have other entries.
     lost: LogPosition,
-    persisted: LogPosition,
+    /// The value of `lost` that the log holds.
+    stored_lost: LogPosition,
+    /// Sent with each snapshot, so that the receiver can check it against its own history.
+    term_starts: TermStarts,
+    term_starts_changed: bool,
     log_limiter: LogRateLimiter,
 }
 
 impl RollbackGuard {
-    pub fn new(lost: LogPosition) -> RollbackGuard {
-        RollbackGuard {
+    /// Loads the guard of a member that has applied its log up to index `applied`.
+    pub fn load(log: &impl LogStore, applied: u64) -> Result<RollbackGuard, DiskError> {
+        let lost = log.lost_position()?;
+        let mut term_starts = log.term_starts()?;
+        let stored_terms = term_starts.len();
+        // `--accept-log-loss` may have dropped the unapplied entries.
+        term_starts.retain(|_, index| *index <= applied);
+        Ok(RollbackGuard {
             lost,
-            persisted: lost,
+            stored_lost: lost,
+            term_starts_changed: term_starts.len() != stored_terms,
+            term_starts,
             log_limiter: LogRateLimiter::default(),
+        })
+    }
+
+    /// Records that the entry at `index` is committed in `term`.
+    pub fn observe_commit(&mut self, index: u64, term: u64) {
+        if self
+            .term_starts
+            .get(&term)
+            .is_none_or(|start| index < *start)
+        {
+            self.term_starts.insert(term, index);
+            self.term_starts_changed = true;
+            if self.term_starts.len() > TERMS_MAX {
+                self.term_starts.pop_first();
+            }
+        }
+    }
+
+    /// Adds the term starts to a snapshot message, in a field that raft leaves unused there.
+    pub fn attach_term_starts(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgSnapshot {
+            message.context = serde_json::json!(self.term_starts).to_string().into();
         }
     }
 
     /// Isolates this member if a leader's message contradicts its committed entries. raft-rs
-    /// assumes that they match, and would acknowledge entries that it does not have.
-    pub fn check_leader_log<S: Storage>(&mut self, message: &Message, raft: &Raft<S>) {
-        let first = match message.get_msg_type() {
-            _ if message.term < raft.term => return,
-            MessageType::MsgAppend => (message.index, message.log_term),
-            MessageType::MsgSnapshot => {
-                let metadata = message.get_snapshot().get_metadata();
-                (metadata.index, metadata.term)
+    /// assumes that they match: it would acknowledge entries that it does not have, or replace its
+    /// state with the snapshot.
+    pub fn check_leader_log<L: LogStore>(&mut self, message: &Message, raft: &Raft<LogView<L>>) {
+        let has_diverged = match message.get_msg_type() {
+            _ if message.term < raft.term => false,
+            MessageType::MsgAppend => {
+                let mut entries = message.entries.iter();
+                term_conflicts(raft, message.index, message.log_term)
+                    || entries.any(|entry| entry_conflicts(raft, entry))
             }
-            _ => return,
+            MessageType::MsgSnapshot => {
+                // Engines and version 0.1 send no term starts.
+                let starts: TermStarts =
+                    serde_json::from_slice(&message.context).unwrap_or_default();
+                let metadata = message.get_snapshot().get_metadata();
+                let mut conflicts = false;
+                for (term, index) in starts.into_iter().chain([(metadata.term, metadata.index)]) {
+                    conflicts |= term_conflicts(raft, index, term);
+                    self.observe_commit(index, term);
+                }
+                conflicts
+            }
+            _ => false,
         };
-        let log = &raft.raft_log;
-        let entries = message
-            .entries
-            .iter()
-            .map(|entry| (entry.index, entry.term));
-        // Logs that match at an index match before it, so one comparison is enough.
-        let mut positions = std::iter::once(first).chain(entries);
-        let Some((index, term)) = positions.rfind(|(index, _)| *index <= log.committed) else {
-            return;
-        };
-        // raft-rs reports term 0 for a compacted entry.
-        let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
-        let conflicts = match term_at(index) {
-            Some(local) => term != 0 && term != local,
-            None => term_at(log.committed).is_some_and(|newest| term > newest),
-        };
-        if conflicts {
+        if has_diverged {
             self.lost = DIVERGED;
         }
     }
@@ -96,7 +130,7 @@ impl RollbackGuard {
         allowed
     }
 
-    /// Records a change of the restriction in the log. After a full disk, the next call retries.
+    /// Writes any changed state to the log. After a full disk, the next call retries.
     pub fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
         if self.lost.index != 0
             && log.last_index() >= self.lost.index
@@ -104,12 +138,20 @@ impl RollbackGuard {
         {
             self.lost = LogPosition::default();
         }
-        if self.lost != self.persisted {
-            match log.set_lost_position(self.lost) {
-                Ok(()) => self.persisted = self.lost,
-                Err(DiskError::Full(_)) => {}
-                Err(error) => return Err(error),
-            }
+        match self.write_changes(log) {
+            Err(DiskError::Full(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn write_changes(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
+        if self.lost != self.stored_lost {
+            log.set_lost_position(self.lost)?;
+            self.stored_lost = self.lost;
+        }
+        if self.term_starts_changed {
+            log.set_term_starts(&self.term_starts)?;
+            self.term_starts_changed = false;
         }
         Ok(())
     }
@@ -133,6 +175,29 @@ impl RollbackGuard {
     }
 }
 
+/// Returns whether this member has committed an entry of another term than `term` at `index`.
+fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -> bool {
+    let log = &raft.raft_log;
+    if index > log.committed {
+        return false;
+    }
+    // raft-rs reports term 0 for a compacted entry.
+    let term_at = |index| log.term(index).ok().filter(|term| *term != 0);
+    match term_at(index) {
+        Some(local) => term != 0 && term != local,
+        None => term_at(log.committed).is_some_and(|newest| term > newest),
+    }
+}
+
+/// Returns whether this member has committed another entry in the place of `entry`. The data is
+/// compared too, because a forgotten vote can produce two leaders of one term.
+fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool {
+    let (log, index) = (raft.store(), entry.index);
+    let has_other_data = |local: Entry| local.term == entry.term && local.data != entry.data;
+    index <= raft.raft_log.committed
+        && (term_conflicts(raft, index, entry.term) || log.entry(index).is_some_and(has_other_data))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,7 +205,7 @@ mod tests {
     #[test]
     fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {
         let now = Instant::now();
-        let mut guard = RollbackGuard::new(LogPosition::default());
+        let mut guard = RollbackGuard::default();
         let heartbeat = Message {
             msg_type: MessageType::MsgHeartbeat,
             term: 3,

@@ -492,6 +492,7 @@ impl Cluster {
                 self.last_epoch += 1;
                 data.epoch = data.epoch.fork(self.last_epoch, fork, commit, &former);
                 (data.raft_id, data.lost) = (raft_id, Default::default());
+                data.term_starts.clear();
             }
             StartMode::Join(target) => {
                 let stored = &mut disk.lock().data.raft_id;

@@ -12,7 +12,7 @@ use crate::raft::apply::{Installed, Machine};
 use crate::raft::config::Retention;
 use crate::raft::convert;
 use crate::raft::membership::Members;
-use crate::raft::storage::{DiskError, LogStore};
+use crate::raft::storage::{DiskError, LogStore, TermStarts};
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
@@ -47,7 +47,9 @@ pub struct Data {
     pub state: State,
     /// The index of an unreadable entry.
     pub corrupt: Option<u64>,
+    /// See [`LogStore::lost_position`].
     pub lost: LogPosition,
+    pub term_starts: TermStarts,
     /// The commit index that survives a crash.
     synced_commit: u64,
     /// The state that survives a power loss.
@@ -247,6 +249,14 @@ impl LogStore for Disk {
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {
         self.write_log(|data| data.lost = lost)
+    }
+
+    fn term_starts(&self) -> Result<TermStarts, DiskError> {
+        Ok(self.lock().data.term_starts.clone())
+    }
+
+    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
+        self.write_log(|data| data.term_starts.clone_from(starts))
     }
 
     fn size_bytes(&self) -> u64 {
