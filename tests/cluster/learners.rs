@@ -92,7 +92,11 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     let mut paths = files.map(|entry| entry.unwrap().path());
     let path = paths.find(|path| path.extension().is_some_and(|ext| ext == "raftlog"));
     let log = std::fs::File::options().write(true).open(path.unwrap());
-    log.unwrap().write_all_at(b"corrupt", 1_100_000).unwrap();
+    let log = log.unwrap();
+    // The middle of the sixth config, and of the last one.
+    for offset in [1_100_000, 1_900_000] {
+        log.write_all_at(b"corrupt", offset).unwrap();
+    }
 
     leader.restart();
     let mut joiner = prepare_joiner(&leader);

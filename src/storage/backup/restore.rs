@@ -202,7 +202,15 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     }
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
     let options = LogOptions::default();
-    let mut log = RaftLog::open_with(dir, &log_dir, files, None, ring, &options)?;
+    let mut log = RaftLog::open_with(
+        dir,
+        &log_dir,
+        files,
+        None,
+        ring,
+        &options,
+        Default::default(),
+    )?;
     let identity = Identity {
         raft_id: manifest.raft_id,
         node_id: label.node_id.clone(),

@@ -333,8 +333,14 @@ impl Inspection {
 
     /// Describes the first corruption in the log files, if any.
     pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
-        let log_scan = scan::scan(&self.dir.raft_log())
-            .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
+        let log_scan = scan::scan(
+            &self.dir.raft_log(),
+            self.stores
+                .status
+                .as_ref()
+                .map_or(0, |applied| applied.index),
+        )
+        .map_err(|error| StateDirError::read(&self.dir.raft_log(), error))?;
         Ok(log_scan.corruption.map(|corruption| {
             let file = corruption.location.file.display();
             format!(

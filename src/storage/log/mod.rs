@@ -91,6 +91,9 @@ pub struct RaftLog<F: FileSystem = Disk> {
     identity: Option<Identity>,
     truncated: LogPosition,
     last: LogPosition,
+    /// The database's position when the log was opened. It supplies the term of that entry, which raft
+    /// needs even if the entry is corrupt.
+    applied_at_open: LogPosition,
     hard_state: HardStateRecord,
     /// The commit index in memory is newer than the one on disk.
     commit_unwritten: bool,
@@ -158,7 +161,14 @@ impl<F: FileSystem> RaftLog<F> {
             return Ok(self.last.term);
         }
         self.check_range(index, index + 1)?;
-        self.read_entry(index).map(|entry| entry.term)
+        self.read_term(index)
+    }
+
+    fn read_term(&self, index: u64) -> Result<u64, LogError> {
+        match self.read_entry(index) {
+            Err(_) if index == self.applied_at_open.index => Ok(self.applied_at_open.term),
+            entry => Ok(entry?.term),
+        }
     }
 
     /// Reads entries in `[low, high)`, up to `bytes_max` of data but always at least one.

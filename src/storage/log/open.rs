@@ -24,6 +24,7 @@ impl<F: FileSystem> RaftLog<F> {
         watermark: Option<WatermarkFile>,
         ring: &DekRing,
         options: &LogOptions,
+        applied: LogPosition,
     ) -> Result<RaftLog<F>, LogError> {
         let (watermark_path, dir) = (dir.raft_mark(), dir.raft_log());
         let engine = open_engine(&dir, engine_dir, files, options)?;
@@ -38,6 +39,7 @@ impl<F: FileSystem> RaftLog<F> {
             identity: None,
             truncated: LogPosition::default(),
             last: LogPosition::default(),
+            applied_at_open: applied,
             hard_state: HardStateRecord::default(),
             commit_unwritten: false,
             // A purge may still be due from before the restart.
@@ -112,10 +114,10 @@ impl<F: FileSystem> RaftLog<F> {
                 lowest - 1
             )));
         }
-        let entry = self.read_entry(highest)?;
+
         self.last = LogPosition {
             index: highest,
-            term: entry.term,
+            term: self.read_term(highest)?,
         };
         Ok(())
     }

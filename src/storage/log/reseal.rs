@@ -80,7 +80,15 @@ impl RaftLog {
     ) -> Result<bool, LogError> {
         let path = dir.raft_log();
         let files = Arc::new(Disk);
-        let mut log = RaftLog::open_with(dir, &path, files, None, ring, &FILE_PER_WRITE)?;
+        let mut log = RaftLog::open_with(
+            dir,
+            &path,
+            files,
+            None,
+            ring,
+            &FILE_PER_WRITE,
+            Default::default(),
+        )?;
         let records = log.all_records()?;
         if log.rewrite_entries(records, REWRITE_BYTES_MAX)?.is_none() {
             return Ok(false);

@@ -14,6 +14,7 @@
 //!
 //! In version 2, the last checksum is XORed with the file number.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -66,10 +67,40 @@ pub struct Scan {
     pub torn: Option<Location>,
     /// The highest index in any readable batch, even after corruption; 0 if there is none.
     pub highest_index: u64,
+    /// The paddings to write before raft-engine opens the files.
+    pub paddings: Vec<Padding>,
 }
 
-/// Scans all log files in `dir`.
-pub fn scan(dir: &Path) -> io::Result<Scan> {
+/// An empty batch to write after a file's last batch, whose entries are corrupt but applied.
+///
+/// raft-engine would drop that batch as torn, including its intact records, such as a vote. Once it
+/// is no longer the last one, it is kept until a compaction drops its entries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Padding {
+    /// The end of the corrupt batch.
+    pub location: Location,
+    signature: u32,
+}
+
+impl Padding {
+    /// Durably writes the empty batch to the log file at `path`, or to a copy of it.
+    pub fn write_to(&self, path: &Path) -> io::Result<()> {
+        let length = (BATCH_HEADER_BYTES + ITEMS_BYTES_MIN) as u64;
+        let item_count = [0];
+        let batch = [
+            &(length << 8).to_be_bytes()[..],
+            &(BATCH_HEADER_BYTES as u64).to_be_bytes(),
+            &item_count,
+            &(crc32fast::hash(&item_count) ^ self.signature).to_le_bytes(),
+        ];
+        let file = fs::File::options().write(true).open(path)?;
+        file.write_all_at(&batch.concat(), self.location.offset)?;
+        file.sync_all()
+    }
+}
+
+/// Scans all log files in `dir`. Entries up to index `applied` need not be readable.
+pub fn scan(dir: &Path, applied: u64) -> io::Result<Scan> {
     let mut result = Scan::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;
@@ -90,7 +121,7 @@ pub fn scan(dir: &Path) -> io::Result<Scan> {
                 });
             }
             let is_last = position + 1 == files.len();
-            scan_file(file, queue, is_last, &mut result)?;
+            scan_file(file, queue, is_last, applied, &mut result)?;
         }
     }
     Ok(result)
@@ -103,23 +134,41 @@ impl Scan {
     }
 }
 
-fn scan_file(file: &LogFile, queue: Queue, is_last: bool, result: &mut Scan) -> io::Result<()> {
+fn scan_file(
+    file: &LogFile,
+    queue: Queue,
+    is_last: bool,
+    applied: u64,
+    result: &mut Scan,
+) -> io::Result<()> {
     let content = fs::read(&file.path)?;
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
     let mut last_block_corrupt = false;
+    let mut last_index = 0;
     let parse_error = loop {
         let offset = batches.offset;
         match batches.next() {
             Ok(None) => break None,
             Ok(Some(batch)) => {
-                result.highest_index = result.highest_index.max(batch.last_index());
+                last_index = batch.last_index();
+                result.highest_index = result.highest_index.max(last_index);
                 last_block_corrupt = !batch.block_is_intact();
                 last_offset = offset;
             }
             Err(reason) => break Some((offset, reason)),
         }
     };
+    if last_block_corrupt && last_index <= applied && queue == Queue::Append {
+        last_block_corrupt = false;
+        result.paddings.push(Padding {
+            location: Location {
+                file: file.path.clone(),
+                offset: batches.offset as u64,
+            },
+            signature: signature(batches.version.unwrap_or_default(), file.number),
+        });
+    }
     // The engine also drops the last batch of a file if its entries do not match their checksum.
     let (offset, reason) = match parse_error {
         _ if last_block_corrupt => (last_offset, "entries do not match their checksum".into()),

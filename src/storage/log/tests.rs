@@ -178,7 +178,15 @@ fn locked_log_is_not_reported_as_corrupt() {
     let log = fixture.log_with_entries(1);
     let (dir, options) = (fixture.dir(), LogOptions::default());
     let files = Arc::new(Disk);
-    let again = RaftLog::open_with(&dir, log.dir(), files, None, &ring(), &options);
+    let again = RaftLog::open_with(
+        &dir,
+        log.dir(),
+        files,
+        None,
+        &ring(),
+        &options,
+        Default::default(),
+    );
     let error = again.err().unwrap().to_string();
     assert!(error.contains("is open already"), "{error}");
     assert!(!error.contains("--accept-log-loss"), "{error}");

@@ -25,8 +25,8 @@ use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
-    Disk, LogError, LogOptions, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog, Watermark,
-    WatermarkFile,
+    Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog,
+    Watermark, WatermarkFile,
 };
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
@@ -115,7 +115,8 @@ impl RaftStores {
             None => None,
         };
         let mut loss = LogLoss::default();
-        let log_scan = scan_log(dir)?;
+        let applied_index = applied_position(db.as_ref())?.index;
+        let mut log_scan = scan_log(dir, applied_index)?;
         if let Some(torn) = log_scan.torn {
             tracing::info!(
                 file = %torn.file.display(),
@@ -127,6 +128,14 @@ impl RaftStores {
             let rejection = ValidationError::Corruption(corruption.clone());
             check_loss_allowed(dir, db.as_ref(), options, &rejection)?;
             loss.truncate_at(&dir.raft_log(), &corruption)?;
+            log_scan = scan_log(dir, applied_index)?;
+        }
+        for padding in log_scan.paddings {
+            let file = &padding.location.file;
+            tracing::warn!(file = %file.display(), "raft log file ends in a corrupt applied entry");
+            padding
+                .write_to(file)
+                .map_err(|error| StateDirError::io("write", file, error))?;
         }
         let (mut log, watermark) = open_log(dir, db.as_ref(), ring, options, &mut loss)?;
         let db = match db {
@@ -167,7 +176,15 @@ fn open_log(
             Err(error) => (Err(error.to_string()), None),
         };
         let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-        let opened = RaftLog::open_with(dir, &log_dir, files, watermark_file, ring, &options.log);
+        let opened = RaftLog::open_with(
+            dir,
+            &log_dir,
+            files,
+            watermark_file,
+            ring,
+            &options.log,
+            applied_position(db)?,
+        );
         let corruption = match opened {
             Err(LogError::Corrupt {
                 file,
@@ -223,13 +240,25 @@ fn rewrite_files(
     if !is_due || dir.free_bytes()? < REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
+    // A corrupt entry cannot be copied. A later start finds it compacted.
+    if log.verify(log.first_index()).is_err() {
+        return Ok(log);
+    }
     // Persist the reconciled commit index.
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
     let watermark = WatermarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
-    let mut log = RaftLog::open_with(dir, &log_dir, files, Some(watermark), ring, &options.log)?;
+    let mut log = RaftLog::open_with(
+        dir,
+        &log_dir,
+        files,
+        Some(watermark),
+        ring,
+        &options.log,
+        LogPosition::default(),
+    )?;
     if rewritten {
         log.set_marker(RESEALED_MARKER, None)?;
         tracing::info!("removed log files sealed with the previous data key");
@@ -415,8 +444,15 @@ fn validation_error(dir: &StateDir, rejection: ValidationError) -> OpenError {
     }
 }
 
-fn scan_log(dir: &StateDir) -> Result<Scan, OpenError> {
-    scan::scan(&dir.raft_log()).map_err(|error| StateDirError::read(&dir.raft_log(), error).into())
+/// Returns the last applied entry, or the start of the log if there is no database.
+fn applied_position(db: Option<&Arc<Db>>) -> Result<LogPosition, DbError> {
+    let Applied { index, term } = db.map(|db| db.applied()).transpose()?.unwrap_or_default();
+    Ok(LogPosition { index, term })
+}
+
+fn scan_log(dir: &StateDir, applied: u64) -> Result<Scan, OpenError> {
+    scan::scan(&dir.raft_log(), applied)
+        .map_err(|error| StateDirError::read(&dir.raft_log(), error).into())
 }
 
 /// Initializes an empty `raft/`, or checks the format of an existing one.

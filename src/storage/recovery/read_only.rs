@@ -18,7 +18,7 @@ use super::{
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Applied, Db};
 use crate::storage::log::scan::{self, Queue};
-use crate::storage::log::{Overlay, RaftLog, WatermarkFile};
+use crate::storage::log::{LogPosition, Overlay, RaftLog, WatermarkFile};
 use crate::storage::state_dir::{BACKUP_FILE, CHECKPOINT_FILE, StateDir, StateDirError};
 
 /// The read-only database and log, and the predicted outcome of starting the node.
@@ -52,8 +52,9 @@ impl ReadOnlyStores {
         let (log, status) = match missing_log_reason(dir) {
             Some(reason) => check_without_log(reason, &db),
             None => {
-                let mut log = open_log(dir, ring, options, &scratch);
-                let status = check_startup(dir, &db, &mut log, options);
+                let applied = super::applied_position(db.as_ref().ok()).unwrap_or_default();
+                let mut log = open_log(dir, ring, options, &scratch, applied);
+                let status = check_startup(dir, &db, &mut log, options, applied.index);
                 (log, status)
             }
         };
@@ -83,6 +84,7 @@ fn open_log(
     ring: &DekRing,
     options: &RaftStoreOptions,
     scratch: &TempDir,
+    applied: LogPosition,
 ) -> Result<RaftLog<Overlay>, OpenError> {
     let links = scratch.path().join("log");
     let create_links = || -> io::Result<()> {
@@ -95,6 +97,14 @@ fn open_log(
                 )?;
             }
         }
+        for padding in scan::scan(&links, applied.index)?.paddings {
+            // Replace the link with a copy, so that the original stays unchanged.
+            let link = &padding.location.file;
+            let content = std::fs::read(link)?;
+            std::fs::remove_file(link)?;
+            std::fs::write(link, content)?;
+            padding.write_to(link)?;
+        }
         Ok(())
     };
     create_links().map_err(|error| StateDirError::copy(&dir.raft_log(), error))?;
@@ -106,6 +116,7 @@ fn open_log(
         None,
         ring,
         &options.log,
+        applied,
     )?)
 }
 
@@ -141,8 +152,9 @@ fn check_startup(
     db: &Result<Arc<Db>, OpenError>,
     log: &mut Result<RaftLog<Overlay>, OpenError>,
     options: &RaftStoreOptions,
+    applied: u64,
 ) -> Result<Applied, OpenError> {
-    let log_scan = super::scan_log(dir)?;
+    let log_scan = super::scan_log(dir, applied)?;
     if let Some(corruption) = log_scan.corruption {
         return Err(validation_error(
             dir,

@@ -40,9 +40,10 @@ fn corrupt_entry_error_names_file_and_index() {
 
 /// A clean shutdown writes a record after the last entry, so this cannot be a torn write.
 #[test]
-fn corrupt_last_entry_is_discarded_on_request() {
+fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     let temp = TempDir::new().unwrap();
-    let mut stores = create_member(temp.path(), 9);
+    let mut stores = create_member(temp.path(), 8);
+    append(&mut stores, 9);
     let committed = HardState {
         commit: 9,
         ..stores.log.hard_state()
@@ -57,11 +58,11 @@ fn corrupt_last_entry_is_discarded_on_request() {
     assert!(error.contains("--accept-log-loss"), "{error}");
 
     let stores = open(temp.path(), &options_accepting_loss()).unwrap();
-    assert_eq!(stores.applied.index, 9);
-    check_log(&stores, 9);
+    assert_eq!(stores.applied.index, 8);
+    check_log(&stores, 8);
     check_rows(&stores);
     let loss = stores.loss.as_ref().unwrap();
-    assert_eq!(loss.entries, None);
+    assert_eq!(loss.entries, Some((9, 9)));
     assert!(loss.kept_in.is_some());
     drop(stores);
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
@@ -384,4 +385,41 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
         opened > 0 && refused > 0,
         "{opened} opened, {refused} refused"
     );
+}
+
+/// Covers the applied index itself, and the last batch of both an older and the newest file.
+#[test]
+fn corruption_in_every_applied_entry_is_tolerated() {
+    const APPLIED: u64 = 100;
+    for last in [APPLIED, APPLIED + 1] {
+        let temp = TempDir::new().unwrap();
+        let mut stores = create_member(temp.path(), APPLIED);
+        if last > APPLIED {
+            append(&mut stores, last);
+        }
+        stores.log.update_watermark().unwrap();
+        drop(stores);
+        assert!(log_files(temp.path()).len() > 1);
+        for index in 1..=APPLIED {
+            let location = scan::locate(&temp.path().join("raft/log"), index).unwrap();
+            flip_bits(&location.file, location.offset as usize + 30, 1);
+        }
+
+        let before = files_below(temp.path());
+        let dir = StateDir::open_shared(temp.path()).unwrap();
+        ReadOnlyStores::open(&dir, &ring(), &options())
+            .unwrap()
+            .status
+            .unwrap();
+        drop(dir);
+        assert!(files_below(temp.path()) == before);
+
+        let mut stores = open(temp.path(), &options()).unwrap();
+        assert_eq!(stores.loss, None);
+        check_log(&stores, last);
+        append(&mut stores, last + 1);
+        stores.log.compact(APPLIED).unwrap();
+        drop(stores);
+        check_log(&open(temp.path(), &options()).unwrap(), last + 1);
+    }
 }
