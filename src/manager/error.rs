@@ -7,24 +7,11 @@ use crate::raft::{ForceError, RaftError};
 use crate::services::monitor::http::BindError;
 use crate::services::server::ServeError;
 use crate::services::server::control_socket::ControlSocketError;
+use crate::storage::failure::FailureKind;
 use crate::storage::log::LogError;
 use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDirError;
 use crate::storage::{OpenError, StoreError};
-
-/// The `strerror` texts of failures that say nothing about the data. RocksDB reports no error codes.
-const HOST_ERRORS: [&str; 8] = [
-    "Cannot allocate memory",
-    "Disk quota exceeded",
-    "No space left",
-    "Operation not permitted",
-    "Permission denied",
-    "Read-only file system",
-    "Resource temporarily unavailable",
-    "Too many open files",
-];
-/// The remedy that every storage layer gives for data in another format version.
-const OTHER_RELEASE: &str = "the release that wrote it";
 
 /// The reason why a manager failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -83,26 +70,25 @@ impl ManagerError {
     /// Returns whether opening failed because of the raft data itself. Only then may `--rejoin`
     /// replace data that it could not examine.
     pub(super) fn is_corruption(&self) -> bool {
-        match self {
-            _ if self.is_disk_full() => false,
-            ManagerError::Open(_) | ManagerError::Store(_) | ManagerError::Force(_) => {
-                let text = self.to_string();
-                !text.contains(OTHER_RELEASE)
-                    && !HOST_ERRORS.iter().any(|cause| text.contains(cause))
-            }
-            ManagerError::OtherNode(_) => true,
-            _ => false,
-        }
+        self.storage_failure() == Some(FailureKind::Corruption)
     }
 
     /// Returns whether the start can succeed once disk space is freed.
     pub fn is_disk_full(&self) -> bool {
+        self.storage_failure() == Some(FailureKind::NoSpace)
+    }
+
+    fn storage_failure(&self) -> Option<FailureKind> {
         match self {
-            ManagerError::Open(OpenError::Db(error)) => error.is_full(),
-            ManagerError::Open(
-                OpenError::NoSpace { .. } | OpenError::Log(LogError::NoSpace { .. }),
-            ) => true,
-            _ => false,
+            ManagerError::Open(error) => Some(error.kind()),
+            ManagerError::Log(error) | ManagerError::Force(ForceError::Log(error)) => {
+                Some(error.kind())
+            }
+            // The database and the log have opened, so it is their content that is unusable.
+            ManagerError::Store(_) | ManagerError::Force(_) | ManagerError::OtherNode(_) => {
+                Some(FailureKind::Corruption)
+            }
+            _ => None,
         }
     }
 }
@@ -116,7 +102,13 @@ mod tests {
     #[test]
     fn host_errors_are_not_corruption() {
         let is_corruption = |errno: Errno| {
-            ManagerError::Open(LogError::Watermark(errno.to_string()).into()).is_corruption()
+            let error = StateDirError::Io {
+                operation: "read",
+                path: "raft".into(),
+                error: errno.into(),
+                advice: "",
+            };
+            ManagerError::Open(error.into()).is_corruption()
         };
         for errno in [
             Errno::NOMEM,
@@ -128,6 +120,7 @@ mod tests {
             Errno::AGAIN,
             Errno::MFILE,
             Errno::NFILE,
+            Errno::STALE,
         ] {
             assert!(!is_corruption(errno), "{errno}");
         }

@@ -7,6 +7,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::failure::FailureKind;
+
 /// Allocation limit for decoding any record. See also [`Record::BYTES_MAX`].
 const DECODE_BYTES_MAX: usize = 1 << 20;
 
@@ -39,6 +41,15 @@ pub enum CodecError {
     },
     #[error("corrupt {kind} record: {reason}")]
     Corrupt { kind: &'static str, reason: String },
+}
+
+impl CodecError {
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            CodecError::Version { .. } => FailureKind::Inaccessible,
+            CodecError::TooLarge { .. } | CodecError::Corrupt { .. } => FailureKind::Corruption,
+        }
+    }
 }
 
 fn configuration() -> impl bincode::config::Config {

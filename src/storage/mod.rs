@@ -32,6 +32,7 @@ pub mod crypto;
 pub mod db;
 pub mod dek_rotation;
 pub(crate) mod error;
+pub(crate) mod failure;
 pub mod files;
 pub mod inspect;
 pub mod log;

@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 
 use super::files;
+use crate::storage::failure::FailureKind;
 
 const DIR_MODE: u32 = 0o700;
 /// Default mode of created files.
@@ -80,6 +81,13 @@ pub enum StateDirError {
 }
 
 impl StateDirError {
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            StateDirError::Io { error, .. } => FailureKind::of_io(error),
+            _ => FailureKind::Inaccessible,
+        }
+    }
+
     pub(super) fn read(path: &Path, error: io::Error) -> StateDirError {
         StateDirError::io("read", path, error)
     }

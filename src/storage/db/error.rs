@@ -6,6 +6,7 @@ use rocksdb::ErrorKind;
 
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
+use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::StateDirError;
 
 /// A database error, with the operation, path and remedy.
@@ -18,8 +19,7 @@ pub enum DbError {
         reason: String,
         /// The remedy.
         advice: &'static str,
-        /// The disk is full. Reads still work, and writes resume once there is space.
-        full: bool,
+        kind: FailureKind,
     },
     #[error("cannot read the record {record} of the database {path}: {error}")]
     Record {
@@ -39,6 +39,15 @@ pub enum DbError {
         reason: String,
         advice: &'static str,
     },
+    #[error(
+        "the database {path} has layout {found}, this release knows layout {supported}; start the \
+         release that wrote it"
+    )]
+    UnsupportedVersion {
+        path: String,
+        found: u32,
+        supported: u32,
+    },
     #[error("{0}")]
     Files(String),
 }
@@ -46,7 +55,16 @@ pub enum DbError {
 impl DbError {
     /// Returns true if the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
-        matches!(self, DbError::Engine { full: true, .. })
+        self.kind() == FailureKind::NoSpace
+    }
+
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            DbError::Engine { kind, .. } => *kind,
+            DbError::Record { error, .. } => error.kind(),
+            DbError::Sealed { .. } | DbError::Unusable { .. } => FailureKind::Corruption,
+            DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
+        }
     }
 }
 
@@ -64,20 +82,18 @@ const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
 pub(super) fn engine_error(operation: &str, path: &Path, error: rocksdb::Error) -> DbError {
-    let full = error.as_ref().contains("No space left");
-    let advice = match error.kind() {
-        _ if full => ADVICE_FULL,
-        ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotSupported => {
-            ADVICE_CORRUPT
-        }
-        ErrorKind::IOError => ADVICE_IO,
-        _ => ADVICE_RETRY,
+    let kind = FailureKind::of_rocksdb(&error);
+    let advice = match kind {
+        FailureKind::NoSpace => ADVICE_FULL,
+        _ if error.kind() == ErrorKind::IOError => ADVICE_IO,
+        FailureKind::Corruption => ADVICE_CORRUPT,
+        FailureKind::Inaccessible => ADVICE_RETRY,
     };
     DbError::Engine {
         operation: operation.to_owned(),
         path: path.display().to_string(),
         reason: error.into_string(),
         advice,
-        full,
+        kind,
     }
 }

@@ -267,13 +267,10 @@ impl Db {
         let raw = RawMeta { db: &db, path };
         let schema: Schema = raw.record(meta::SCHEMA)?;
         if schema.version != SCHEMA_VERSION {
-            return Err(DbError::Unusable {
+            return Err(DbError::UnsupportedVersion {
                 path: path.display().to_string(),
-                reason: format!(
-                    "has layout {}, this release knows layout {SCHEMA_VERSION}",
-                    schema.version
-                ),
-                advice: "start the release that wrote it",
+                found: schema.version,
+                supported: SCHEMA_VERSION,
             });
         }
         let salt = raw.bytes(meta::SALT)?;

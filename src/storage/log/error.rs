@@ -3,6 +3,7 @@
 use super::WatermarkError;
 use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
+use crate::storage::failure::FailureKind;
 
 /// A raft log error.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -17,6 +18,7 @@ pub enum LogError {
         reason: String,
         /// The remedy.
         advice: &'static str,
+        kind: FailureKind,
     },
     #[error("raft log file {file}, offset {offset}: {reason}; {advice}")]
     Corrupt {
@@ -47,8 +49,8 @@ pub enum LogError {
         log_first: u64,
         log_last: u64,
     },
-    #[error("raft log watermark: {0}")]
-    Watermark(String),
+    #[error("raft log watermark: {reason}")]
+    Watermark { reason: String, kind: FailureKind },
     /// The log already has an identity.
     #[error("the raft log {dir} already belongs to raft member {raft_id}")]
     AlreadyClaimed { dir: String, raft_id: u64 },
@@ -56,9 +58,26 @@ pub enum LogError {
     Unclaimed { dir: String },
 }
 
+impl LogError {
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            LogError::NoSpace { .. } => FailureKind::NoSpace,
+            LogError::Engine { kind, .. } | LogError::Watermark { kind, .. } => *kind,
+            LogError::Record { error, .. } => error.kind(),
+            LogError::Corrupt { .. }
+            | LogError::Compacted { .. }
+            | LogError::Unavailable { .. } => FailureKind::Corruption,
+            _ => FailureKind::Inaccessible,
+        }
+    }
+}
+
 impl From<WatermarkError> for LogError {
     fn from(error: WatermarkError) -> LogError {
-        LogError::Watermark(error.to_string())
+        LogError::Watermark {
+            reason: error.to_string(),
+            kind: error.kind(),
+        }
     }
 }
 

@@ -32,6 +32,7 @@ use raft_engine::{Command, Engine, LogBatch, MessageExt};
 
 use super::codec::{self, CodecError, Record};
 use super::crypto::seal::{KeyId, Sealer};
+use crate::storage::failure::FailureKind;
 use block_cache::CacheScope;
 use error::{ADVICE_CORRUPT, ADVICE_DISK};
 use records::{HardStateRecord, key};
@@ -253,6 +254,7 @@ impl<F: FileSystem> RaftLog<F> {
                 dir: self.dir.display().to_string(),
                 reason,
                 advice: ADVICE_CORRUPT,
+                kind: FailureKind::Corruption,
             },
         }
     }
@@ -582,6 +584,7 @@ impl RaftLog {
                 dir,
                 reason: error.to_string(),
                 advice: ADVICE_DISK,
+                kind: FailureKind::of_raft_engine(error),
             },
         }
     }

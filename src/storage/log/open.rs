@@ -12,6 +12,7 @@ use super::records::{self, HardStateRecord, Identity, LogPosition, key};
 use super::{ADVICE_CORRUPT, ADVICE_DISK, GROUP, LogError, LogOptions, RaftLog, WatermarkFile};
 use crate::storage::codec;
 use crate::storage::crypto::seal::{DekRing, SealError, Sealer, new_salt};
+use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::StateDir;
 
 impl<F: FileSystem> RaftLog<F> {
@@ -58,8 +59,7 @@ impl<F: FileSystem> RaftLog<F> {
         }
         let format: records::Format = self.required_record(key::FORMAT)?;
         if format.version != records::FORMAT_VERSION {
-            return Err(self.open_error(format!(
-                "it has format {}, this release knows format {}: start the release that wrote it",
+            return Err(self.open_error(FailureKind::Inaccessible, format!("it has format {}, this release knows format {}: start the release that wrote it",
                 format.version,
                 records::FORMAT_VERSION
             )));
@@ -98,9 +98,9 @@ impl<F: FileSystem> RaftLog<F> {
             // The truncated state is authoritative; drop any older entries.
             let mut batch = LogBatch::default();
             batch.add_command(GROUP, Command::Compact { index: first });
-            self.engine
-                .write(&mut batch, true)
-                .map_err(|error| self.open_error(error.to_string()))?;
+            self.engine.write(&mut batch, true).map_err(|error| {
+                self.open_error(FailureKind::of_raft_engine(&error), error.to_string())
+            })?;
         }
         let (Some(lowest), Some(highest)) = (
             self.engine.first_index(GROUP),
@@ -109,10 +109,13 @@ impl<F: FileSystem> RaftLog<F> {
             return Ok(());
         };
         if lowest != first {
-            return Err(self.open_error(format!(
-                "entries {first} to {} are missing; {ADVICE_CORRUPT}",
-                lowest - 1
-            )));
+            return Err(self.open_error(
+                FailureKind::Corruption,
+                format!(
+                    "entries {first} to {} are missing; {ADVICE_CORRUPT}",
+                    lowest - 1
+                ),
+            ));
         }
 
         self.last = LogPosition {
@@ -128,18 +131,22 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     fn missing_record_error(&self, key: &[u8]) -> LogError {
-        self.open_error(format!(
-            "its record {} is missing; {ADVICE_CORRUPT}",
-            String::from_utf8_lossy(key)
-        ))
+        self.open_error(
+            FailureKind::Corruption,
+            format!(
+                "its record {} is missing; {ADVICE_CORRUPT}",
+                String::from_utf8_lossy(key)
+            ),
+        )
     }
 
-    fn open_error(&self, reason: String) -> LogError {
+    fn open_error(&self, kind: FailureKind, reason: String) -> LogError {
         LogError::Engine {
             operation: "open",
             dir: self.dir.display().to_string(),
             reason,
             advice: ADVICE_DISK,
+            kind,
         }
     }
 
@@ -174,6 +181,7 @@ fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
         dir: dir.display().to_string(),
         reason: error.to_string(),
         advice: ADVICE_DISK,
+        kind: FailureKind::Inaccessible,
     })
 }
 
@@ -190,6 +198,7 @@ fn open_engine<F: FileSystem>(
         dir: dir.display().to_string(),
         reason,
         advice: ADVICE_CORRUPT,
+        kind: FailureKind::Corruption,
     };
     let Some(path) = engine_dir.to_str() else {
         return Err(corruption_error("its path is not valid UTF-8".into()));
@@ -231,5 +240,6 @@ fn open_engine<F: FileSystem>(
         dir: dir.display().to_string(),
         reason,
         advice,
+        kind: FailureKind::of_raft_engine(&error),
     })
 }

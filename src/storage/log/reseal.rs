@@ -15,6 +15,7 @@ use raft_engine::LogBatch;
 use super::scan::{self, Queue};
 use super::{ADVICE_DISK, Disk, LogError, LogOptions, RaftLog};
 use crate::storage::crypto::seal::DekRing;
+use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::{self, StateDir};
 
 /// Maximum size of an online rewrite: about 100 ms on a slow disk.
@@ -99,6 +100,7 @@ impl RaftLog {
             dir: path.display().to_string(),
             reason: error.to_string(),
             advice: ADVICE_DISK,
+            kind: FailureKind::of_io(&error),
         })?;
         Ok(true)
     }

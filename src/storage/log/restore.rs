@@ -8,6 +8,7 @@ use raft_engine::env::FileSystem;
 use super::records::{self, HardStateRecord, Identity, LogPosition, key};
 use super::{GROUP, LogError, RaftLog, Watermark, WatermarkFile, marker_key};
 use crate::api::admin::Epoch;
+use crate::storage::failure::FailureKind;
 
 /// Marks a log that was restored from a backup and not started since. The text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
@@ -25,6 +26,7 @@ impl<F: FileSystem> RaftLog<F> {
             dir: self.dir.display().to_string(),
             reason: error.to_string(),
             advice: super::ADVICE_CORRUPT,
+            kind: FailureKind::Corruption,
         })
     }
 }

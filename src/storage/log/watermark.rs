@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::records::LogPosition;
+use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::{self, FILE_MODE, StateDirError};
 
 /// Bytes of one slot. A slot never crosses a disk sector.
@@ -41,6 +42,16 @@ pub enum WatermarkError {
     },
     #[error(transparent)]
     Files(#[from] StateDirError),
+}
+
+impl WatermarkError {
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            WatermarkError::Missing(_) | WatermarkError::Corrupt(_) => FailureKind::Corruption,
+            WatermarkError::Io { error, .. } => FailureKind::of_io(error),
+            WatermarkError::Files(error) => error.kind(),
+        }
+    }
 }
 
 /// An open watermark file.

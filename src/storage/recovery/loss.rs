@@ -9,6 +9,7 @@ use raft::eraftpb::Entry;
 
 use super::{OpenError, ValidationError};
 use crate::storage::db::Applied;
+use crate::storage::failure::FailureKind;
 use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
 use crate::storage::state_dir::{self, StateDirError};
@@ -76,6 +77,7 @@ impl LogLoss {
                 dir: log_dir.display().to_string(),
                 reason: error.to_string(),
                 advice: "check the disk and the file permissions",
+                kind: FailureKind::of_io(&error),
             })
         })?;
         Ok(())

@@ -31,6 +31,7 @@ use super::log::{
 use super::snapshot::{self, SnapshotError};
 use super::state_dir::{self, Access, FILE_MODE, StateDir, StateDirError};
 use super::tables::rows;
+use crate::storage::failure::FailureKind;
 use validate::{DiskState, RecoveryAction, validate};
 
 pub use loss::LogLoss;
@@ -96,6 +97,32 @@ pub enum OpenError {
     /// A preformatted error from the database or the log.
     #[error("{0}")]
     Other(String),
+}
+
+impl OpenError {
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            OpenError::Files(error) | OpenError::Snapshot(SnapshotError::Dir(error)) => {
+                error.kind()
+            }
+            OpenError::Db(error) | OpenError::Snapshot(SnapshotError::Db(error)) => error.kind(),
+            OpenError::Log(error) => error.kind(),
+            OpenError::Snapshot(SnapshotError::File { error, .. }) => FailureKind::of_io(error),
+            OpenError::NoSpace { .. } | OpenError::Snapshot(SnapshotError::Full) => {
+                FailureKind::NoSpace
+            }
+            OpenError::Refused {
+                rejection: ValidationError::UnsupportedVersion { .. },
+                ..
+            }
+            | OpenError::Snapshot(SnapshotError::Interrupted | SnapshotError::Store(_)) => {
+                FailureKind::Inaccessible
+            }
+            OpenError::Refused { .. }
+            | OpenError::Snapshot(SnapshotError::Corrupt(_))
+            | OpenError::Other(_) => FailureKind::Corruption,
+        }
+    }
 }
 
 impl RaftStores {
@@ -173,7 +200,8 @@ fn open_log(
     loop {
         let (watermark, watermark_file) = match WatermarkFile::open(&dir.raft_mark(), true) {
             Ok(file) => (Ok(file.watermark()), Some(file)),
-            Err(error) => (Err(error.to_string()), None),
+            Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
+            Err(error) => return Err(LogError::from(error).into()),
         };
         let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
         let opened = RaftLog::open_with(

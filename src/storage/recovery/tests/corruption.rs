@@ -301,6 +301,11 @@ fn random_flips_lose_nothing_silently() {
             Err(error) => {
                 refused += 1;
                 let text = error.to_string();
+                let is_other_release = text.contains("the release that wrote it");
+                assert!(
+                    error.kind() == FailureKind::Corruption || is_other_release,
+                    "{text}"
+                );
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
                     "{case}: {text}"
@@ -339,6 +344,11 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
             }
             Err(error) => {
                 let text = error.to_string();
+                let is_other_release = text.contains("the release that wrote it");
+                assert!(
+                    error.kind() == FailureKind::Corruption || is_other_release,
+                    "{text}"
+                );
                 assert!(
                     text.contains("/raft") || text.contains("raft/"),
                     "{case}: {text}"

@@ -1,0 +1,64 @@
+//! The classification of storage errors by their remedy.
+
+use std::io;
+
+use rustix::io::Errno;
+
+/// The cause of a storage error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The data is corrupt, incomplete or another cluster's. It has to be replaced.
+    Corruption,
+    /// The operation can succeed once disk space is freed.
+    NoSpace,
+    /// The data may be intact: the error is due to permissions, a resource limit, another release's
+    /// format or an unknown cause.
+    Inaccessible,
+}
+
+/// The OS errors that are not [`FailureKind::Inaccessible`].
+const OS_ERRORS: [(Errno, FailureKind); 6] = [
+    (Errno::NOSPC, FailureKind::NoSpace),
+    (Errno::DQUOT, FailureKind::NoSpace),
+    (Errno::IO, FailureKind::Corruption),
+    (Errno::NOENT, FailureKind::Corruption),
+    // File systems report corrupt metadata with these two.
+    (Errno::BADMSG, FailureKind::Corruption),
+    (Errno::UCLEAN, FailureKind::Corruption),
+];
+
+impl FailureKind {
+    pub(super) fn of_io(error: &io::Error) -> FailureKind {
+        match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => FailureKind::Corruption,
+            _ => FailureKind::of_errno(|errno| Errno::from_io_error(error) == Some(errno)),
+        }
+    }
+
+    pub(super) fn of_rocksdb(error: &rocksdb::Error) -> FailureKind {
+        use rocksdb::ErrorKind::{Corruption, InvalidArgument, NotFound, NotSupported};
+        match error.kind() {
+            Corruption | InvalidArgument | NotFound | NotSupported => FailureKind::Corruption,
+            // RocksDB's C API exposes an OS error only as its `strerror` text.
+            _ => FailureKind::of_errno(|errno| {
+                let message = errno.to_string();
+                let text = message.split(" (os error").next();
+                text.is_some_and(|text| error.as_ref().contains(text))
+            }),
+        }
+    }
+
+    pub(super) fn of_raft_engine(error: &raft_engine::Error) -> FailureKind {
+        use raft_engine::Error::{Codec, Corruption, InvalidArgument, Io, Protobuf};
+        match error {
+            Io(error) => FailureKind::of_io(error),
+            Codec(_) | Corruption(_) | InvalidArgument(_) | Protobuf(_) => FailureKind::Corruption,
+            _ => FailureKind::Inaccessible,
+        }
+    }
+
+    fn of_errno(matches: impl Fn(Errno) -> bool) -> FailureKind {
+        let row = OS_ERRORS.into_iter().find(|(errno, _)| matches(*errno));
+        row.map_or(FailureKind::Inaccessible, |(_, kind)| kind)
+    }
+}
