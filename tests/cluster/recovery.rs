@@ -490,6 +490,15 @@ fn deny_list_entry_outlives_replaced_certificates() {
 }
 
 #[test]
+fn certificate_expiry_of_a_down_node_is_reported() {
+    let manager = Swarmd::start(IDLE);
+    manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
+    join(&manager, "worker").kill();
+    assert_contains(&manager.ctl(&["ca", "show"]), "Next expiry:  2");
+    wait_output(&manager, &["node", "ls"], "the first expires at 2");
+}
+
+#[test]
 fn task_with_the_reserved_user_id_is_rejected() {
     let node = Swarmd::start(&[]);
     node.ctl(&[
