@@ -3,7 +3,7 @@
 //! Tasks usually have no name of their own and derive one from their service, slot and ID. Names
 //! are compared case-insensitively using [`lower`].
 
-use super::types::{Node, Task};
+use super::types::{Node, NodeRole, Task};
 
 /// Returns true if the image selects a host process. The Docker CLI appends the default tag.
 pub fn is_host_image(image: &str) -> bool {
@@ -60,6 +60,11 @@ pub fn lower(name: &str) -> String {
 pub fn is_docker_engine(node: &Node) -> bool {
     let version = node.description().engine().engine_version.as_str();
     !version.is_empty() && !version.starts_with("swarmd/")
+}
+
+/// Returns whether a node's spec asks for the manager role.
+pub fn is_desired_manager(node: &Node) -> bool {
+    node.spec().desired_role() == NodeRole::Manager
 }
 
 #[cfg(test)]

@@ -87,13 +87,13 @@ pub fn recertify(
     {
         return Err(RecertifyError::Worker(worker.node_id.clone()));
     }
-    let engines = raft_data(&dir, &key_file)?;
+    let engines = open_raft_data(&dir, &key_file)?;
     let (node_id, cluster_id) = match subject {
         Some(subject) => (subject.node_id, subject.organization),
         None => {
             let log = engines.log.map_err(ManagerError::from)?;
-            let own = log.identity().ok_or(RecertifyError::NoIdentity)?;
-            (own.node_id.clone(), own.cluster_id.clone())
+            let identity = log.identity().ok_or(RecertifyError::NoIdentity)?;
+            (identity.node_id.clone(), identity.cluster_id.clone())
         }
     };
     let store = Store::open(engines.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
@@ -145,7 +145,7 @@ fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, Recertify
     }
 }
 
-fn raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyStores, ManagerError> {
+fn open_raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyStores, ManagerError> {
     let ring = key_file.deks().ring();
     let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
     let options = RaftStoreOptions::default();
@@ -158,11 +158,11 @@ fn read_objects(
     cluster_id: &str,
     node_id: &str,
 ) -> Result<(Option<Cluster>, Option<Node>), ManagerError> {
-    let found = store.view(|view| -> Result<_, StoreError> {
+    let objects = store.view(|view| -> Result<_, StoreError> {
         let cluster = view.get::<Cluster>(cluster_id)?;
         Ok((cluster, view.get::<Node>(node_id)?))
     });
-    let (cluster, node) = found?;
+    let (cluster, node) = objects?;
     Ok((
         cluster.map(|cluster| Cluster::clone(&cluster)),
         node.map(|node| Node::clone(&node)),

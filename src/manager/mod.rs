@@ -42,7 +42,7 @@ use crate::storage::safety::OneShotFlag;
 use crate::storage::{OpenError, Store};
 use join::progress::JoinProgress;
 use recovery::monitor::{Finding, Monitor};
-use startup::{Started, start_member};
+use startup::{StartedMember, start_member};
 
 pub(crate) use config::ManagerConfig;
 pub(crate) use error::ManagerError;
@@ -76,20 +76,20 @@ pub struct Manager {
     terms: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     monitoring: JoinHandle<()>,
-    serving: Vec<JoinHandle<()>>,
+    listeners: Vec<JoinHandle<()>>,
     /// Set when a component fails.
-    failed: watch::Receiver<Option<Failure>>,
+    failure_rx: watch::Receiver<Option<Failure>>,
 }
 
 impl Manager {
     /// Opens the state, starts the raft member and begins serving.
     pub async fn start(config: ManagerConfig) -> Result<Manager, ManagerError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let unlock_key = join::initial_unlock_key(&config).map_err(ManagerError::Key)?;
         let control = ControlSocket::bind(&config.control_socket, config.control_group)?;
         // Bind first, so that a busy port fails the start before the group admits this member.
         let monitoring = Listeners::bind(config.metrics, config.ui).await?;
-        let Started {
+        let StartedMember {
             member,
             store,
             incoming,
@@ -105,7 +105,7 @@ impl Manager {
                 return Err(OpenError::from(error).into());
             }
         };
-        let (failure, failed) = watch::channel(None);
+        let (failure, failure_rx) = watch::channel(None);
         let stop_serving = CancellationToken::new();
         if joined {
             let progress = JoinProgress {
@@ -114,11 +114,12 @@ impl Manager {
                 store: store.clone(),
                 incoming: incoming.clone(),
             };
-            let stop = stop_serving.clone();
-            tokio::spawn(async move { stop.run_until_cancelled(progress.follow()).await });
+            spawn_until(&stop_serving, progress.log_until_registered());
         }
-        let (watched, watching) = (member.clone(), stop_serving.clone());
-        tokio::spawn(async move { watching.run_until_cancelled(watched.detect_stalls()).await });
+        let handle = member.clone();
+        spawn_until(&stop_serving, async move { handle.detect_stalls().await });
+
+        // Start the services that run regardless of leadership.
         let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
         let rekey = Rekey::start(
             config.security.key_file().clone(),
@@ -146,6 +147,7 @@ impl Manager {
         let control_health = HealthService::with_liveness(liveness.clone());
         control_health.set_serving(health::CONTROL_API, true);
 
+        // Build the gRPC services and serve them.
         let diagnostics = Diagnostics {
             member: member.clone(),
             store: store.clone(),
@@ -159,7 +161,7 @@ impl Manager {
             config.raft_tick,
             wiring::node_names(&store),
         );
-        let parts = wiring::Parts::new(
+        let services = wiring::Services::new(
             &config,
             &member,
             &store,
@@ -171,24 +173,20 @@ impl Manager {
                 diagnostics: &diagnostics,
                 lookup: &lookup,
             },
-            started,
-            wiring::managers(&config, &member),
+            started_at,
+            wiring::watch_managers(&config, &member),
             incoming,
         );
-        let monitoring = tokio::spawn(monitoring.serve(parts.collector(), stop_serving.clone()));
+        let monitoring = tokio::spawn(monitoring.serve(services.collector(), stop_serving.clone()));
         if config.gossip {
             let rendezvous = wiring::rendezvous(&config, &member, &store);
-            tokio::spawn(
-                stop_serving
-                    .clone()
-                    .run_until_cancelled_owned(rendezvous.run()),
-            );
+            spawn_until(&stop_serving, rendezvous.run());
         }
         let authorizer = Arc::new(
-            Authorizer::new(config.security.clone(), wiring::removed_nodes(&store))
+            Authorizer::new(config.security.clone(), wiring::is_node_removed(&store))
                 .with_epoch(directory.epoch().id),
         );
-        let reader = DirectReader::new(parts.control(), lookup.clone());
+        let reader = DirectReader::new(services.control(), lookup.clone());
         let proxy = Proxy::new(lookup, config.security.clone());
         let serve = |listener, routes| {
             tokio::spawn(server::serve(
@@ -200,14 +198,14 @@ impl Manager {
                 stop_serving.clone(),
             ))
         };
-        let serving = vec![
+        let listeners = vec![
             serve(
                 Listener::Control(control),
-                parts.control_routes(&control_health, &stop_serving),
+                services.control_routes(&control_health, &stop_serving),
             ),
             serve(
                 config.remote,
-                parts.remote_routes(&remote_health, &stop_serving),
+                services.remote_routes(&remote_health, &stop_serving),
             ),
         ];
         let terms = tokio::spawn(terms::run(
@@ -215,9 +213,9 @@ impl Manager {
                 member: member.clone(),
                 store: store.clone(),
                 security: config.security.clone(),
-                root_key: parts.root_key(),
+                root_key: services.root_key(),
                 unlock_key,
-                services: parts.leader_services(),
+                services: services.leader_services(),
                 availability: config.availability,
                 network: config.network.clone(),
                 heartbeat_ticks: config.heartbeat_ticks,
@@ -234,17 +232,19 @@ impl Manager {
             renew: config.renew.clone(),
         };
         tokio::spawn(autolock.run(stop_serving.clone()));
-        let address = join::update_address(
+
+        // Start the tasks whose findings stop the manager.
+        let update_address = join::update_address(
             member.clone(),
             config.security.clone(),
             directory.clone(),
             config.advertise,
             stop_serving.clone(),
         );
-        let refused = failure.clone();
+        let address_failure = failure.clone();
         tokio::spawn(async move {
-            if let Err(error) = address.await {
-                refused.send_replace(Some(Failure::Other(error.to_string())));
+            if let Err(error) = update_address.await {
+                address_failure.send_replace(Some(Failure::Other(error.to_string())));
             }
         });
         let monitor = Monitor {
@@ -254,10 +254,10 @@ impl Manager {
             managers: config.managers.clone(),
             history,
         };
-        let report = failure.clone();
-        tokio::spawn(stop_serving.clone().run_until_cancelled_owned(async move {
-            report.send_replace(Some(Failure::Peers(monitor.run().await)));
-        }));
+        let monitor_failure = failure.clone();
+        spawn_until(&stop_serving, async move {
+            monitor_failure.send_replace(Some(Failure::Peers(monitor.run().await)));
+        });
         watch_member(member.clone(), failure, stop_serving.clone());
         Ok(Manager {
             monitoring,
@@ -274,8 +274,8 @@ impl Manager {
             stop_serving,
             stop_terms,
             terms,
-            serving,
-            failed,
+            listeners,
+            failure_rx,
         })
     }
 
@@ -301,8 +301,8 @@ impl Manager {
 
     /// Waits until a component fails, and returns the reason.
     pub async fn ended(&self) -> ManagerError {
-        let mut failed = self.failed.clone();
-        let failure = match failed.wait_for(Option::is_some).await {
+        let mut failure_rx = self.failure_rx.clone();
+        let failure = match failure_rx.wait_for(Option::is_some).await {
             Ok(failure) => failure.clone(),
             Err(_) => None,
         };
@@ -320,15 +320,12 @@ impl Manager {
 
     /// Transfers leadership, if there is another voter, to spare the group an election timeout.
     async fn transfer_leadership(&self) {
-        let leads = self.member.leadership().borrow().term().is_some();
-        if !leads || self.member.is_sole_voter() {
-            return;
-        }
-        let transfer = self.member.transfer_leadership();
-        match tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await {
-            Ok(Ok(())) => tracing::info!("leadership transferred"),
-            Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
-            Err(_) => tracing::warn!("leadership transfer timed out"),
+        let transfer = terms::transfer_leadership(&self.member);
+        if tokio::time::timeout(TRANSFER_TIMEOUT, transfer)
+            .await
+            .is_err()
+        {
+            tracing::warn!("leadership transfer timed out");
         }
     }
 
@@ -338,9 +335,9 @@ impl Manager {
         let status = self.member.status();
         let others = status.members.iter().filter(|member| !member.learner);
         let others = others.map(|other| other.reachable && other.raft_id != status.raft_id);
-        let rest = QuorumStatus::of(others);
-        if rest.members > 1 && !rest.holds() {
-            tracing::warn!("stopping this manager loses the quorum ({rest})");
+        let remaining = QuorumStatus::of(others);
+        if remaining.members > 1 && !remaining.holds() {
+            tracing::warn!("stopping this manager loses the quorum ({remaining})");
         }
     }
 
@@ -360,14 +357,14 @@ impl Manager {
         if let Err(error) = self.terms.await {
             tracing::error!(%error, "term loop panicked");
         }
-        for serving in self.serving {
-            if let Err(error) = serving.await {
+        for listener in self.listeners {
+            if let Err(error) = listener.await {
                 tracing::error!(%error, "listener panicked");
             }
         }
         // The path is still ours: another process replaces only a socket that does not respond.
         let _ = std::fs::remove_file(&self.control_socket);
-        let end = self.member.stop().await;
+        let exit_status = self.member.stop().await;
         if let Err(error) = self.monitoring.await {
             tracing::error!(%error, "monitoring server panicked");
         }
@@ -375,8 +372,16 @@ impl Manager {
             tracing::error!(%error, "space reclamation failed");
         }
         self.store.close();
-        Ok(end?)
+        Ok(exit_status?)
     }
+}
+
+/// Runs `task` in the background until it returns or `stop` fires.
+fn spawn_until<T: Send + 'static>(
+    stop: &CancellationToken,
+    task: impl Future<Output = T> + Send + 'static,
+) {
+    tokio::spawn(stop.clone().run_until_cancelled_owned(task));
 }
 
 /// Fails the manager if its raft member stops unexpectedly.
@@ -386,9 +391,9 @@ fn watch_member(
     stopping: CancellationToken,
 ) {
     tokio::spawn(async move {
-        let end = member.ended().await;
+        let exit_status = member.ended().await;
         if !stopping.is_cancelled() {
-            let reason = match end {
+            let reason = match exit_status {
                 Err(RaftError::MemberRemoved) => Failure::Peers(Finding::MemberRemoved),
                 Err(RaftError::RestartRequired) => Failure::RestartRequired,
                 Ok(()) => Failure::Other("the raft member ended".to_owned()),

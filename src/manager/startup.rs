@@ -50,7 +50,7 @@ const UNLISTED_MARKER: &str = "unlisted";
 const ADMITTED_MARKER: &str = "admitted";
 
 /// A running raft member and its state.
-pub struct Started {
+pub struct StartedMember {
     pub member: Handle,
     pub store: Store,
     /// The spool for snapshots from other members.
@@ -62,7 +62,7 @@ pub struct Started {
 }
 
 /// The open raft data.
-struct Data {
+struct OpenData {
     log: RaftLog,
     store: Store,
     /// The members at the end of the log, or in the leader's response to a join.
@@ -70,7 +70,7 @@ struct Data {
 }
 
 /// Opens the raft data, prepares it as the start mode requires, and starts the member.
-pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerError> {
+pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, ManagerError> {
     for path in quarantine::foreign_entries(&config.state_dir) {
         tracing::warn!(path = %path.display(), "ignoring unknown entry in the raft directory");
     }
@@ -78,14 +78,14 @@ pub async fn start_member(config: &ManagerConfig) -> Result<Started, ManagerErro
         Err(error) if !error.is_corruption() => return Err(error),
         data => data,
     };
-    let request = request(config, data.as_mut().ok())?;
-    let (condition, addrs) = summarize(config, &data)?;
+    let request = requested_recovery(config, data.as_mut().ok())?;
+    let (data_state, addrs) = describe_data(config, &data)?;
     let members = data
         .as_ref()
         .map(|data| data.members.clone())
         .unwrap_or_default();
     let history = EpochHistory::load(&config.state_dir)?;
-    let mode = match choose_mode(config, request, condition, &history, &members, addrs).await {
+    let mode = match choose_mode(config, request, data_state, &history, &members, addrs).await {
         // The error from opening names the corrupt file.
         Err(error @ StartError::Corrupt) => {
             return Err(with_used_flag(config, data.err().unwrap_or(error.into())));
@@ -120,8 +120,8 @@ fn with_used_flag(config: &ManagerConfig, error: ManagerError) -> ManagerError {
         (OneShotFlag::Rejoin, config.rejoin),
         (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
     ];
-    for (flag, given) in flags {
-        if given && flag.is_used(&config.state_dir).unwrap_or_default() {
+    for (flag, is_given) in flags {
+        if is_given && flag.is_used(&config.state_dir).unwrap_or_default() {
             return ManagerError::FlagUsed {
                 error: error.into(),
                 flag,
@@ -145,7 +145,8 @@ fn log_bootstrap_flags(config: &ManagerConfig) {
     }
 }
 
-async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
+/// Opens the raft data, and checks that it belongs to this node.
+async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
     let ring = config.security.key_file().data_keys();
     let ring = ring.map_err(|error| ManagerError::Key(error.to_string()))?;
     let credentials = config.security.current();
@@ -174,7 +175,7 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
         }
         let store = Store::open(db)?;
         let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;
-        Ok(Data {
+        Ok(OpenData {
             log,
             store,
             members,
@@ -184,7 +185,10 @@ async fn open(config: &ManagerConfig) -> Result<Data, ManagerError> {
 }
 
 /// Returns the recovery flag that acts in this start.
-fn request(config: &ManagerConfig, data: Option<&mut Data>) -> Result<Request, ManagerError> {
+fn requested_recovery(
+    config: &ManagerConfig,
+    data: Option<&mut OpenData>,
+) -> Result<Request, ManagerError> {
     let mut restored = false;
     if let Some(data) = data {
         record_used_flags(config, &mut data.log)?;
@@ -198,14 +202,14 @@ fn request(config: &ManagerConfig, data: Option<&mut Data>) -> Result<Request, M
         return Ok(Request::None);
     };
     // Restoring a backup is a new decision by the operator.
-    let acts = restored || !flag.is_used(&config.state_dir)?;
-    Ok(if acts { request } else { Request::None })
+    let is_armed = restored || !flag.is_used(&config.state_dir)?;
+    Ok(if is_armed { request } else { Request::None })
 }
 
 /// Moves records of used flags from the log, where they are written atomically with their effect,
 /// to the safety state, which outlives the log.
 fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
-    for (marker, flag, given) in [
+    for (marker, flag, is_given) in [
         (
             FORCED_MARKER,
             OneShotFlag::ForceNewCluster,
@@ -215,7 +219,7 @@ fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), Ma
     ] {
         if log.marker(marker)?.is_some() {
             flag.mark_used(&config.state_dir)?;
-            if !given {
+            if !is_given {
                 flag.mark_omitted(&config.state_dir)?;
             }
             log.set_marker(marker, None)?;
@@ -225,12 +229,12 @@ fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), Ma
 }
 
 /// Returns the condition of the raft data and the addresses to probe.
-fn summarize(
+fn describe_data(
     config: &ManagerConfig,
-    data: &Result<Data, ManagerError>,
+    data: &Result<OpenData, ManagerError>,
 ) -> Result<(RaftData, BTreeSet<String>), ManagerError> {
     let mut addrs: BTreeSet<String> = config.managers.iter().cloned().collect();
-    let Ok(Data {
+    let Ok(OpenData {
         log,
         store,
         members,
@@ -262,6 +266,8 @@ fn summarize(
     Ok((RaftData::Intact(local), addrs))
 }
 
+/// Probes `addrs` and chooses the start mode. A forced start probes again until the peers have had
+/// time to lose or elect a leader.
 async fn choose_mode(
     config: &ManagerConfig,
     request: Request,
@@ -287,7 +293,7 @@ async fn choose_mode(
     }
     let hello = Hello::default();
     // Peers need up to two election timeouts to notice that they have lost the quorum.
-    let election = config.raft_tick * config.election_ticks * 2;
+    let election_timeout_max = config.raft_tick * config.election_ticks * 2;
     let start = Instant::now();
     loop {
         let elapsed = start.elapsed();
@@ -304,10 +310,10 @@ async fn choose_mode(
             peers: &peers,
         };
         match start_mode::choose(&facts) {
-            Err(StartError::ClusterAlive(_)) if elapsed < election => {}
+            Err(StartError::ClusterAlive(_)) if elapsed < election_timeout_max => {}
             // A majority without a leader may be about to elect one. Allow for one split vote.
             Ok(StartMode::Force { detached: false })
-                if peers.len() > members.len() / 2 && elapsed < election * 2 => {}
+                if peers.len() > members.len() / 2 && elapsed < election_timeout_max * 2 => {}
             Ok(StartMode::Force { detached: false }) => {
                 return start_mode::force_beside_engines(&facts, &engines, members.len());
             }
@@ -320,10 +326,11 @@ async fn choose_mode(
 /// Returns whether `ip` belongs to this host, or true if that cannot be determined.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback()
-        || if_addrs::get_if_addrs().map_or(true, |all| all.iter().any(|found| found.ip() == ip))
+        || if_addrs::get_if_addrs()
+            .map_or(true, |all| all.iter().any(|interface| interface.ip() == ip))
 }
 
-fn bootstrap(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerError> {
+fn bootstrap(config: &ManagerConfig, mut data: OpenData) -> Result<OpenData, ManagerError> {
     let credentials = config.security.current();
     let addr = config.advertise.to_string();
     raft::bootstrap(
@@ -340,10 +347,10 @@ fn bootstrap(config: &ManagerConfig, mut data: Data) -> Result<Data, ManagerErro
 /// Joins with an empty log. The raft ID is stored first, which makes the request idempotent.
 async fn join(
     config: &ManagerConfig,
-    mut data: Data,
+    mut data: OpenData,
     target: &JoinTarget,
     history: &EpochHistory,
-) -> Result<Data, ManagerError> {
+) -> Result<OpenData, ManagerError> {
     let raft_id = data
         .log
         .identity()
@@ -363,12 +370,12 @@ async fn join(
         log_predates_membership: data.log.marker(UNLISTED_MARKER)?.is_some(),
     };
     let joiner = joiner(config, raft_ids, data.log.last_index());
-    let accepts = |epoch| target.accepts(epoch, history);
+    let accepts_epoch = |epoch| target.accepts(epoch, history);
     let can_resume = was_admitted && *target == JoinTarget::Known;
     let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
-    let admission = match join::join(joiner, &managers, &accepts, rounds).await {
+    let admission = match join::join(joiner, &managers, &accepts_epoch, rounds).await {
         // A group with Engines has made this node a voter, and may have no quorum until it runs.
-        Err(error) if can_resume && !error.is_final() => {
+        Err(error) if can_resume && !error.is_permanent() => {
             tracing::info!("resuming an earlier admission");
             return Ok(data);
         }
@@ -376,11 +383,12 @@ async fn join(
     };
     fail::fail_point!("join::responded");
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
-    let changed = admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
-    if changed && data.log.last_index() > 0 {
+    let is_other_member =
+        admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
+    if is_other_member && data.log.last_index() > 0 {
         return Err(ManagerError::Removed);
     }
-    adopt(config, data, admission).await
+    store_admission(config, data, admission).await
 }
 
 /// Replaces the raft data with a copy from the group.
@@ -389,11 +397,11 @@ async fn join(
 /// old one. It joins before it quarantines the data, so a rejected request changes nothing.
 async fn rejoin(
     config: &ManagerConfig,
-    old: Result<Data, ManagerError>,
+    old: Result<OpenData, ManagerError>,
     target: &JoinTarget,
     history: &EpochHistory,
     request: Request,
-) -> Result<Data, ManagerError> {
+) -> Result<OpenData, ManagerError> {
     let mut raft_ids = RaftIdPolicy {
         requested: raft::new_raft_id(),
         previous: history.last_raft_id(),
@@ -408,7 +416,7 @@ async fn rejoin(
         _ => Kind::Raft,
     };
     let members = match old {
-        Ok(Data {
+        Ok(OpenData {
             log,
             store,
             members,
@@ -427,9 +435,9 @@ async fn rejoin(
         }
     };
     let managers = join_addrs(config, target, history, &members);
-    let accepts = |epoch| target.accepts(epoch, history);
+    let accepts_epoch = |epoch| target.accepts(epoch, history);
     let joiner = joiner(config, raft_ids, 0);
-    let admission = join::join(joiner, &managers, &accepts, REJOIN_ROUNDS)
+    let admission = join::join(joiner, &managers, &accepts_epoch, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
@@ -442,7 +450,7 @@ async fn rejoin(
     })
     .await?;
     fail::fail_point!("join::quarantined");
-    adopt(config, open(config).await?, admission).await
+    store_admission(config, open(config).await?, admission).await
 }
 
 /// Returns the addresses through which to join `target`, in order of preference.
@@ -457,8 +465,8 @@ fn join_addrs(
         JoinTarget::JoinAddr => Vec::from_iter(config.join_addr.clone()),
         JoinTarget::Known => {
             let mut seen = BTreeSet::from([config.advertise.to_string()]);
-            let known = config.managers.iter().chain(history.join_addr());
-            known
+            let candidates = config.managers.iter().chain(history.join_addr());
+            candidates
                 .chain(members.iter().map(|member| &member.addr))
                 .filter(|&addr| seen.insert(addr.clone()))
                 .cloned()
@@ -486,11 +494,11 @@ fn joiner(config: &ManagerConfig, raft_ids: RaftIdPolicy, last_index: u64) -> Jo
 }
 
 /// Stores the raft ID, epoch and unlock key of the group that admitted this manager.
-async fn adopt(
+async fn store_admission(
     config: &ManagerConfig,
-    mut data: Data,
+    mut data: OpenData,
     admission: Admission,
-) -> Result<Data, ManagerError> {
+) -> Result<OpenData, ManagerError> {
     store_raft_id(config, &mut data.log, admission.raft_id)?;
     data.log.set_epoch(&admission.epoch)?;
     if config.allow_engine_managers {
@@ -500,7 +508,7 @@ async fn adopt(
         data.log.set_marker(ADMITTED_MARKER, Some(&json))?;
     }
     fail::fail_point!("join::admitted");
-    if !admission.awaited {
+    if !admission.is_needed_for_quorum {
         join::adopt_unlock_key(&config.security, &admission).await?;
     }
     tracing::info!(
@@ -534,16 +542,17 @@ fn store_raft_id(
     Ok(())
 }
 
+/// Makes this manager the only member of a new epoch.
 async fn force(
     config: &ManagerConfig,
-    mut data: Data,
+    mut data: OpenData,
     detached: bool,
-) -> Result<Data, ManagerError> {
+) -> Result<OpenData, ManagerError> {
     if detached {
         tracing::warn!("original cluster is still running; starting the backup as a separate copy");
     }
     let (addr, discard) = (config.advertise.to_string(), config.discard_uncommitted);
-    let mut data = blocking(move || -> Result<Data, ManagerError> {
+    let mut data = blocking(move || -> Result<OpenData, ManagerError> {
         let plan = ForcePlan::new(
             &data.log,
             &data.store.membership(),
@@ -566,8 +575,13 @@ async fn force(
     Ok(data)
 }
 
-async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Started, ManagerError> {
-    let Data {
+/// Starts the transport and the raft member.
+async fn launch(
+    config: &ManagerConfig,
+    data: OpenData,
+    joined: bool,
+) -> Result<StartedMember, ManagerError> {
+    let OpenData {
         log,
         store,
         members,
@@ -605,7 +619,7 @@ async fn launch(config: &ManagerConfig, data: Data, joined: bool) -> Result<Star
     let member =
         blocking(move || raft::start(raft_config, log, machine, Box::new(transport))).await?;
     attach.attach(&member);
-    Ok(Started {
+    Ok(StartedMember {
         member,
         store,
         incoming,

@@ -56,9 +56,9 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
     while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {
         let cancel = stop.child_token();
         let start = tokio::time::Instant::now();
-        let running = terms.run_one(raft_term, cancel.clone());
-        let end = while_leading(running, &mut leadership, raft_term, &cancel).await;
-        match end {
+        let term_future = terms.run_one(raft_term, cancel.clone());
+        let outcome = while_leading(term_future, &mut leadership, raft_term, &cancel).await;
+        match outcome {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
                 if start.elapsed() >= BACKOFF_RESET {
@@ -151,13 +151,12 @@ impl Terms {
     /// Encrypts the root CA key with this manager's passphrase. A failure is only logged, because a
     /// manager that cannot sign can still lead.
     async fn protect_root_key(&self, cancel: &CancellationToken) {
-        let protecting = self.root_key.protect();
-        let protected = tokio::select! {
+        let result = tokio::select! {
             biased;
             () = cancel.cancelled() => return,
-            protected = tokio::time::timeout(BOOTSTRAP_TIMEOUT, protecting) => protected,
+            result = tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.root_key.protect()) => result,
         };
-        match protected {
+        match result {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::error!(%error, "failed to re-encrypt the root CA key"),
             Err(_) => tracing::error!("re-encrypting the root CA key timed out"),
@@ -166,13 +165,13 @@ impl Terms {
 }
 
 /// Transfers leadership if this member leads and there is another voter.
-async fn transfer_leadership(member: &Handle) {
-    let leads = member.leadership().borrow().term().is_some();
-    if leads
-        && !member.is_sole_voter()
-        && let Err(error) = member.transfer_leadership().await
-    {
-        tracing::warn!(%error, "leadership transfer failed");
+pub(super) async fn transfer_leadership(member: &Handle) {
+    if member.leadership().borrow().term().is_none() || member.is_sole_voter() {
+        return;
+    }
+    match member.transfer_leadership().await {
+        Ok(()) => tracing::info!("leadership transferred"),
+        Err(error) => tracing::warn!(%error, "leadership transfer failed"),
     }
 }
 
@@ -191,20 +190,20 @@ async fn await_leadership(
 /// Runs a term while this member leads in `raft_term`. Errors caused by losing leadership count as
 /// cancellation, so they do not delay the next term.
 async fn while_leading(
-    running: impl Future<Output = TermEnd>,
+    term_future: impl Future<Output = TermEnd>,
     leadership: &mut watch::Receiver<Leadership>,
     raft_term: u64,
     cancel: &CancellationToken,
 ) -> TermEnd {
-    tokio::pin!(running);
+    tokio::pin!(term_future);
     tokio::select! {
         biased;
         () = await_leadership_loss(leadership, raft_term) => {
             cancel.cancel();
-            running.await;
+            term_future.await;
             TermEnd::Cancelled
         }
-        end = &mut running => end,
+        outcome = &mut term_future => outcome,
     }
 }
 
@@ -228,16 +227,16 @@ mod tests {
                 reason: "node lost leader status".to_owned(),
             }
         };
-        let (leads, mut leadership) = watch::channel(Leadership::Leader { term: 5 });
+        let (sender, mut leadership) = watch::channel(Leadership::Leader { term: 5 });
         let cancel = CancellationToken::new();
-        let end = while_leading(failed(), &mut leadership, 5, &cancel).await;
-        assert!(matches!(end, TermEnd::Failed { .. }));
+        let outcome = while_leading(failed(), &mut leadership, 5, &cancel).await;
+        assert!(matches!(outcome, TermEnd::Failed { .. }));
         assert!(!cancel.is_cancelled());
-        leads.send_replace(Leadership::Follower { leader: None });
+        sender.send_replace(Leadership::Follower { leader: None });
         // Both branches are ready, so an unbiased select would fail at random.
         for _ in 0..100 {
-            let end = while_leading(failed(), &mut leadership, 5, &cancel).await;
-            assert!(matches!(end, TermEnd::Cancelled));
+            let outcome = while_leading(failed(), &mut leadership, 5, &cancel).await;
+            assert!(matches!(outcome, TermEnd::Cancelled));
         }
         assert!(cancel.is_cancelled());
     }

@@ -58,7 +58,7 @@ use crate::storage::snapshot::Incoming;
 use crate::storage::{Interest, ProposeError, Store, Table};
 
 /// The services of one manager.
-pub struct Parts {
+pub struct Services {
     admin: AdminService,
     allocator: Allocator,
     ca: CaService,
@@ -89,7 +89,7 @@ pub struct LocalServices<'a> {
     pub lookup: &'a LeaderLookup,
 }
 
-impl Parts {
+impl Services {
     pub fn new(
         config: &ManagerConfig,
         member: &Handle,
@@ -98,7 +98,7 @@ impl Parts {
         started: Instant,
         managers: watch::Receiver<Vec<WeightedPeer>>,
         incoming: Arc<Incoming>,
-    ) -> Parts {
+    ) -> Services {
         let credentials = config.security.current();
         let members = Arc::new(RaftMembers(member.clone()));
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
@@ -126,7 +126,7 @@ impl Parts {
             allow_engine_managers: config.allow_engine_managers,
         });
         let dispatcher = Dispatcher::new(Settings::default(), managers);
-        Parts {
+        Services {
             collector: Collector::running(Sources {
                 admin: admin.parts(),
                 security: config.security.clone(),
@@ -164,7 +164,7 @@ impl Parts {
             )
             .with_directory(local.diagnostics.directory.clone())
             .allow_engine_managers(config.allow_engine_managers)
-            .only_for(known_nodes(store)),
+            .only_for(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
             roles: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
@@ -272,7 +272,7 @@ pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store)
     Rendezvous {
         store: store.clone(),
         cluster_id: config.security.current().cluster_id().to_owned(),
-        managers: managers(config, member),
+        managers: watch_managers(config, member),
         listen: config.remote.local_addr().unwrap_or(config.advertise).ip(),
         advertise: config.advertise.ip(),
     }
@@ -362,7 +362,7 @@ const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns a predicate for nodes on the deny list. It runs for every request, so it keeps the
 /// cluster object, which a long list makes too large for the store's cache.
-pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
+pub(super) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     let load =
         |store: &Store| store.view_and_watch(&[Interest::Table(Table::Cluster)], default_cluster);
@@ -383,7 +383,7 @@ pub(super) fn removed_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Syn
 }
 
 /// Returns a predicate for nodes that exist. A read error counts as existing.
-pub(super) fn known_nodes(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
+pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
         let node = store.view(|tx| tx.get::<Node>(node_id));
@@ -406,12 +406,12 @@ pub(super) fn node_names(store: &Store) -> impl Fn(&str) -> String + Send + Sync
 
 /// Watches the manager list for agents: all members, with this one at its current address. The list
 /// is empty until the first entry is applied.
-pub(super) fn managers(
+pub(super) fn watch_managers(
     config: &ManagerConfig,
     member: &Handle,
 ) -> watch::Receiver<Vec<WeightedPeer>> {
     let (own_id, own_addr) = (member.raft_id(), config.advertise.to_string());
-    let list_of = move |members: &Members| -> Vec<WeightedPeer> {
+    let to_peers = move |members: &Members| -> Vec<WeightedPeer> {
         let peers = members.members().map(|member| WeightedPeer {
             peer: Some(Peer {
                 node_id: member.node_id.clone(),
@@ -425,13 +425,13 @@ pub(super) fn managers(
         });
         peers.collect()
     };
-    let mut seen = member.configuration();
-    let list = watch::Sender::new(list_of(&seen));
+    let mut last_members = member.configuration();
+    let list = watch::Sender::new(to_peers(&last_members));
     let receiver = list.subscribe();
     let member = member.clone();
     tokio::spawn(async move {
         loop {
-            let interval = if seen.is_empty() {
+            let interval = if last_members.is_empty() {
                 FIRST_MANAGER_INTERVAL
             } else {
                 MANAGERS_INTERVAL
@@ -442,9 +442,9 @@ pub(super) fn managers(
                 () = tokio::time::sleep(interval) => {}
             }
             let members = member.configuration();
-            if !Arc::ptr_eq(&seen, &members) {
-                list.send_replace(list_of(&members));
-                seen = members;
+            if !Arc::ptr_eq(&last_members, &members) {
+                list.send_replace(to_peers(&members));
+                last_members = members;
             }
         }
     });

@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::config::ManagerConfig;
+use super::recovery::probe::collect_within;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::raft_membership_client::RaftMembershipClient;
 use crate::api::types::raft_server::{Raft, RaftServer};
@@ -57,7 +58,7 @@ pub struct Admission {
     /// The address of the manager that took the request.
     pub via: String,
     /// The group may be unable to elect a leader until this member runs.
-    pub awaited: bool,
+    pub is_needed_for_quorum: bool,
 }
 
 /// A failed attempt to join the raft group.
@@ -116,7 +117,7 @@ pub enum JoinGroupError {
 
 impl JoinGroupError {
     /// Returns whether a retry would fail in the same way.
-    pub fn is_final(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             JoinGroupError::Refused { status, .. } => {
                 status.metadata().contains_key(METADATA_NO_RETRY)
@@ -177,7 +178,7 @@ pub struct Joiner<'a> {
 pub async fn join(
     joiner: Joiner<'_>,
     managers: &[String],
-    accepts: EpochFilter<'_>,
+    accepts_epoch: EpochFilter<'_>,
     rounds: usize,
 ) -> Result<Admission, JoinGroupError> {
     let Joiner {
@@ -187,21 +188,21 @@ pub async fn join(
         capabilities,
         raft_ids,
         allow_engine_managers,
-        stop: stopping,
+        stop,
     } = joiner;
     if managers.is_empty() {
         return Err(JoinGroupError::NoManager);
     }
     JoinStage::RaftJoin.begin();
 
-    let stop = CancellationToken::new();
+    let stop_stub = CancellationToken::new();
     let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
         security.clone(),
         Arc::new(Authorizer::new(security.clone(), |_| false)),
         None,
-        stub_routes(capabilities, stop.clone()),
-        stop.clone(),
+        stub_routes(capabilities, stop_stub.clone()),
+        stop_stub.clone(),
     ));
     let client = JoinClient {
         security,
@@ -209,11 +210,11 @@ pub async fn join(
         raft_ids,
         hello: None,
         allow_engine_managers,
-        accepts,
+        accepts_epoch,
     };
     let request = try_each(managers, rounds, |address| client.request(address));
-    let result = stopping.run_until_cancelled(request).await;
-    server::shutdown(stub, &stop, STUB_SHUTDOWN_TIMEOUT).await;
+    let result = stop.run_until_cancelled(request).await;
+    server::shutdown(stub, &stop_stub, STUB_SHUTDOWN_TIMEOUT).await;
     result.unwrap_or(Err(JoinGroupError::Stopped))
 }
 
@@ -236,11 +237,11 @@ pub async fn update_address(
         },
         hello: Some(directory.hello()),
         allow_engine_managers: true,
-        accepts: &|epoch| epoch == directory.epoch().id,
+        accepts_epoch: &|epoch| epoch == directory.epoch().id,
     };
     let mut leadership = member.leadership();
     loop {
-        let leads = leadership.borrow_and_update().term().is_some();
+        let is_leader = leadership.borrow_and_update().term().is_some();
         let members = member.configuration();
         // A joiner is not listed until it has applied the entry that adds it.
         let own = members.member(member.raft_id());
@@ -258,10 +259,10 @@ pub async fn update_address(
             .collect();
         let attempt = async {
             if let Some(own) = own
-                && (leads || !others.is_empty())
+                && (is_leader || !others.is_empty())
             {
                 tracing::info!(from = own.addr, to = addr, "updating advertised address");
-                let result = if leads {
+                let result = if is_leader {
                     let moved = RaftMember {
                         addr: addr.clone(),
                         ..own.clone()
@@ -276,7 +277,7 @@ pub async fn update_address(
                         .map(drop)
                 };
                 match result {
-                    Err(error) if error.is_final() => return Err(error),
+                    Err(error) if error.is_permanent() => return Err(error),
                     Err(error) => tracing::warn!(%error, "address update failed"),
                     Ok(()) => {}
                 }
@@ -300,7 +301,7 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
     rounds: usize,
     request: impl Fn(&'a str) -> F,
 ) -> Result<T, JoinGroupError> {
-    let mut last = JoinGroupError::NoManager;
+    let mut last_error = JoinGroupError::NoManager;
     for round in 0..rounds {
         if round > 0 {
             tokio::time::sleep(RETRY_DELAY).await;
@@ -308,20 +309,22 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
         for address in managers {
             match request(address).await {
                 Ok(response) => return Ok(response),
-                Err(error) if error.is_final() => return Err(error),
+                Err(error) if error.is_permanent() => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, round, "join attempt failed");
                     // A response explains more than a failure to connect.
-                    if matches!(last, JoinGroupError::NoManager | JoinGroupError::Connect(_))
-                        || !matches!(error, JoinGroupError::Connect(_))
+                    if matches!(
+                        last_error,
+                        JoinGroupError::NoManager | JoinGroupError::Connect(_)
+                    ) || !matches!(error, JoinGroupError::Connect(_))
                     {
-                        last = error;
+                        last_error = error;
                     }
                 }
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// The parameters of a `Join` request.
@@ -332,7 +335,7 @@ struct JoinClient<'a> {
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
     allow_engine_managers: bool,
-    accepts: EpochFilter<'a>,
+    accepts_epoch: EpochFilter<'a>,
 }
 
 impl JoinClient<'_> {
@@ -340,7 +343,7 @@ impl JoinClient<'_> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
             let address = address.to_owned();
-            // That error suggests forcing "this manager", which would be read as the joiner.
+            // The peer's text advises forcing "this manager", which would be read as the joiner.
             if status.message().starts_with(NO_LEADER) {
                 return JoinGroupError::NoQuorum(address);
             }
@@ -385,14 +388,14 @@ impl JoinClient<'_> {
                     members,
                     epoch: Epoch::default(),
                     via: address.to_owned(),
-                    awaited: true,
+                    is_needed_for_quorum: true,
                 });
             }
         }
         let epoch = peer.map(|peer| peer.epoch.unwrap_or_default());
         let mut hello = self.hello.cloned();
         if let Some(epoch) = &epoch {
-            if !(self.accepts)(epoch.id) {
+            if !(self.accepts_epoch)(epoch.id) {
                 return Err(JoinGroupError::OtherEpoch(address.to_owned()));
             }
             // The request may be forwarded, so the leader checks the epoch again.
@@ -426,7 +429,7 @@ impl JoinClient<'_> {
             members: response.members,
             epoch,
             via: address.to_owned(),
-            awaited: false,
+            is_needed_for_quorum: false,
         })
     }
 }
@@ -474,18 +477,13 @@ async fn list_members(channel: Channel) -> Result<Vec<RaftMember>, Status> {
 
 /// Returns the epoch that one of `members` reports. Docker Engines have none.
 async fn epoch_of_any(security: &SecurityConfig, members: &[RaftMember]) -> Option<Epoch> {
-    let probes = members.iter().map(|member| {
-        tokio::time::timeout(EPOCH_PROBE_TIMEOUT, async move {
-            let channel = connect_manager(security, &member.addr).await.ok()?;
-            handshake::fetch_capabilities(channel).await.ok()??.epoch
-        })
+    let probes = members.iter().map(|member| async move {
+        let channel = connect_manager(security, &member.addr).await.ok()?;
+        handshake::fetch_capabilities(channel).await.ok()??.epoch
     });
-    futures::future::join_all(probes)
+    collect_within(EPOCH_PROBE_TIMEOUT, probes.collect())
         .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next()
+        .pop()
 }
 
 fn stub_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {
@@ -533,7 +531,7 @@ pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<Unlock
     }
     let kek = config.security.key_file().kek();
     match kek.key().and_then(UnlockKey::from_bytes) {
-        Some(given) => Ok(Some(given)),
+        Some(key) => Ok(Some(key)),
         None => UnlockKey::generate()
             .map(Some)
             .map_err(|error| error.to_string()),

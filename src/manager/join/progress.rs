@@ -27,25 +27,25 @@ pub struct JoinProgress {
 
 impl JoinProgress {
     /// Logs the remaining stages until the manager is registered.
-    pub async fn follow(self) {
-        self.wait(JoinStage::Snapshot, JoinProgress::has_state)
+    pub async fn log_until_registered(self) {
+        self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
         JoinStage::Promotion.begin();
-        self.wait(JoinStage::Promotion, JoinProgress::is_registered)
+        self.log_stage(JoinStage::Promotion, JoinProgress::is_registered)
             .await;
         tracing::info!("join completed");
     }
 
-    async fn wait(&self, stage: JoinStage, is_done: impl Fn(&JoinProgress) -> bool) {
+    async fn log_stage(&self, stage: JoinStage, is_done: impl Fn(&JoinProgress) -> bool) {
         let progress = || (self.incoming.progress(), self.store.applied());
-        let mut last = (progress(), Instant::now());
+        let (mut last_progress, mut last_logged) = (progress(), Instant::now());
         while !is_done(self) {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if last.1.elapsed() < LOG_INTERVAL {
+            if last_logged.elapsed() < LOG_INTERVAL {
                 continue;
             }
-            let now = progress();
-            if now == last.0 {
+            let current = progress();
+            if current == last_progress {
                 tracing::error!(
                     "joining hangs at stage {stage}: no data from the leader for {} s; \
                      check connectivity in both directions between the managers and {}",
@@ -55,12 +55,12 @@ impl JoinProgress {
             } else {
                 tracing::info!("joining, stage {stage}: in progress")
             }
-            last = (now, Instant::now());
+            (last_progress, last_logged) = (current, Instant::now());
         }
     }
 
     /// Returns whether the applied configuration includes this node.
-    fn has_state(&self) -> bool {
+    fn is_member(&self) -> bool {
         let members = self.store.membership().members;
         members.iter().any(|member| member.node_id == self.node_id)
     }

@@ -80,9 +80,9 @@ pub fn preview(
 
 /// Reads the data keys from the node key file without modifying it.
 fn data_keys(dir: &StateDir, keys: &[UnlockKey]) -> Result<DekRing, ManagerError> {
-    let (text, kek) = read_node_key(dir, keys)?;
+    let (key_file, kek) = read_node_key(dir, keys)?;
     let key_error = |reason: String| ManagerError::Key(reason);
-    let deks = text
+    let deks = key_file
         .deks(&kek)
         .map_err(|error| key_error(error.to_string()))?;
     deks.ring().map_err(|error| key_error(error.to_string()))
@@ -97,9 +97,9 @@ pub(super) fn read_node_key(
     let key_error = |reason: String| ManagerError::Key(format!("{}: {reason}", path.display()));
     let content = std::fs::read(&path).map(Zeroizing::new);
     let content = content.map_err(|error| key_error(error.to_string()))?;
-    let text = ParsedKeyFile::parse(&content);
-    let text = text.ok_or_else(|| key_error("invalid node key".to_owned()))?;
-    let kek = text.find_kek(keys);
+    let key_file = ParsedKeyFile::parse(&content);
+    let key_file = key_file.ok_or_else(|| key_error("invalid node key".to_owned()))?;
+    let kek = key_file.find_kek(keys);
     let kek = kek.map_err(|error| key_error(format!("{error}; give it with --unlock-key-file")))?;
-    Ok((text, kek))
+    Ok((key_file, kek))
 }

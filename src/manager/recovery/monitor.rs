@@ -56,11 +56,11 @@ pub struct Monitor {
 impl Monitor {
     /// Keeps the split-brain alarm current until the manager has to stop.
     pub async fn run(self) -> Finding {
-        let (mut round, mut leaderless) = (0, 0);
+        let (mut round, mut leaderless_rounds) = (0, 0);
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
-        let mut reported = Vec::new();
+        let mut reported_addrs = Vec::new();
         loop {
-            let targets = self.targets(round, std::mem::take(&mut reported));
+            let targets = self.targets(round, std::mem::take(&mut reported_addrs));
             let peers = probe_all(
                 &self.security,
                 self.directory.hello(),
@@ -74,15 +74,15 @@ impl Monitor {
                     return Finding::MemberRemoved;
                 }
                 self.directory.announce(peer.raft_id, &peer.addr);
-                reported.extend_from_slice(&peer.peer_addrs);
+                reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
             let status = self.member.status();
-            leaderless = if has_leader(&status) {
+            leaderless_rounds = if has_leader(&status) {
                 0
             } else {
-                leaderless + 1
+                leaderless_rounds + 1
             };
-            if leaderless >= LEADERLESS_ROUNDS
+            if leaderless_rounds >= LEADERLESS_ROUNDS
                 && let Some(finding) = self.evaluate(&status, &peers)
             {
                 return finding;
@@ -93,7 +93,8 @@ impl Monitor {
         }
     }
 
-    fn targets(&self, round: u64, reported: Vec<String>) -> BTreeSet<String> {
+    /// Returns the addresses to probe in this round.
+    fn targets(&self, round: u64, reported_addrs: Vec<String>) -> BTreeSet<String> {
         let status = self.member.status();
         let has_leader = has_leader(&status);
         let mut targets = self.directory.take_foreign();
@@ -108,7 +109,7 @@ impl Monitor {
             targets.extend(former.iter().map(|member| member.addr.clone()));
         }
         if !has_leader {
-            targets.extend(self.managers.iter().cloned().chain(reported));
+            targets.extend(self.managers.iter().cloned().chain(reported_addrs));
         }
         for member in &status.members {
             if member.reachable && has_leader {
@@ -148,7 +149,7 @@ impl Monitor {
     }
 
     fn update_alarm(&self, peers: &[PeerReport], round: u64) {
-        let foreign: Vec<_> = peers
+        let other_epoch_peers: Vec<_> = peers
             .iter()
             .filter(|peer| peer.epoch.id != self.directory.epoch().id)
             .map(|peer| SplitBrainPeer {
@@ -156,9 +157,9 @@ impl Monitor {
                 epoch: peer.epoch.id,
             })
             .collect();
-        let before = self.directory.split_brain();
-        for peer in &foreign {
-            if !before.contains(peer) || round.is_multiple_of(ALARM_LOG_ROUNDS) {
+        let previous = self.directory.split_brain();
+        for peer in &other_epoch_peers {
+            if !previous.contains(peer) || round.is_multiple_of(ALARM_LOG_ROUNDS) {
                 tracing::error!(
                     addr = peer.addr,
                     epoch = format!("{:x}", peer.epoch),
@@ -168,10 +169,10 @@ impl Monitor {
                 );
             }
         }
-        if foreign.is_empty() && !before.is_empty() {
+        if other_epoch_peers.is_empty() && !previous.is_empty() {
             tracing::info!("split-brain alarm cleared");
         }
-        self.directory.set_split_brain(foreign);
+        self.directory.set_split_brain(other_epoch_peers);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Probing other managers for their epoch, their leader and this manager's standing.
+//! Probing other managers for their epoch, their leader and whether they have removed this one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,15 +25,8 @@ pub async fn probe_all(
     addrs: &BTreeSet<String>,
     timeout: Duration,
 ) -> Vec<PeerReport> {
-    let probes = addrs
-        .iter()
-        .map(|addr| tokio::time::timeout(timeout, probe(security, hello, addr)));
-    join_all(probes)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect()
+    let probes = addrs.iter().map(|addr| probe(security, hello, addr));
+    collect_within(timeout, probes.collect()).await
 }
 
 /// Returns those of `addrs` at which a Docker Engine manager responds within `timeout`.
@@ -42,19 +35,26 @@ pub async fn find_engines(
     addrs: &BTreeSet<String>,
     timeout: Duration,
 ) -> Vec<String> {
-    let probes = addrs.iter().map(|addr| {
-        tokio::time::timeout(timeout, async move {
-            let channel = connect_manager(security, addr).await.ok()?;
-            let capabilities = handshake::fetch_capabilities(channel).await.ok()?;
-            capabilities.is_none().then(|| addr.clone())
-        })
+    let probes = addrs.iter().map(|addr| async move {
+        let channel = connect_manager(security, addr).await.ok()?;
+        let capabilities = handshake::fetch_capabilities(channel).await.ok()?;
+        capabilities.is_none().then(|| addr.clone())
     });
-    join_all(probes)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect()
+    collect_within(timeout, probes.collect()).await
+}
+
+/// Runs `probes` concurrently, and returns the values that they find within `timeout`.
+pub async fn collect_within<T>(
+    timeout: Duration,
+    probes: Vec<impl Future<Output = Option<T>>>,
+) -> Vec<T> {
+    let results = join_all(
+        probes
+            .into_iter()
+            .map(|probe| tokio::time::timeout(timeout, probe)),
+    )
+    .await;
+    results.into_iter().flatten().flatten().collect()
 }
 
 async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<PeerReport> {

@@ -9,7 +9,7 @@ use swarm_manager::api::admin::{
     DemoteEnginesRequest, FindUnknownFieldsRequest, PromoteEnginesRequest,
     RequestLeadershipRequest, StatusRequest,
 };
-use swarm_manager::api::naming::node_name;
+use swarm_manager::api::naming::{is_desired_manager, node_name};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::{
@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::checks::Inventory;
-use super::steps::{Direction, State, Step, is_desired_manager};
+use super::steps::{Direction, State, Step};
 use crate::RESPONSE_BYTES_MAX;
 
 /// Any list response of the Control API, with its objects still encoded.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use anyhow::{bail, ensure};
 use swarm_manager::api::admin::StatusResponse;
-use swarm_manager::api::naming::{is_docker_engine, node_name};
+use swarm_manager::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::{Node, NodeRole, node_status};
@@ -258,10 +258,6 @@ pub fn is_swarmd(node: &Node) -> bool {
 /// Returns whether a node is a manager, is being promoted or is still being demoted.
 pub fn is_manager(node: &Node) -> bool {
     node.role() == NodeRole::Manager || is_desired_manager(node) || node.manager_status.is_some()
-}
-
-pub fn is_desired_manager(node: &Node) -> bool {
-    node.spec().desired_role() == NodeRole::Manager
 }
 
 pub fn is_unreachable(node: &Node) -> bool {

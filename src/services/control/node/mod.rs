@@ -17,7 +17,7 @@ use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
-use crate::api::naming::{is_docker_engine, node_name};
+use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::types::*;
 use crate::api::{pair, time, validate};
 use crate::identity::keys::ca_key;
@@ -202,11 +202,6 @@ fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
     known_enum::<node_spec::Membership>("membership", spec.membership)?;
     known_enum::<node_spec::Availability>("availability", spec.availability)?;
     known_enum::<NodeRole>("desired role", spec.desired_role)
-}
-
-fn is_desired_manager(node: &Node) -> bool {
-    let desired = node.spec().desired_role;
-    desired == NodeRole::Manager as i32
 }
 
 fn no_raft_access() -> ControlError {
