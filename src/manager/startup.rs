@@ -481,7 +481,7 @@ fn joiner(config: &ManagerConfig, raft_ids: RaftIdPolicy, last_index: u64) -> Jo
         security: &config.security,
         remote: &config.remote,
         advertise: config.advertise,
-        capabilities: handshake::own(
+        capabilities: handshake::local_capabilities(
             credentials.node_id(),
             raft_ids.requested,
             last_index,

@@ -164,7 +164,7 @@ impl Services {
             )
             .with_directory(local.diagnostics.directory.clone())
             .allow_engine_managers(config.allow_engine_managers)
-            .only_for(node_exists(store)),
+            .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
             roles: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
@@ -214,7 +214,12 @@ impl Services {
         let (node_id, member) = (self.node_id.clone(), self.member.clone());
         let capabilities = move || {
             let status = member.status();
-            let own = handshake::own(&node_id, member.raft_id(), status.last, member.tick());
+            let own = handshake::local_capabilities(
+                &node_id,
+                member.raft_id(),
+                status.last,
+                member.tick(),
+            );
             Capabilities {
                 leader: status
                     .leader

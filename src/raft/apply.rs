@@ -9,7 +9,7 @@ use super::convert;
 use super::error::Fatal;
 use super::membership::Members;
 use super::node::inbox::{ApplyProgress, Inbox};
-use super::storage::{DiskError, entry_cost};
+use super::storage::{DiskError, entry_memory_bytes};
 use crate::api::types::Cluster;
 use crate::storage::log::{LogError, RaftLog};
 use crate::storage::snapshot::{Incoming, SnapshotError};
@@ -41,7 +41,7 @@ const REPLAY_BYTES: u64 = 1024 * 1024;
 const DEFAULT_CLUSTER: &str = "default";
 
 /// The replicated state machine.
-pub trait Machine: Send + 'static {
+pub trait StateMachine: Send + 'static {
     /// Applies the next entries atomically. On error, none of them is applied.
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError>;
     /// Starts accepting transactions. Every entry from before `term` is applied.
@@ -52,22 +52,22 @@ pub trait Machine: Send + 'static {
     fn sync(&mut self) -> Result<(), DiskError>;
     /// Returns the log retention according to the applied state.
     fn retention(&mut self) -> Retention;
-    /// Returns whether [`Machine::install`] is supported.
+    /// Returns whether [`StateMachine::install`] is supported.
     fn accepts_snapshots(&self) -> bool;
     /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
-    /// soon as `proceed` returns false.
+    /// soon as `should_continue` returns false.
     fn install(
         &mut self,
         index: u64,
         term: u64,
-        proceed: &dyn Fn() -> bool,
-    ) -> Result<Installed, DiskError>;
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<InstallOutcome, DiskError>;
     /// Completes an installation after the log was reset to the snapshot.
     fn finish_install(&mut self) -> Result<(), DiskError>;
 }
 
 /// The result of installing a snapshot.
-pub enum Installed {
+pub enum InstallOutcome {
     Done(Membership),
     /// The snapshot is corrupt or was replaced by a newer one. The old state is intact.
     Unusable,
@@ -93,11 +93,14 @@ impl ApplyEntry {
     }
 }
 
-fn cost(entries: &[ApplyEntry]) -> u64 {
-    entries.iter().map(|next| entry_cost(&next.entry)).sum()
+fn memory_bytes(entries: &[ApplyEntry]) -> u64 {
+    entries
+        .iter()
+        .map(|next| entry_memory_bytes(&next.entry))
+        .sum()
 }
 
-/// A unit of work for the applier; see the corresponding method of [`Machine`].
+/// A unit of work for the applier; see the corresponding method of [`StateMachine`].
 pub enum Task {
     Entries(Vec<ApplyEntry>),
     BeginTerm(u64),
@@ -105,7 +108,7 @@ pub enum Task {
     Install {
         index: u64,
         term: u64,
-        reply: Sender<Installed>,
+        reply: Sender<InstallOutcome>,
     },
     FinishInstall,
     Sync,
@@ -113,10 +116,10 @@ pub enum Task {
     Stop,
 }
 
-/// A plain mutex and condition variable. Channels that spin before they sleep take the CPU from the
-/// next stage of the same write, which is measurable on small machines.
+/// The queued tasks, behind a plain mutex and condition variable. A channel that spins before it
+/// sleeps would take the CPU from the next stage of the same write, measurably so on small machines.
 #[derive(Default)]
-struct Channel {
+struct TaskChannel {
     state: Mutex<ChannelState>,
     changed: Condvar,
 }
@@ -127,7 +130,7 @@ struct ChannelState {
     closed: bool,
 }
 
-impl Channel {
+impl TaskChannel {
     fn close(&self) {
         self.state.lock().closed = true;
         self.changed.notify_one();
@@ -138,12 +141,12 @@ impl Channel {
         let tasks = &mut self.state.lock().tasks;
         let mut task = tasks.pop_front()?;
         if let Task::Entries(batch) = &mut task {
-            let mut bytes = cost(batch);
+            let mut bytes = memory_bytes(batch);
             while batch.len() < BATCH_ENTRIES_MAX
                 && bytes < BATCH_BYTES_MAX
                 && let Some(Task::Entries(more)) = tasks.front_mut()
             {
-                bytes += cost(more);
+                bytes += memory_bytes(more);
                 batch.append(more);
                 tasks.pop_front();
             }
@@ -157,7 +160,7 @@ impl Channel {
 
 /// The raft loop's end of the queue. It never blocks.
 pub struct ApplyQueue {
-    channel: Arc<Channel>,
+    channel: Arc<TaskChannel>,
     accepts_snapshots: bool,
     dispatched: u64,
     dispatched_bytes: u64,
@@ -167,12 +170,12 @@ pub struct ApplyQueue {
 
 impl ApplyQueue {
     /// Creates a queue and its applier, which reports its progress to `inbox`.
-    pub fn new<M: Machine>(
+    pub fn new<M: StateMachine>(
         machine: M,
         inbox: Arc<Inbox>,
         applied: u64,
     ) -> (ApplyQueue, Applier<M>) {
-        let channel = Arc::<Channel>::default();
+        let channel = Arc::<TaskChannel>::default();
         let queue = ApplyQueue {
             channel: channel.clone(),
             accepts_snapshots: machine.accepts_snapshots(),
@@ -226,12 +229,12 @@ impl ApplyQueue {
             return Ok(());
         };
         self.dispatched = last.entry.index;
-        self.dispatched_bytes += cost(&entries);
+        self.dispatched_bytes += memory_bytes(&entries);
         self.send(Task::Entries(entries))
     }
 
     /// Queues the installation of a snapshot and returns the receiver of its result.
-    pub fn install(&self, index: u64, term: u64) -> Result<Receiver<Installed>, Fatal> {
+    pub fn install(&self, index: u64, term: u64) -> Result<Receiver<InstallOutcome>, Fatal> {
         let (reply, result) = crossbeam_channel::bounded(1);
         self.send(Task::Install { index, term, reply })?;
         Ok(result)
@@ -277,7 +280,7 @@ pub enum ApplyStep {
 /// The consumer of the apply queue.
 pub struct Applier<M> {
     machine: M,
-    channel: Arc<Channel>,
+    channel: Arc<TaskChannel>,
     inbox: Arc<Inbox>,
     applied: u64,
     /// The task that found the disk full.
@@ -286,7 +289,7 @@ pub struct Applier<M> {
     abandoned: bool,
 }
 
-impl<M: Machine> Applier<M> {
+impl<M: StateMachine> Applier<M> {
     /// Blocks until a task is queued.
     pub fn wait(&self) -> Result<(), Fatal> {
         let mut state = self.channel.state.lock();
@@ -351,13 +354,13 @@ impl<M: Machine> Applier<M> {
                 self.machine
                     .apply(entries.iter().map(ApplyEntry::to_committed).collect())?;
                 self.applied += entries.len() as u64;
-                self.report_applied(cost(entries));
+                self.report_applied(memory_bytes(entries));
             }
             Task::Install { index, term, reply } => {
                 let installed = self
                     .machine
                     .install(*index, *term, &|| !self.inbox.is_stopping())?;
-                if matches!(installed, Installed::Done(_)) {
+                if matches!(installed, InstallOutcome::Done(_)) {
                     self.applied = *index;
                 }
                 let _ = reply.send(installed);
@@ -388,7 +391,7 @@ impl<M: Machine> Applier<M> {
             .end_term(ProposeError::DiskFull(reason.clone()));
         self.inbox.report(|progress| {
             progress.disk_full_error = Some(reason);
-            progress.full_count += 1;
+            progress.disk_full_count += 1;
         });
     }
 }
@@ -422,7 +425,7 @@ impl StoreMachine {
     }
 }
 
-impl Machine for StoreMachine {
+impl StateMachine for StoreMachine {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
         self.store.apply(entries).map_err(disk_error)
     }
@@ -455,20 +458,20 @@ impl Machine for StoreMachine {
         &mut self,
         index: u64,
         term: u64,
-        proceed: &dyn Fn() -> bool,
-    ) -> Result<Installed, DiskError> {
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<InstallOutcome, DiskError> {
         let Some(incoming) = &self.incoming else {
-            return Ok(Installed::Unusable);
+            return Ok(InstallOutcome::Unusable);
         };
         if self.accepted != Some((index, term))
             && !incoming.accept(index, term).map_err(install_error)?
         {
-            return Ok(Installed::Unusable);
+            return Ok(InstallOutcome::Unusable);
         }
         self.accepted = Some((index, term));
-        let membership = incoming.install(proceed).map_err(install_error)?;
+        let membership = incoming.install(should_continue).map_err(install_error)?;
         self.accepted = None;
-        Ok(membership.map_or(Installed::Unusable, Installed::Done))
+        Ok(membership.map_or(InstallOutcome::Unusable, InstallOutcome::Done))
     }
 
     fn finish_install(&mut self) -> Result<(), DiskError> {

@@ -16,8 +16,8 @@ const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
 /// Committed bytes per `Ready`.
 const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 
-/// A callback that receives the cause of a fatal error; see [`Config::on_death`].
-pub type OnDeath = Arc<dyn Fn(&str) + Send + Sync>;
+/// A callback that receives the cause of a fatal error; see [`Config::on_fatal`].
+pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Settings of one member.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub struct Config {
     /// The spool for received snapshots. Without one, snapshots are dropped.
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
-    pub on_death: OnDeath,
+    pub on_fatal: OnFatal,
 }
 
 impl Config {
@@ -64,7 +64,7 @@ impl Config {
             wedged_after: wedged_after(),
             learner_timeout: learner_timeout(),
             incoming: None,
-            on_death: Arc::new(|_| std::process::abort()),
+            on_fatal: Arc::new(|_| std::process::abort()),
         }
     }
 
@@ -121,7 +121,7 @@ pub struct Retention {
     /// Applied entries between compactions. With 0, only the log's size triggers them.
     pub interval: u64,
     /// Applied entries that are kept for slow followers.
-    pub slow: u64,
+    pub slow_follower_entries: u64,
 }
 
 impl Default for Retention {
@@ -129,7 +129,7 @@ impl Default for Retention {
     fn default() -> Retention {
         Retention {
             interval: 10_000,
-            slow: 500,
+            slow_follower_entries: 500,
         }
     }
 }
@@ -139,8 +139,8 @@ impl From<&RaftConfig> for Retention {
         Retention {
             interval: config.snapshot_interval,
             // A partial cluster update stores 0.
-            slow: match config.log_entries_for_slow_followers {
-                0 => Retention::default().slow,
+            slow_follower_entries: match config.log_entries_for_slow_followers {
+                0 => Retention::default().slow_follower_entries,
                 entries => entries,
             },
         }

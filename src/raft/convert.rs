@@ -51,34 +51,34 @@ pub(crate) fn message_from_wire(
 ) -> Result<eraftpb::Message, ConvertError> {
     let kind = message.r#type.unwrap_or_default();
     let msg_type = message_type(kind)?;
-    let mut out = eraftpb::Message::default();
-    out.set_msg_type(msg_type);
-    out.to = message.to.unwrap_or_default();
-    out.from = message.from.unwrap_or_default();
-    out.term = message.term.unwrap_or_default();
-    out.log_term = message.log_term.unwrap_or_default();
-    out.index = message.index.unwrap_or_default();
-    out.commit = message.commit.unwrap_or_default();
-    out.reject = message.reject.unwrap_or_default();
+    let mut converted = eraftpb::Message::default();
+    converted.set_msg_type(msg_type);
+    converted.to = message.to.unwrap_or_default();
+    converted.from = message.from.unwrap_or_default();
+    converted.term = message.term.unwrap_or_default();
+    converted.log_term = message.log_term.unwrap_or_default();
+    converted.index = message.index.unwrap_or_default();
+    converted.commit = message.commit.unwrap_or_default();
+    converted.reject = message.reject.unwrap_or_default();
     if carries_commit_term(msg_type) {
-        out.commit_term = message.reject_hint();
+        converted.commit_term = message.reject_hint();
     } else {
-        out.reject_hint = message.reject_hint();
+        converted.reject_hint = message.reject_hint();
     }
-    out.context = message.context.unwrap_or_default().into();
+    converted.context = message.context.unwrap_or_default().into();
     if msg_type == eraftpb::MessageType::MsgAppend {
-        check_consecutive(out.index, &message.entries)?;
+        check_consecutive(converted.index, &message.entries)?;
     }
     let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_from_wire).collect();
-    out.set_entries(entries?.into());
+    converted.set_entries(entries?.into());
     match message.snapshot.filter(|snapshot| !is_empty(snapshot)) {
-        Some(snapshot) => out.set_snapshot(snapshot_from_wire(snapshot)?),
+        Some(snapshot) => converted.set_snapshot(snapshot_from_wire(snapshot)?),
         None if msg_type == eraftpb::MessageType::MsgSnapshot => {
             return Err(ConvertError::NoSnapshot);
         }
         None => {}
     }
-    Ok(out)
+    Ok(converted)
 }
 
 /// Returns whether the otherwise unused `reject_hint` carries the term of the commit index.
@@ -115,11 +115,11 @@ fn check_consecutive(before: u64, entries: &[raftpb::Entry]) -> Result<(), Conve
 pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertError> {
     let index = entry.index.unwrap_or_default();
     let kind = entry.r#type.unwrap_or_default();
-    let mut out = eraftpb::Entry::default();
+    let mut converted = eraftpb::Entry::default();
     match raftpb::EntryType::try_from(kind) {
         Ok(raftpb::EntryType::EntryNormal) => {}
         Ok(raftpb::EntryType::EntryConfChange) => {
-            out.set_entry_type(eraftpb::EntryType::EntryConfChange);
+            converted.set_entry_type(eraftpb::EntryType::EntryConfChange);
             decode_conf_change(index, entry.data.as_deref().unwrap_or_default())?;
         }
         // SwarmKit ignores version 2 changes, so applying one would diverge from it.
@@ -127,10 +127,10 @@ pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertEr
             return Err(ConvertError::EntryType { index, kind });
         }
     }
-    out.term = entry.term.unwrap_or_default();
-    out.index = index;
-    out.data = entry.data.unwrap_or_default().into();
-    Ok(out)
+    converted.term = entry.term.unwrap_or_default();
+    converted.index = index;
+    converted.data = entry.data.unwrap_or_default().into();
+    Ok(converted)
 }
 
 fn is_empty(snapshot: &raftpb::Snapshot) -> bool {
@@ -142,19 +142,20 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
     let metadata = snapshot.metadata.unwrap_or_default();
     let index = metadata.index.unwrap_or_default();
     let conf_state = metadata.conf_state.unwrap_or_default();
-    let simple = conf_state.voters_outgoing.is_empty() && conf_state.learners_next.is_empty();
-    if !simple {
+    let is_simple = conf_state.voters_outgoing.is_empty() && conf_state.learners_next.is_empty();
+    if !is_simple {
         return Err(ConvertError::SnapshotConfiguration(index));
     }
-    let mut out = eraftpb::Snapshot {
+    let mut converted = eraftpb::Snapshot {
         data: snapshot.data.unwrap_or_default().into(),
         ..Default::default()
     };
-    out.mut_metadata().index = index;
-    out.mut_metadata().term = metadata.term.unwrap_or_default();
-    out.mut_metadata()
+    converted.mut_metadata().index = index;
+    converted.mut_metadata().term = metadata.term.unwrap_or_default();
+    converted
+        .mut_metadata()
         .set_conf_state(conf_state_to_raft_rs(conf_state));
-    Ok(out)
+    Ok(converted)
 }
 
 /// Converts an outgoing message. Returns `None` for proposals, which are never forwarded.
@@ -181,7 +182,7 @@ pub(crate) fn message_to_wire(mut message: eraftpb::Message) -> Option<raftpb::M
         snapshot: snapshot.map(snapshot_to_wire),
         reject: Some(message.reject),
         reject_hint: Some(message.reject_hint),
-        context: some_bytes(&message.context),
+        context: non_empty(&message.context),
         responses: Vec::new(),
     })
 }
@@ -192,14 +193,14 @@ pub fn entry_to_wire(entry: eraftpb::Entry) -> raftpb::Entry {
         term: Some(entry.term),
         index: Some(entry.index),
         r#type: Some(entry.get_entry_type().value()),
-        data: some_bytes(&entry.data),
+        data: non_empty(&entry.data),
     }
 }
 
 fn snapshot_to_wire(mut snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     let mut metadata = snapshot.take_metadata();
     raftpb::Snapshot {
-        data: some_bytes(&snapshot.data),
+        data: non_empty(&snapshot.data),
         metadata: Some(raftpb::SnapshotMetadata {
             conf_state: Some(conf_state_from_raft_rs(metadata.take_conf_state())),
             index: Some(metadata.index),
@@ -209,7 +210,7 @@ fn snapshot_to_wire(mut snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
 }
 
 /// Omits empty data, so that both implementations see a no-op entry.
-fn some_bytes(bytes: &[u8]) -> Option<Vec<u8>> {
+fn non_empty(bytes: &[u8]) -> Option<Vec<u8>> {
     (!bytes.is_empty()).then(|| bytes.to_vec())
 }
 
@@ -220,7 +221,7 @@ pub(crate) fn decode_conf_change(
 ) -> Result<(ChangeKind, raftpb::ConfChange), ConvertError> {
     let change = raftpb::ConfChange::decode(data).map_err(|_| ConvertError::ConfChange(index))?;
     let kind = change.r#type.unwrap_or_default();
-    let known = match raftpb::ConfChangeType::try_from(kind) {
+    let change_kind = match raftpb::ConfChangeType::try_from(kind) {
         Ok(raftpb::ConfChangeType::ConfChangeAddNode) => ChangeKind::Add,
         Ok(raftpb::ConfChangeType::ConfChangeRemoveNode) => ChangeKind::Remove,
         Ok(raftpb::ConfChangeType::ConfChangeUpdateNode) => ChangeKind::Update,
@@ -229,7 +230,7 @@ pub(crate) fn decode_conf_change(
             return Err(ConvertError::ConfChangeType { index, kind });
         }
     };
-    Ok((known, change))
+    Ok((change_kind, change))
 }
 
 /// Returns a configuration change in SwarmKit's encoding.
@@ -265,12 +266,12 @@ pub(crate) fn conf_change_to_raft_rs(change: &raftpb::ConfChange) -> Option<eraf
         raftpb::ConfChangeType::ConfChangeAddLearnerNode => eraftpb::ConfChangeType::AddLearnerNode,
         raftpb::ConfChangeType::ConfChangeUpdateNode => return None,
     };
-    let mut out = eraftpb::ConfChange::default();
-    out.set_change_type(kind);
-    out.id = change.id.unwrap_or_default();
-    out.node_id = change.node_id.unwrap_or_default();
-    out.context = change.context.clone().unwrap_or_default().into();
-    Some(out)
+    let mut converted = eraftpb::ConfChange::default();
+    converted.set_change_type(kind);
+    converted.id = change.id.unwrap_or_default();
+    converted.node_id = change.node_id.unwrap_or_default();
+    converted.context = change.context.clone().unwrap_or_default().into();
+    Some(converted)
 }
 
 pub(crate) fn conf_state_to_raft_rs(state: raftpb::ConfState) -> eraftpb::ConfState {

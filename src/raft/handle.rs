@@ -72,11 +72,11 @@ pub struct MemberView {
     /// The highest index that the member is known to store; 0 on followers.
     pub match_index: u64,
     /// The highest index that the member may have acknowledged to any leader; 0 on followers.
-    pub promised_index: u64,
+    pub max_acked_index: u64,
     /// The member is known to be a Docker Engine.
     pub engine: bool,
     /// The capabilities that the peer last reported.
-    pub about: Option<Arc<CapabilitiesResponse>>,
+    pub capabilities: Option<Arc<CapabilitiesResponse>>,
 }
 
 /// A member's state, at most one tick old. The indexes are not read atomically.
@@ -107,7 +107,7 @@ pub struct Status {
 }
 
 /// A member's exit status.
-pub type End = Result<(), RaftError>;
+pub type ExitStatus = Result<(), RaftError>;
 
 /// The state shared between the raft loop and its handles.
 pub(super) struct Shared {
@@ -126,7 +126,7 @@ pub(super) struct Shared {
     pub forced_removals: Mutex<BTreeSet<u64>>,
     pub stall_detector: Mutex<StallDetector>,
     /// `None` while the member runs.
-    ended: watch::Sender<Option<End>>,
+    ended: watch::Sender<Option<ExitStatus>>,
 }
 
 impl Shared {
@@ -162,16 +162,18 @@ impl Shared {
     /// Updates the leader that a follower announces.
     pub(crate) fn set_known_leader(&self, leader: Option<u64>) {
         self.leadership.send_if_modified(|current| match current {
-            Leadership::Follower { leader: known } => std::mem::replace(known, leader) != leader,
+            Leadership::Follower {
+                leader: known_leader,
+            } => std::mem::replace(known_leader, leader) != leader,
             Leadership::Leader { .. } => false,
         });
     }
 
     /// Marks the member as stopped.
-    pub fn close(&self, end: End) {
+    pub fn close(&self, exit_status: ExitStatus) {
         self.inbox.close();
         self.announce(Leadership::Follower { leader: None });
-        self.ended.send_replace(Some(end));
+        self.ended.send_replace(Some(exit_status));
     }
 
     fn leader_term(&self) -> Option<u64> {
@@ -230,7 +232,7 @@ impl Handle {
     }
 
     /// Returns whether a peer was reachable at the last tick.
-    pub(crate) fn reaches(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_reachable(&self, raft_id: u64) -> bool {
         let status = self.shared.status.lock();
         status
             .members
@@ -240,7 +242,7 @@ impl Handle {
 
     /// Queues a peer's message, or drops it if the inbox is full.
     pub fn step(&self, message: Message) {
-        if !self.shared.inbox.message(message) {
+        if !self.shared.inbox.push_message(message) {
             tracing::debug!("raft message dropped: inbox full or closed");
         }
     }
@@ -258,7 +260,7 @@ impl Handle {
             return Ok(self.shared.commit.load(Ordering::Acquire));
         }
         let (reply, response) = oneshot::channel();
-        if !self.shared.inbox.request(Request::ReadIndex { reply }) {
+        if !self.shared.inbox.push_request(Request::ReadIndex { reply }) {
             return Err(ProposeError::Busy);
         }
         response.await.unwrap_or(Err(ProposeError::Stopped))
@@ -293,7 +295,7 @@ impl Handle {
         let attempts = async {
             loop {
                 let (change, result) = Change::new(kind, member.clone());
-                self.shared.inbox.request(Request::Change(change));
+                self.shared.inbox.push_request(Request::Change(change));
                 match result.await.map_err(|_| RaftError::NoRaftMember)? {
                     Ok(()) => return Ok(()),
                     Err(ChangeError::Failed(error)) => return Err(error),
@@ -309,13 +311,13 @@ impl Handle {
     /// term. The last voter can never be removed.
     pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
         let members = self.configuration();
-        let mut forced = self.shared.forced_removals.lock();
+        let mut forced_removals = self.shared.forced_removals.lock();
         if force {
-            forced.insert(raft_id);
+            forced_removals.insert(raft_id);
         } else {
-            forced.remove(&raft_id);
+            forced_removals.remove(&raft_id);
         }
-        forced.retain(|raft_id| members.member(*raft_id).is_some());
+        forced_removals.retain(|raft_id| members.member(*raft_id).is_some());
     }
 
     /// Returns whether removing this member skips the quorum check.
@@ -329,7 +331,7 @@ impl Handle {
         let mut leadership = self.leadership();
         loop {
             let (reply, response) = oneshot::channel();
-            self.shared.inbox.request(Request::Transfer { reply });
+            self.shared.inbox.push_request(Request::Transfer { reply });
             response.await.unwrap_or(Err(RaftError::NoRaftMember))?;
             let replaced = leadership.wait_for(|state| {
                 matches!(state, Leadership::Follower { leader: Some(id) } if *id != self.raft_id())
@@ -345,7 +347,7 @@ impl Handle {
 
     /// Asks the leader, which may be a Docker Engine, to transfer leadership to this member.
     pub(crate) fn request_leadership(&self) {
-        self.shared.inbox.request(Request::TakeLeadership);
+        self.shared.inbox.push_request(Request::TakeLeadership);
     }
 
     /// Announces the end of leadership whenever the raft thread stalls. Never returns.
@@ -367,35 +369,39 @@ impl Handle {
 
     /// Stops the member gracefully: commits and applies queued proposals, syncs, and joins both
     /// threads. Idempotent.
-    pub async fn stop(&self) -> End {
+    pub async fn stop(&self) -> ExitStatus {
         self.shared.inbox.stop();
         self.ended().await
     }
 
     /// Waits until the member has stopped for any reason.
-    pub async fn ended(&self) -> End {
+    pub async fn ended(&self) -> ExitStatus {
         let mut ended = self.shared.ended.subscribe();
         match ended.wait_for(Option::is_some).await {
-            Ok(end) => end.clone().unwrap_or(Ok(())),
+            Ok(exit_status) => exit_status.clone().unwrap_or(Ok(())),
             Err(_) => Err(RaftError::NoRaftMember),
         }
     }
 
     /// Reports that a message could not be delivered to a peer.
     pub(super) fn report_unreachable(&self, raft_id: u64) {
-        self.shared.inbox.request(Request::Unreachable { raft_id });
+        self.shared
+            .inbox
+            .push_request(Request::Unreachable { raft_id });
     }
 
     /// Reports that a peer's process has exited: it closed its connections and refuses new ones.
-    pub(super) fn report_gone(&self, raft_id: u64) {
-        self.shared.inbox.request(Request::PeerExited { raft_id });
+    pub(super) fn report_peer_exited(&self, raft_id: u64) {
+        self.shared
+            .inbox
+            .push_request(Request::PeerExited { raft_id });
     }
 
     /// Reports how many bytes of a snapshot a peer has stored.
     pub(super) fn report_snapshot_progress(&self, raft_id: u64, bytes: u64) {
         self.shared
             .inbox
-            .request(Request::SnapshotProgress { raft_id, bytes });
+            .push_request(Request::SnapshotProgress { raft_id, bytes });
     }
 
     /// Reports the end of a snapshot transfer. Until then raft-rs sends the peer no entries.
@@ -407,19 +413,19 @@ impl Handle {
         };
         self.shared
             .inbox
-            .request(Request::SnapshotSent { raft_id, status });
+            .push_request(Request::SnapshotSent { raft_id, status });
     }
 
     /// Reports that a peer lists this member as removed.
     pub(super) fn report_removed(&self) {
-        self.shared.inbox.request(Request::Removed);
+        self.shared.inbox.push_request(Request::Removed);
     }
 
     fn history(&self, from: u64, to: u64) -> Result<HistoryPart, HistoryError> {
         let (reply, response) = crossbeam_channel::bounded(1);
         self.shared
             .inbox
-            .request(Request::History { from, to, reply });
+            .push_request(Request::History { from, to, reply });
         response
             .recv()
             .map_err(|_| HistoryError::Log(ProposeError::Stopped.to_string()))?
@@ -429,7 +435,7 @@ impl Handle {
 impl LogKeys for Handle {
     fn reseal(&self, ring: DekRing, durable: u64) -> Result<Option<u64>, RotationError> {
         let (reply, response) = crossbeam_channel::bounded(1);
-        self.shared.inbox.request(Request::Reseal {
+        self.shared.inbox.push_request(Request::Reseal {
             ring,
             durable,
             reply,
@@ -466,9 +472,9 @@ impl Proposer for Handle {
         }
         let mut requests = Vec::new();
         let mut bytes = 0;
-        let mut reached = from;
-        while reached < to {
-            let part = self.history(reached, to)?;
+        let mut last_read = from;
+        while last_read < to {
+            let part = self.history(last_read, to)?;
             bytes += part
                 .requests
                 .iter()
@@ -480,7 +486,7 @@ impl Proposer for Handle {
                      request a smaller range"
                 )));
             }
-            reached = part.through;
+            last_read = part.through;
             requests.extend(part.requests);
         }
         Ok(requests)

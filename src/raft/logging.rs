@@ -43,7 +43,7 @@ impl Drain for Bridge {
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut text = Text(record.msg().to_string());
+        let mut text = LogLine(record.msg().to_string());
         // On a formatting error, log the partial text.
         let _ = record.kv().serialize(record, &mut text);
         let _ = values.serialize(record, &mut text);
@@ -59,9 +59,9 @@ impl Drain for Bridge {
 }
 
 /// A message followed by its ` key=value` pairs.
-struct Text(String);
+struct LogLine(String);
 
-impl Serializer for Text {
+impl Serializer for LogLine {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         write!(self.0, " {key}={value}").map_err(slog::Error::from)
     }

@@ -7,7 +7,7 @@ use prometheus::IntCounter;
 use crate::storage::metrics::{LatencyHistogram, histogram, registered};
 
 /// The number of terms in which this member saw a leader.
-pub static LEADERS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+pub static LEADER_CHANGES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_leader_changes_total",
         "Number of leader changes seen by this manager"
@@ -46,7 +46,7 @@ pub(super) static SNAPSHOT_BYTES: LazyLock<Option<IntCounter>> = LazyLock::new(|
 
 /// Registers the metrics, so that they are exported before their first use.
 pub(crate) fn register() {
-    for counter in [&LEADERS, &LOG_REPAIRS, &SNAPSHOT_BYTES] {
+    for counter in [&LEADER_CHANGES, &LOG_REPAIRS, &SNAPSHOT_BYTES] {
         LazyLock::force(counter);
     }
     for histogram in [&LOG_WRITES, &SNAPSHOTS] {

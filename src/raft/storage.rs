@@ -90,7 +90,7 @@ pub trait LogStore: Send + 'static {
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log, so that the next start can detect a lost tail.
-    fn mark(&mut self) -> Result<(), DiskError> {
+    fn update_watermark(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
     /// Writes what is still in memory. No call may follow.
@@ -177,7 +177,7 @@ impl LogStore for RaftLog {
         RaftLog::size_bytes(self)
     }
 
-    fn mark(&mut self) -> Result<(), DiskError> {
+    fn update_watermark(&mut self) -> Result<(), DiskError> {
         Ok(RaftLog::update_watermark(self)?)
     }
 
@@ -481,7 +481,7 @@ impl Cache {
         let entries = self.entries.iter().skip(from);
         let fitting = entries.take_while(|entry| {
             let first = bytes == 0;
-            bytes += entry_cost(entry);
+            bytes += entry_memory_bytes(entry);
             entry.index < high && (first || bytes <= bytes_max)
         });
         fitting.cloned().collect()
@@ -507,7 +507,7 @@ impl Cache {
             self.bytes = 0;
         }
         for entry in entries {
-            self.bytes += entry_cost(entry);
+            self.bytes += entry_memory_bytes(entry);
             self.entries.push_back(entry.clone());
         }
         while self.bytes > CACHE_BYTES_MAX {
@@ -523,18 +523,18 @@ impl Cache {
 
     fn drop_back(&mut self) {
         if let Some(entry) = self.entries.pop_back() {
-            self.bytes -= entry_cost(&entry);
+            self.bytes -= entry_memory_bytes(&entry);
         }
     }
 
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.bytes -= entry_cost(&entry);
+            self.bytes -= entry_memory_bytes(&entry);
         }
     }
 }
 
 /// Returns the memory used by an entry, in bytes.
-pub fn entry_cost(entry: &Entry) -> u64 {
+pub fn entry_memory_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use raft::eraftpb::{Entry, HardState};
 
-use super::apply::{Installed, Machine};
+use super::apply::{InstallOutcome, StateMachine};
 use super::config::Retention;
 use super::storage::{DiskError, LogStore};
 use crate::storage::log::LogPosition;
@@ -255,7 +255,7 @@ impl RecordingMachine {
     }
 }
 
-impl Machine for RecordingMachine {
+impl StateMachine for RecordingMachine {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
         self.0.wait("a machine that is not held", |recording| {
             (!recording.held).then_some(())
@@ -293,8 +293,13 @@ impl Machine for RecordingMachine {
         false
     }
 
-    fn install(&mut self, _: u64, _: u64, _: &dyn Fn() -> bool) -> Result<Installed, DiskError> {
-        Ok(Installed::Unusable)
+    fn install(
+        &mut self,
+        _: u64,
+        _: u64,
+        _: &dyn Fn() -> bool,
+    ) -> Result<InstallOutcome, DiskError> {
+        Ok(InstallOutcome::Unusable)
     }
 
     fn finish_install(&mut self) -> Result<(), DiskError> {

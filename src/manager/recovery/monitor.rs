@@ -13,8 +13,8 @@ use super::probe::probe_all;
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, Request, Standing, StartError, StartFacts,
-    StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, RemovalStatus, Request, StartError,
+    StartFacts, StartMode,
 };
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
@@ -70,7 +70,7 @@ impl Monitor {
             .await;
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
-                if peer.standing == Standing::MemberRemoved {
+                if peer.removal == RemovalStatus::MemberRemoved {
                     return Finding::MemberRemoved;
                 }
                 self.directory.announce(peer.raft_id, &peer.addr);
@@ -97,7 +97,7 @@ impl Monitor {
     fn targets(&self, round: u64, reported_addrs: Vec<String>) -> BTreeSet<String> {
         let status = self.member.status();
         let has_leader = has_leader(&status);
-        let mut targets = self.directory.take_foreign();
+        let mut targets = self.directory.take_other_epoch_addrs();
         targets.extend(
             self.directory
                 .split_brain()

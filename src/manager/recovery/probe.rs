@@ -11,7 +11,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::membership::epoch::Epoch;
-use crate::raft::membership::start_mode::{PeerReport, Standing};
+use crate::raft::membership::start_mode::{PeerReport, RemovalStatus};
 use crate::raft::transport::handshake::{self, Hello};
 use crate::storage::log::LogPosition;
 
@@ -71,7 +71,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
             return Some(PeerReport {
                 addr: addr.to_owned(),
                 epoch: Epoch::new(removal_epoch(&status)?),
-                standing: Standing::NodeRemoved,
+                removal: RemovalStatus::NodeRemoved,
                 ..PeerReport::default()
             });
         }
@@ -90,10 +90,10 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         },
         peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
-        standing: if peer.caller_removed {
-            Standing::MemberRemoved
+        removal: if peer.caller_removed {
+            RemovalStatus::MemberRemoved
         } else {
-            Standing::Accepted
+            RemovalStatus::NotRemoved
         },
     })
 }

@@ -14,7 +14,7 @@ pub fn new_raft_id() -> u64 {
 }
 
 /// Returns the initial hard state and entries of a group with these voters.
-pub fn first_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
+pub fn initial_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
     let entries = members.iter().zip(1..).map(|(member, index)| Entry {
         term: FIRST_TERM,
         index,
@@ -43,7 +43,7 @@ pub fn bootstrap(
         addr: addr.to_owned(),
         status: None,
     };
-    let (hard_state, entries) = first_log(&[member]);
+    let (hard_state, entries) = initial_log(&[member]);
     let identity = Identity::new(raft_id, node_id, cluster_id, addr);
     log.claim(identity, &hard_state, &entries)?;
     Ok(raft_id)
@@ -62,7 +62,7 @@ mod tests {
             addr: "10.0.0.1:2377".into(),
             status: None,
         };
-        let (hard_state, entries) = first_log(std::slice::from_ref(&member));
+        let (hard_state, entries) = initial_log(std::slice::from_ref(&member));
         assert_eq!(
             (hard_state.term, hard_state.vote, hard_state.commit),
             (1, 0, 1)

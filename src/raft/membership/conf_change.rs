@@ -166,7 +166,7 @@ impl ConfChanges {
     }
 
     /// Completes the change in flight if it is the one that was applied.
-    pub fn applied(&mut self, applied: &raftpb::ConfChange) {
+    pub fn observe_applied(&mut self, applied: &raftpb::ConfChange) {
         if applied.id() == self.last_id
             && let Some((change, _)) = self
                 .current

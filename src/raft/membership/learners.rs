@@ -40,23 +40,23 @@ pub struct CatchUp {
 struct Learner {
     progress: CatchUp,
     last_progress: Instant,
-    /// The index to apply for promotion: the commit index at `round_started`.
+    /// The index to apply for promotion: the commit index at `target_set_at`.
     target: u64,
-    round_started: Instant,
+    target_set_at: Instant,
 }
 
 /// The learners of the current term.
 pub struct Learners {
     /// The longest time by which a learner may trail the commit index when it is promoted.
-    round: Duration,
+    lag_max: Duration,
     stall_timeout: Duration,
     learners: BTreeMap<u64, Learner>,
 }
 
 impl Learners {
-    pub fn new(round: Duration, stall_timeout: Duration) -> Learners {
+    pub fn new(lag_max: Duration, stall_timeout: Duration) -> Learners {
         Learners {
-            round,
+            lag_max,
             stall_timeout,
             learners: BTreeMap::new(),
         }
@@ -124,10 +124,10 @@ impl Learners {
                 progress: CatchUp::default(),
                 last_progress: now,
                 target: committed,
-                round_started: now,
+                target_set_at: now,
             });
-            if now - learner.round_started >= self.round {
-                (learner.target, learner.round_started) = (committed, now);
+            if now - learner.target_set_at >= self.lag_max {
+                (learner.target, learner.target_set_at) = (committed, now);
             }
             let mut timeout = self.stall_timeout;
             if learner.progress.installing && is_connected(raft_id) {

@@ -31,20 +31,23 @@ pub struct Members {
 
 /// The effect of a committed configuration change.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Outcome {
+pub enum ChangeOutcome {
     AddedVoter(RaftMember),
     AddedLearner(RaftMember),
     Promoted(RaftMember),
     /// The member's address changed.
-    Moved(RaftMember),
+    AddressChanged(RaftMember),
     Removed(u64),
     Unchanged,
 }
 
-impl Outcome {
+impl ChangeOutcome {
     /// Returns whether the set of voters or learners changed.
     pub fn changes_configuration(&self) -> bool {
-        !matches!(self, Outcome::Moved(_) | Outcome::Unchanged)
+        !matches!(
+            self,
+            ChangeOutcome::AddressChanged(_) | ChangeOutcome::Unchanged
+        )
     }
 }
 
@@ -152,19 +155,21 @@ impl Members {
     }
 
     /// Applies a committed change. Applying it twice has no further effect.
-    pub fn process(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> Outcome {
+    pub fn process(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
-            return Outcome::Unchanged;
+            return ChangeOutcome::Unchanged;
         }
         if kind == ChangeKind::Remove {
             self.removed.insert(raft_id);
             self.learners.remove(&raft_id);
             let removed = self.members.remove(&raft_id);
-            return removed.map_or(Outcome::Unchanged, |_| Outcome::Removed(raft_id));
+            return removed.map_or(ChangeOutcome::Unchanged, |_| {
+                ChangeOutcome::Removed(raft_id)
+            });
         }
         let Ok(member) = RaftMember::decode(change.context()) else {
-            return Outcome::Unchanged;
+            return ChangeOutcome::Unchanged;
         };
         let member = RaftMember {
             raft_id,
@@ -172,18 +177,20 @@ impl Members {
             ..member
         };
         let outcome = match (self.members.get(&raft_id), kind) {
-            (None, ChangeKind::Add) => Outcome::AddedVoter,
+            (None, ChangeKind::Add) => ChangeOutcome::AddedVoter,
             (None, ChangeKind::AddLearner) => {
                 self.learners.insert(raft_id);
-                Outcome::AddedLearner
+                ChangeOutcome::AddedLearner
             }
             (Some(_), ChangeKind::Add) if self.is_learner(raft_id) => {
                 self.learners.remove(&raft_id);
-                Outcome::Promoted
+                ChangeOutcome::Promoted
             }
             // A raft ID never moves to another node.
-            (Some(old), _) if old.node_id == member.node_id && *old != member => Outcome::Moved,
-            _ => return Outcome::Unchanged,
+            (Some(old), _) if old.node_id == member.node_id && *old != member => {
+                ChangeOutcome::AddressChanged
+            }
+            _ => return ChangeOutcome::Unchanged,
         };
         self.members.insert(raft_id, member.clone());
         outcome(member)
@@ -257,14 +264,14 @@ pub fn check_removal(
     voters: impl IntoIterator<Item = (u64, bool)>,
     raft_id: u64,
 ) -> Result<(), Shortage> {
-    let rest = voters.into_iter().filter(|(id, _)| *id != raft_id);
-    let rest = QuorumStatus::of(rest.map(|(_, reachable)| reachable));
-    if rest.holds() {
+    let remaining = voters.into_iter().filter(|(id, _)| *id != raft_id);
+    let remaining = QuorumStatus::of(remaining.map(|(_, reachable)| reachable));
+    if remaining.holds() {
         return Ok(());
     }
     Err(Shortage {
-        reachable: rest.reachable,
-        needed: rest.needed(),
+        reachable: remaining.reachable,
+        needed: remaining.needed(),
     })
 }
 
@@ -288,18 +295,18 @@ mod tests {
         let (old, moved) = (member(1, "n", "a:1"), member(1, "n", "b:1"));
         let mut members = Members::default();
         for (kind, member, outcome) in [
-            (Update, &old, Outcome::Unchanged),
-            (AddLearner, &old, Outcome::AddedLearner(old.clone())),
-            (Update, &moved, Outcome::Moved(moved.clone())),
-            (Add, &moved, Outcome::Promoted(moved.clone())),
-            (AddLearner, &moved, Outcome::Unchanged),
-            (Update, &member(1, "other", "c:1"), Outcome::Unchanged),
-            (Remove, &moved, Outcome::Removed(1)),
-            (Add, &old, Outcome::Unchanged),
+            (Update, &old, ChangeOutcome::Unchanged),
+            (AddLearner, &old, ChangeOutcome::AddedLearner(old.clone())),
+            (Update, &moved, ChangeOutcome::AddressChanged(moved.clone())),
+            (Add, &moved, ChangeOutcome::Promoted(moved.clone())),
+            (AddLearner, &moved, ChangeOutcome::Unchanged),
+            (Update, &member(1, "other", "c:1"), ChangeOutcome::Unchanged),
+            (Remove, &moved, ChangeOutcome::Removed(1)),
+            (Add, &old, ChangeOutcome::Unchanged),
         ] {
             let change = conf_change(0, kind, member);
             assert_eq!(members.process(kind, &change), outcome);
-            assert_eq!(members.process(kind, &change), Outcome::Unchanged);
+            assert_eq!(members.process(kind, &change), ChangeOutcome::Unchanged);
             assert_eq!(Members::from(&members.to_membership()), members);
         }
     }
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_rule() {
+    fn removal_needs_a_reachable_quorum() {
         // (members, down, removed, allowed).
         let cases: [(u64, &[u64], u64, bool); 10] = [
             (3, &[2, 3], 2, false),
@@ -356,6 +363,7 @@ mod tests {
         let shortage = check_removal([(1, true), (2, false), (3, true)], 3).unwrap_err();
         assert_eq!((shortage.reachable, shortage.needed), (1, 2));
     }
+
     #[test]
     fn allowed_changes_leave_a_reachable_majority() {
         for count in 1..=7u64 {
@@ -363,8 +371,8 @@ mod tests {
                 let members = || (1..=count).map(|id| (id, id <= up));
                 let status = QuorumStatus::of(members().map(|(_, reachable)| reachable));
                 for removed in 1..=count {
-                    let (rest, rest_up) = (count - 1, up - u64::from(removed <= up));
-                    let majority = rest > 0 && 2 * rest_up > rest;
+                    let (remaining, remaining_up) = (count - 1, up - u64::from(removed <= up));
+                    let majority = remaining > 0 && 2 * remaining_up > remaining;
                     let result = check_removal(members(), removed);
                     assert_eq!(
                         result.is_ok(),

@@ -242,19 +242,19 @@ mod tests {
     #[test]
     fn recovery_leaves_one_new_member_in_a_new_epoch() {
         let changes = [1, 2, 3, 4, -4, 5, -2, 6, -1];
-        let none = Membership::default();
+        let no_members = Membership::default();
         for (commit, discard) in [(2, true), (5, false), (6, true), (7, true), (9, false)] {
             let temp = tempfile::tempdir().unwrap();
             let dir = StateDir::open(temp.path()).unwrap();
             let mut log = create(&dir, &changes, commit);
-            let plan = ForcePlan::new(&log, &none, 0, discard).unwrap();
+            let plan = ForcePlan::new(&log, &no_members, 0, discard).unwrap();
             assert_eq!(plan.uncertain, 9 - commit);
             plan.execute(&mut log, "b:1", false).unwrap();
             drop(log);
 
             let log = open(&dir);
             assert_eq!(log.hard_state().commit, log.last_index());
-            let members = members_at(&log, &none, 0, log.last_index()).unwrap();
+            let members = members_at(&log, &no_members, 0, log.last_index()).unwrap();
             let [only] = &members[..] else {
                 panic!("{members:?}")
             };

@@ -53,7 +53,7 @@ impl DialBack for SecureDialBack {
             let probe = async {
                 let channel = connect_manager(&self.0, &addr).await;
                 let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-                if handshake::serves(channel.clone()).await? {
+                if handshake::is_serving(channel.clone()).await? {
                     handshake::fetch_capabilities(channel).await
                 } else {
                     Err(Status::unknown(handshake::NOT_SERVING))
@@ -67,7 +67,7 @@ impl DialBack for SecureDialBack {
 }
 
 /// Converts an error to `UNKNOWN`, as SwarmKit returns it.
-pub fn plain(error: RaftError) -> Status {
+pub fn unknown_status(error: RaftError) -> Status {
     Status::unknown(error.to_string())
 }
 
@@ -125,7 +125,7 @@ pub fn plan_join(
     let raft_id = joiner.raft_id;
     let rolled_back = views
         .iter()
-        .any(|view| view.raft_id == raft_id && view.promised_index > last_index);
+        .any(|view| view.raft_id == raft_id && view.max_acked_index > last_index);
     let raft_id = match members.member(raft_id) {
         Some(member) if member.node_id == joiner.node_id && !rolled_back => {
             let update = (member.addr != joiner.addr).then_some((ChangeKind::Update, joiner));
@@ -150,7 +150,7 @@ pub fn plan_join(
 fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<(), Status> {
     let peers = views.iter().filter(|view| view.node_id != joiner.node_id);
     let mut all = peers
-        .filter_map(|view| view.about.as_deref())
+        .filter_map(|view| view.capabilities.as_deref())
         .chain([joiner]);
     match all.find(|manager| manager.feature_level < LEARNER_FEATURE_LEVEL) {
         Some(old) => Err(permanent_rejection(format!(
@@ -164,11 +164,11 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
 
 /// Returns whether a follower may be a Docker Engine, which cannot process learner entries. Engines
 /// report no capabilities. If they are `allowed`, a peer that was never reached counts as one.
-fn has_engine_manager(views: &[MemberView], allowed: bool) -> bool {
+fn may_have_engine(views: &[MemberView], allowed: bool) -> bool {
     views.iter().any(|view| {
         !view.leader
             && !view.learner
-            && view.about.is_none()
+            && view.capabilities.is_none()
             && (view.reachable || view.engine || allowed)
     })
 }
@@ -189,17 +189,17 @@ fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status>
 }
 
 /// A predicate for whether the cluster has a node with this ID.
-pub type KnownNodes = dyn Fn(&str) -> bool + Send + Sync;
+pub type NodeExists = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The `RaftMembership` service of one member.
 pub struct MembershipService {
     member: Handle,
     epoch: u64,
     dial_back: Arc<dyn DialBack>,
-    is_known: Arc<KnownNodes>,
+    node_exists: Arc<NodeExists>,
     allow_engine_managers: bool,
     /// Serializes joins and leaves, which may take several configuration changes.
-    serial: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
 }
 
 impl MembershipService {
@@ -207,16 +207,16 @@ impl MembershipService {
         member: Handle,
         epoch: u64,
         dial_back: Arc<dyn DialBack>,
-        is_known: Arc<KnownNodes>,
+        node_exists: Arc<NodeExists>,
         allow_engine_managers: bool,
     ) -> MembershipService {
         MembershipService {
             member,
             epoch,
             dial_back,
-            is_known,
+            node_exists,
             allow_engine_managers,
-            serial: Default::default(),
+            change_lock: Default::default(),
         }
     }
 
@@ -240,10 +240,10 @@ impl MembershipService {
     }
 
     /// Returns the members with this node ID; normally at most one.
-    fn known(&self, node_id: &str) -> Vec<RaftMember> {
+    fn members_of(&self, node_id: &str) -> Vec<RaftMember> {
         let members = self.member.configuration();
-        let known = members.members().filter(|member| member.node_id == node_id);
-        known.cloned().collect()
+        let existing = members.members().filter(|member| member.node_id == node_id);
+        existing.cloned().collect()
     }
 
     /// Dials a joiner back, validates it and returns its capabilities; `None` for an Engine.
@@ -252,15 +252,14 @@ impl MembershipService {
         node_id: &str,
         addr: &str,
     ) -> Result<Option<Capabilities>, Status> {
-        let found = self.dial_back.probe(addr.to_owned()).await;
-        let found = match found {
-            Ok(Some(found)) if found.node_id != node_id => Err(Status::unavailable(format!(
+        let result = match self.dial_back.probe(addr.to_owned()).await {
+            Ok(Some(other)) if other.node_id != node_id => Err(Status::unavailable(format!(
                 "node {} answers there",
-                found.node_id
+                other.node_id
             ))),
-            found => found,
+            result => result,
         };
-        let found = found.map_err(|status| {
+        let capabilities = result.map_err(|status| {
             tracing::warn!(
                 node_id,
                 addr,
@@ -270,31 +269,31 @@ impl MembershipService {
             let text = format!("{UNREACHABLE}: {}", status.message());
             Status::new(status.code(), text)
         })?;
-        let Some(found) = found else {
+        let Some(capabilities) = capabilities else {
             return Ok(None);
         };
         let tick_ms = self.member.tick().as_millis();
-        let known = self.known(node_id);
-        if known.is_empty() && u128::from(found.raft_tick_ms) != tick_ms {
+        let existing = self.members_of(node_id);
+        if existing.is_empty() && u128::from(capabilities.raft_tick_ms) != tick_ms {
             return Err(permanent_rejection(format!(
                 "the managers of this cluster have raft ticks of {tick_ms} ms, this node of {} ms: start it \
                  with --raft-tick {tick_ms}ms",
-                found.raft_tick_ms
+                capabilities.raft_tick_ms
             )));
         }
-        for old in known.iter().filter(|old| old.addr != addr) {
-            self.check_not_duplicate(old, &found).await?;
+        for old in existing.iter().filter(|old| old.addr != addr) {
+            self.check_not_duplicate(old, &capabilities).await?;
         }
-        Ok(Some(found))
+        Ok(Some(capabilities))
     }
 
     /// Adds a Docker Engine as a voter, or updates its address. Returns its raft ID.
     async fn admit_engine(&self, node_id: &str, addr: String) -> Result<u64, Status> {
-        if let Some(known) = self.known(node_id).pop() {
-            let raft_id = known.raft_id;
-            if known.addr != addr {
+        if let Some(existing) = self.members_of(node_id).pop() {
+            let raft_id = existing.raft_id;
+            if existing.addr != addr {
                 self.member
-                    .update_member(RaftMember { addr, ..known })
+                    .update_member(RaftMember { addr, ..existing })
                     .await
                     .map_err(rejection)?;
             }
@@ -302,7 +301,7 @@ impl MembershipService {
         }
         if !self.allow_engine_managers {
             return Err(permanent_rejection(
-"a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
+                "a Docker Engine cannot be a manager of this cluster; join with a worker token, or \
                  start every swarmd manager with --allow-engine-managers".to_owned()));
         }
         if self.member.configuration().learners().next().is_some() {
@@ -386,7 +385,7 @@ impl RaftMembership for MembershipService {
         self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;
         self.check_epoch(&request)?;
-        if !(self.is_known)(&caller.node_id) {
+        if !(self.node_exists)(&caller.node_id) {
             return Err(permanent_rejection(format!(
                 "the cluster has no node {}: it was removed, or a recovery went back to before it \
                  joined; start it with --rejoin, --join-addr and --join-token to join as a new node",
@@ -394,44 +393,44 @@ impl RaftMembership for MembershipService {
             )));
         }
         let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
-        let _guard = self.serial.lock().await;
+        let _guard = self.change_lock.lock().await;
         self.check_leader().map_err(rejection)?;
         // Read before the probe, so that the joiner's log covers every acknowledgement in it.
-        let before = self.member.status();
-        let Some(found) = self.probe_joiner(&caller.node_id, &addr).await? else {
+        let views = self.member.status().members;
+        let Some(capabilities) = self.probe_joiner(&caller.node_id, &addr).await? else {
             let raft_id = self.admit_engine(&caller.node_id, addr).await?;
             return Ok(self.admission(raft_id));
         };
         let joiner = RaftMember {
-            raft_id: found.raft_id,
+            raft_id: capabilities.raft_id,
             node_id: caller.node_id.clone(),
             addr: addr.clone(),
             status: None,
         };
         let JoinPlan { raft_id, changes } = plan_join(
             &self.member.configuration(),
-            &before.members,
+            &views,
             joiner,
-            found.last_index,
+            capabilities.last_index,
             new_raft_id(),
         );
-        let has_engine = has_engine_manager(&before.members, self.allow_engine_managers);
+        let has_engine = may_have_engine(&views, self.allow_engine_managers);
         if changes
             .iter()
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
-            check_learner_support(&found, &before.members)?;
+            check_learner_support(&capabilities, &views)?;
             // A running member that merely lags looks rolled back until its first acknowledgement.
-            let is_unheard =
-                |view: &MemberView| view.raft_id == found.raft_id && view.match_index == 0;
+            let has_not_responded =
+                |view: &MemberView| view.raft_id == capabilities.raft_id && view.match_index == 0;
             let is_running = Hello::of(&request)?.is_some_and(|hello| hello.raft_id != 0);
-            if is_running && before.members.iter().any(is_unheard) {
+            if is_running && views.iter().any(has_not_responded) {
                 return Err(Status::unavailable(
                     "the member has not responded to this leader yet",
                 ));
             }
             // The removal could not commit now, but would when the old data is started again.
-            let voters: Vec<_> = before.members.iter().filter(|view| !view.learner).collect();
+            let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
             if voters.len() == 2
                 && !is_running
                 && voters.iter().any(|view| view.node_id == caller.node_id)
@@ -442,7 +441,7 @@ impl RaftMembership for MembershipService {
                 ));
             }
             if has_engine {
-                check_all_reachable(&before.members, &caller.node_id)?;
+                check_all_reachable(&views, &caller.node_id)?;
             }
         }
 
@@ -467,21 +466,21 @@ impl RaftMembership for MembershipService {
         request: Request<LeaveRequest>,
     ) -> Result<Response<LeaveResponse>, Status> {
         self.check_epoch(&request)?;
-        let by = Caller::of(&request).map(|caller| caller.node_id);
+        let caller_id = Caller::of(&request).map(|caller| caller.node_id);
         let Some(node) = request.into_inner().node else {
             return Err(Status::invalid_argument("no node information provided"));
         };
-        self.check_leader().map_err(plain)?;
-        let _guard = self.serial.lock().await;
+        self.check_leader().map_err(unknown_status)?;
+        let _guard = self.change_lock.lock().await;
         tracing::info!(
-            by = by.unwrap_or_default(),
+            by = caller_id.unwrap_or_default(),
             raft_id = format!("{:x}", node.raft_id),
             "removing manager on request"
         );
         self.member
             .remove_member(node.raft_id)
             .await
-            .map_err(plain)?;
+            .map_err(unknown_status)?;
         Ok(Response::new(LeaveResponse {}))
     }
 }
@@ -516,9 +515,10 @@ mod tests {
         let members = Members::new(vec![member(1, "a", "a:1"), member(2, "b", "b:1")], vec![3]);
         let views = [MemberView {
             raft_id: 2,
-            promised_index: 10,
+            max_acked_index: 10,
             ..Default::default()
         }];
+        // The last column lists the planned changes with their raft IDs; 99 is the fresh ID.
         for (case, joiner, last_index, expected) in [
             ("new", member(4, "c", "c:1"), 0, vec![(AddLearner, 4)]),
             ("repeated", member(2, "b", "b:1"), 10, vec![]),
@@ -564,19 +564,19 @@ mod tests {
             feature_level,
             ..Default::default()
         };
-        let peer = |reachable, about: Option<u32>| {
-            let about = about.map(level).map(Arc::new);
+        let peer = |reachable, capabilities: Option<u32>| {
+            let capabilities = capabilities.map(level).map(Arc::new);
             [MemberView {
                 node_id: "peer".into(),
                 reachable,
-                about,
+                capabilities,
                 ..Default::default()
             }]
         };
-        assert!(has_engine_manager(&peer(true, None), false));
-        assert!(has_engine_manager(&peer(false, None), true));
-        assert!(!has_engine_manager(&peer(false, None), false));
-        assert!(!has_engine_manager(&peer(true, Some(2)), true));
+        assert!(may_have_engine(&peer(true, None), false));
+        assert!(may_have_engine(&peer(false, None), true));
+        assert!(!may_have_engine(&peer(false, None), false));
+        assert!(!may_have_engine(&peer(true, Some(2)), true));
         assert!(check_learner_support(&level(2), &peer(true, Some(2))).is_ok());
         assert!(check_learner_support(&level(2), &peer(true, Some(1))).is_err());
         assert!(check_learner_support(&level(1), &peer(true, Some(2))).is_err());

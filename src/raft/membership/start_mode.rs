@@ -59,17 +59,17 @@ pub struct PeerReport {
     /// The leader that the peer is in contact with.
     pub leader: Option<u64>,
     /// The peer's view of the probing manager.
-    pub standing: Standing,
+    pub removal: RemovalStatus,
     /// The addresses at which the peer knows other members.
     pub peer_addrs: Vec<String>,
 }
 
-/// The standing of a manager with one of its peers.
+/// A peer's knowledge of this manager's removal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum RemovalStatus {
     /// The peer knows of no removal.
     #[default]
-    Accepted,
+    NotRemoved,
     /// The raft ID was removed from the group.
     MemberRemoved,
     /// The node was removed from the cluster, and its certificate is denied.
@@ -131,12 +131,12 @@ impl JoinTarget {
         }
     }
 
-    /// Returns whether a manager with this `history` may join the epoch `found`.
-    pub fn accepts(&self, found: u64, history: &EpochHistory) -> bool {
+    /// Returns whether a manager with this `history` may join the epoch `peer_epoch`.
+    pub fn accepts(&self, peer_epoch: u64, history: &EpochHistory) -> bool {
         match self {
-            JoinTarget::Known => !history.has_left(found),
+            JoinTarget::Known => !history.has_left(peer_epoch),
             JoinTarget::JoinAddr => true,
-            JoinTarget::Peer { epoch, .. } => *epoch == found,
+            JoinTarget::Peer { epoch, .. } => *epoch == peer_epoch,
         }
     }
 }
@@ -262,7 +262,7 @@ fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     if peers.clone().any(|peer| peer.leader.is_some()) {
         return None;
     }
-    peers.find(|peer| peer.standing == Standing::NodeRemoved)
+    peers.find(|peer| peer.removal == RemovalStatus::NodeRemoved)
 }
 
 /// Chooses the group to join. In a split brain, a manager never changes sides by a guess.
@@ -278,11 +278,11 @@ fn join_target(facts: &StartFacts<'_>) -> Result<JoinTarget, StartError> {
             other.addr.clone(),
         )),
         Some(_) => {
-            let is_home = |peer: &&PeerReport| {
+            let has_own_leader = |peer: &&PeerReport| {
                 peer.leader.is_some() && facts.history.current() == Some(peer.epoch.id)
             };
-            let home = facts.peers.iter().find(is_home);
-            Ok(home.map_or(JoinTarget::Known, JoinTarget::of))
+            let peer = facts.peers.iter().find(has_own_leader);
+            Ok(peer.map_or(JoinTarget::Known, JoinTarget::of))
         }
         None => Ok(JoinTarget::Known),
     }
@@ -379,6 +379,7 @@ mod tests {
     fn start_table() {
         let at = |index| LogPosition { index, term: 2 };
         let log = LocalLog { epoch: 7, raft_id: 1, last: at(10), ..Default::default() };
+        // Local data. A drill is a backup that is started at a new address.
         let member = Intact(log);
         let ahead = Intact(LocalLog { last: at(11), ..log });
         let sole = Intact(LocalLog { sole_member: true, ..log });
@@ -386,6 +387,7 @@ mod tests {
         let drill = Intact(LocalLog { restored: true, new_address: true, ..log });
 
         let addr = || "m2:2377".to_owned();
+        // Peers. An idle one has no leader; a stale one still names the starting member as leader.
         let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
         let live = PeerReport { leader: Some(2), ..idle.clone() };
         let longer = PeerReport { last: at(11), ..idle.clone() };
@@ -395,17 +397,18 @@ mod tests {
         let idle_successor = PeerReport { leader: None, last: at(12), ..successor.clone() };
         let abandoned = PeerReport { epoch: Epoch::new(7).fork(6, at(10), 10, &[]), ..live.clone() };
         let unrelated = PeerReport { epoch: Epoch::new(9), ..live.clone() };
-        let denies = PeerReport { standing: Standing::NodeRemoved, ..idle.clone() };
+        let denies = PeerReport { removal: RemovalStatus::NodeRemoved, ..idle.clone() };
         let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
 
         let plain = Request::None;
         let force = |detached| Ok(StartMode::Force { detached });
         let join = || Ok(StartMode::Join(JoinTarget::Known));
         let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Known));
-        let follow = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
+        let set_members = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
         let alive = || Err(StartError::ClusterAlive(addr()));
         let ambiguous = || Err(StartError::AmbiguousRejoin(addr(), addr()));
         let removed = || Err(StartError::NodeRemoved(addr()));
+        // Local data, flag, responding peers, expected result.
         let table = [
             (Empty,    plain,           vec![],                  join()),
             (Empty,    plain,           vec![&denies],           removed()),
@@ -418,7 +421,7 @@ mod tests {
             (Corrupt,  Rejoin,          vec![&live],             rejoin()),
             (member,   plain,           vec![],                  Ok(StartMode::Resume)),
             (member,   plain,           vec![&copy],             Err(StartError::Duplicate(addr()))),
-            (member,   plain,           vec![&successor, &idle], follow(&successor)),
+            (member,   plain,           vec![&successor, &idle], set_members(&successor)),
             (member,   plain,           vec![&abandoned],        Ok(StartMode::Resume)),
             (member,   plain,           vec![&successor, &live], Ok(StartMode::Resume)),
             (ahead,    plain,           vec![&successor],        Ok(StartMode::Resume)),
@@ -438,7 +441,7 @@ mod tests {
             (member,   Rejoin,          vec![&successor, &idle], ambiguous()),
             (member,   Rejoin,          vec![&denies],           removed()),
             (sole,     Rejoin,          vec![],                  Err(StartError::SoleMember)),
-            (sole,     Rejoin,          vec![&unrelated],        follow(&unrelated)),
+            (sole,     Rejoin,          vec![&unrelated],        set_members(&unrelated)),
             (restored, plain,           vec![],                  Err(StartError::Restored)),
             (restored, ForceNewCluster, vec![],                  force(false)),
             (restored, ForceNewCluster, vec![&live],             alive()),

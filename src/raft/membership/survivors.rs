@@ -65,7 +65,7 @@ pub enum PlanError {
 impl RecoveryPlan {
     /// Compares the directories of stopped managers.
     pub fn of(survivors: &[Inspection]) -> Result<RecoveryPlan, PlanError> {
-        let mut found: Vec<Survivor> = Vec::with_capacity(survivors.len());
+        let mut summaries: Vec<Survivor> = Vec::with_capacity(survivors.len());
         let mut first: Option<(String, String)> = None;
         for survivor in survivors {
             let report = survivor.report();
@@ -96,7 +96,7 @@ impl RecoveryPlan {
                     first_dir: first_dir.clone(),
                 });
             }
-            if let Some(other) = found
+            if let Some(other) = summaries
                 .iter()
                 .find(|survivor| survivor.raft_id == member.raft_id)
             {
@@ -106,7 +106,7 @@ impl RecoveryPlan {
                     raft_id: member.raft_id,
                 });
             }
-            found.push(Survivor {
+            summaries.push(Survivor {
                 state_dir: dir,
                 node_id: member.node_id,
                 raft_id: member.raft_id,
@@ -117,12 +117,13 @@ impl RecoveryPlan {
             });
         }
         // Reversed so that the first of equal logs wins.
-        let furthest = (0..found.len()).rev();
-        let furthest = furthest.max_by_key(|at| (found[*at].last_term, found[*at].last));
-        let start_from = furthest.ok_or(PlanError::Empty)?;
+        let most_recent = (0..summaries.len()).rev();
+        let most_recent =
+            most_recent.max_by_key(|at| (summaries[*at].last_term, summaries[*at].last));
+        let start_from = most_recent.ok_or(PlanError::Empty)?;
         let best = &survivors[start_from];
-        let last = found[start_from].last;
-        for (survivor, inspection) in found.iter_mut().zip(survivors) {
+        let last = summaries[start_from].last;
+        for (survivor, inspection) in summaries.iter_mut().zip(survivors) {
             survivor.loses =
                 last.saturating_sub(last_common_index(best, inspection, last.min(survivor.last)));
         }
@@ -133,7 +134,7 @@ impl RecoveryPlan {
             }
             Part::Unreadable(_) => Vec::new(),
         };
-        let present = found
+        let present = summaries
             .iter()
             .filter(|survivor| voters.contains(&survivor.raft_id));
         Ok(RecoveryPlan {
@@ -141,7 +142,7 @@ impl RecoveryPlan {
             voters: voters.len(),
             needed: quorum(voters.len()),
             start_from,
-            survivors: found,
+            survivors: summaries,
         })
     }
 
@@ -155,15 +156,15 @@ impl RecoveryPlan {
 /// equal prefixes, and compacted entries are committed.
 fn last_common_index(survivor: &Inspection, other: &Inspection, last: u64) -> u64 {
     let first = survivor.first_index().max(other.first_index());
-    let (mut same, mut beyond) = (first.saturating_sub(1), last + 1);
-    while same + 1 < beyond {
-        let middle = same + (beyond - same) / 2;
+    let (mut matching, mut differing) = (first.saturating_sub(1), last + 1);
+    while matching + 1 < differing {
+        let middle = matching + (differing - matching) / 2;
         let term = survivor.term_at(middle);
         if term.is_some() && term == other.term_at(middle) {
-            same = middle
+            matching = middle
         } else {
-            beyond = middle
+            differing = middle
         }
     }
-    same.min(last)
+    matching.min(last)
 }

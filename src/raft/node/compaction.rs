@@ -15,22 +15,22 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// The retention of an oversized log. The counts are small because an entry can hold 1.5 MiB.
 const OVERSIZED: Retention = Retention {
     interval: 100,
-    slow: 50,
+    slow_follower_entries: 50,
 };
 /// The multiple of its size limit that the log may reach while a peer is catching up.
 const CATCH_UP_SIZE_FACTOR: u64 = 4;
 
 /// The highest indexes that can be compacted without forcing peers to take a snapshot.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PeerNeeds {
+pub(super) struct PeerLimits {
     /// For reachable voters.
     pub followers: u64,
     /// For learners and snapshot receivers. Their snapshot is useless without the entries after it.
     pub catching_up: u64,
 }
 
-impl PeerNeeds {
-    pub const NONE: PeerNeeds = PeerNeeds {
+impl PeerLimits {
+    pub const NONE: PeerLimits = PeerLimits {
         followers: u64::MAX,
         catching_up: u64::MAX,
     };
@@ -52,7 +52,7 @@ pub(super) struct Compactor {
     log_bytes_max: u64,
     log_bytes: u64,
     /// The applied index when the last compaction started.
-    started_at: u64,
+    started_at_index: u64,
     /// A compaction to start regardless of the entry count.
     requested: Option<Cause>,
     /// The compaction that waits for the applier to sync.
@@ -73,10 +73,10 @@ impl Compactor {
         Compactor {
             log_bytes_max,
             log_bytes: 0,
-            started_at: if truncated == 0 {
+            started_at_index: if truncated == 0 {
                 0
             } else {
-                truncated.saturating_add(retention.slow)
+                truncated.saturating_add(retention.slow_follower_entries)
             },
             requested: None,
             syncing: None,
@@ -88,7 +88,7 @@ impl Compactor {
 
     /// Restarts the count after a snapshot at `index` replaced the log.
     pub fn log_reset(&mut self, index: u64, retention: Retention) {
-        self.started_at = index.saturating_add(retention.slow);
+        self.started_at_index = index.saturating_add(retention.slow_follower_entries);
         (self.requested, self.syncing) = (None, None);
     }
 
@@ -117,7 +117,7 @@ impl Compactor {
     }
 
     /// Schedules dropping all applied entries, unless a compaction is in progress.
-    pub fn request_full(&mut self) {
+    pub fn request_drop_applied(&mut self) {
         if self.syncing.is_none() {
             self.requested.get_or_insert(Cause::Unsupported);
         }
@@ -133,7 +133,7 @@ impl Compactor {
             self.next_poll = now + POLL_INTERVAL;
             self.log_bytes = log.log().size_bytes();
             // The watermark only helps to detect corruption, so a failure can wait.
-            if let Err(error) = log.log_mut().mark() {
+            if let Err(error) = log.log_mut().update_watermark() {
                 tracing::warn!(%error, "cannot update the raft log watermark");
             }
         }
@@ -152,7 +152,7 @@ impl Compactor {
         if self.syncing.is_some() {
             return false;
         }
-        let count = progress.applied.saturating_sub(self.started_at);
+        let count = progress.applied.saturating_sub(self.started_at_index);
         let interval = progress.retention.interval;
         let is_due = interval != 0 && count >= interval;
         let scheduled = if self.log_bytes > self.log_bytes_max {
@@ -162,7 +162,7 @@ impl Compactor {
         };
         self.syncing = self.requested.take().or(scheduled);
         if self.syncing.is_some() {
-            self.started_at = progress.applied;
+            self.started_at_index = progress.applied;
         }
         self.syncing.is_some()
     }
@@ -172,10 +172,10 @@ impl Compactor {
         &mut self,
         log: &mut LogView<L>,
         progress: &ApplyProgress,
-        needs: PeerNeeds,
+        limits: PeerLimits,
         now: Instant,
     ) -> Result<(), DiskError> {
-        if let Some(index) = self.take_target(progress, needs)
+        if let Some(index) = self.take_target(progress, limits)
             && index >= log.log().first_index()
         {
             postpone_if_full(log.compact(index))?;
@@ -186,21 +186,24 @@ impl Compactor {
     }
 
     /// Returns the last index to drop, if the applier has synced.
-    fn take_target(&mut self, progress: &ApplyProgress, needs: PeerNeeds) -> Option<u64> {
+    fn take_target(&mut self, progress: &ApplyProgress, limits: PeerLimits) -> Option<u64> {
         let keep = match self
             .syncing
-            .take_if(|_| progress.synced >= self.started_at)?
+            .take_if(|_| progress.synced >= self.started_at_index)?
         {
             Cause::Corruption | Cause::Unsupported => return Some(progress.synced),
-            Cause::Size => progress.retention.slow.min(OVERSIZED.slow),
-            Cause::Interval => progress.retention.slow,
+            Cause::Size => progress
+                .retention
+                .slow_follower_entries
+                .min(OVERSIZED.slow_follower_entries),
+            Cause::Interval => progress.retention.slow_follower_entries,
         };
         let mut target = progress.synced.checked_sub(keep)?;
         if self.log_bytes <= self.log_bytes_max {
-            target = target.min(needs.followers);
+            target = target.min(limits.followers);
         }
         if self.log_bytes <= self.log_bytes_max.saturating_mul(CATCH_UP_SIZE_FACTOR) {
-            target = target.min(needs.catching_up);
+            target = target.min(limits.catching_up);
         }
         Some(target)
     }
@@ -225,7 +228,7 @@ mod tests {
 
     const RETENTION: Retention = Retention {
         interval: 9,
-        slow: 2,
+        slow_follower_entries: 2,
     };
     const LIMIT: u64 = 1000;
 
@@ -248,8 +251,8 @@ mod tests {
         assert!(!compactor.start(&at(8)));
         assert!(compactor.start(&at(9)));
         assert!(!compactor.start(&at(20)), "one at a time");
-        assert_eq!(compactor.take_target(&at(8), PeerNeeds::NONE), None);
-        assert_eq!(compactor.take_target(&at(20), PeerNeeds::NONE), Some(18));
+        assert_eq!(compactor.take_target(&at(8), PeerLimits::NONE), None);
+        assert_eq!(compactor.take_target(&at(20), PeerLimits::NONE), Some(18));
         assert!(!compactor.start(&at(17)));
         assert!(compactor.start(&at(18)));
     }
@@ -264,7 +267,7 @@ mod tests {
     fn size_limit_overrides_interval_zero() {
         let retention = Retention {
             interval: 0,
-            slow: 500,
+            slow_follower_entries: 500,
         };
         let progress = ApplyProgress {
             retention,
@@ -274,12 +277,15 @@ mod tests {
         assert!(!compactor.start(&progress));
         compactor.log_bytes = LIMIT + 1;
         assert!(compactor.start(&progress));
-        assert_eq!(compactor.take_target(&progress, PeerNeeds::NONE), Some(950));
+        assert_eq!(
+            compactor.take_target(&progress, PeerLimits::NONE),
+            Some(950)
+        );
     }
 
     #[test]
     fn lagging_peers_hold_the_log_only_up_to_a_size() {
-        let needs = PeerNeeds {
+        let limits = PeerLimits {
             followers: 10,
             catching_up: 20,
         };
@@ -287,7 +293,7 @@ mod tests {
             let mut compactor = compactor(0);
             compactor.log_bytes = bytes;
             assert!(compactor.start(&at(100)));
-            assert_eq!(compactor.take_target(&at(100), needs), Some(target));
+            assert_eq!(compactor.take_target(&at(100), limits), Some(target));
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct DiskSpace {
     below_reserve: Option<String>,
     log_full: Option<String>,
     store_full: Option<String>,
-    /// The last seen [`ApplyProgress::full_count`].
+    /// The last seen [`ApplyProgress::disk_full_count`].
     store_full_count: u64,
     /// Limits transfers, because the other members may be out of space too.
     next_transfer: Instant,
@@ -82,20 +82,20 @@ impl DiskSpace {
     }
 
     fn observe_free(&mut self, free: u64) -> bool {
-        let stop = self.reserve_bytes;
-        let resume = stop.saturating_add(stop / 4);
+        let stop_below = self.reserve_bytes;
+        let resume_at = stop_below.saturating_add(stop_below / 4);
         let required = if self.below_reserve.is_none() {
-            stop
+            stop_below
         } else {
-            resume
+            resume_at
         };
         let shortage = (free < required).then(|| {
             format!(
                 "{} MiB free at {}; writes stop below {} MiB and resume at {} MiB: free some space",
                 free >> 20,
                 self.dir.display(),
-                stop >> 20,
-                resume >> 20
+                stop_below >> 20,
+                resume_at >> 20
             )
         });
         match (&shortage, &self.below_reserve) {
@@ -123,11 +123,11 @@ impl DiskSpace {
     /// Records the applier's state. The applier ends the term whenever a write fails, so that is
     /// reported even if it has resumed since.
     pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
-        let failed = self.store_full_count != progress.full_count;
+        let failed = self.store_full_count != progress.disk_full_count;
         if !failed && self.store_full == progress.disk_full_error {
             return None;
         }
-        self.store_full_count = progress.full_count;
+        self.store_full_count = progress.disk_full_count;
         self.store_full.clone_from(&progress.disk_full_error);
         if !failed {
             return Some(Event::Resumed);

@@ -89,7 +89,7 @@ pub enum Request {
 pub struct ApplyProgress {
     /// The last applied index.
     pub applied: u64,
-    /// The total cost of the applied entries.
+    /// The total memory size of the applied entries.
     pub applied_bytes: u64,
     /// The number of terms that the state machine has begun.
     pub terms_started: u64,
@@ -98,7 +98,7 @@ pub struct ApplyProgress {
     /// The write error, while the disk is full.
     pub disk_full_error: Option<String>,
     /// The number of times the disk was full. A shortage may end before the raft loop sees it.
-    pub full_count: u64,
+    pub disk_full_count: u64,
     /// The log retention as of `applied`.
     pub retention: Retention,
     /// The state machine accepts no more writes until it is reopened.
@@ -145,7 +145,7 @@ struct State {
     stopping: bool,
     closed: bool,
     /// The condition that the raft thread sleeps on; `None` while it is awake.
-    asleep: Option<WakeOn>,
+    sleeping_on: Option<WakeOn>,
 }
 
 /// The input queues of one member.
@@ -195,7 +195,7 @@ impl Inbox {
     }
 
     /// Queues a peer's message. Returns false if it was dropped.
-    pub fn message(&self, message: Message) -> bool {
+    pub fn push_message(&self, message: Message) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.messages.len() >= MESSAGES_MAX {
             return false;
@@ -207,7 +207,7 @@ impl Inbox {
 
     /// Queues a request. If the inbox is full or closed, drops it with its reply channel and
     /// returns false.
-    pub fn request(&self, request: Request) -> bool {
+    pub fn push_request(&self, request: Request) -> bool {
         let mut state = self.state.lock();
         if state.closed || state.requests.len() >= REQUESTS_MAX {
             return false;
@@ -234,7 +234,7 @@ impl Inbox {
     }
 
     /// Accepts proposals of `term`. `None` rejects all and drops those that are queued.
-    pub fn accept(&self, term: Option<u64>) {
+    pub fn set_accepted_term(&self, term: Option<u64>) {
         let mut state = self.state.lock();
         state.term = term;
         if term.is_none() {
@@ -266,9 +266,9 @@ impl Inbox {
     pub fn wait(&self, wake_on: WakeOn, deadline: Instant) -> InboxBatch {
         let mut state = self.state.lock();
         while !state.satisfies(wake_on) {
-            state.asleep = Some(wake_on);
+            state.sleeping_on = Some(wake_on);
             let timed_out = self.wake.wait_until(&mut state, deadline).timed_out();
-            state.asleep = None;
+            state.sleeping_on = None;
             if timed_out {
                 break;
             }
@@ -295,7 +295,9 @@ impl Inbox {
     }
 
     fn wake_up(&self, state: parking_lot::MutexGuard<'_, State>) {
-        let should_wake = state.asleep.is_some_and(|wake_on| state.satisfies(wake_on));
+        let should_wake = state
+            .sleeping_on
+            .is_some_and(|wake_on| state.satisfies(wake_on));
         drop(state);
         if should_wake {
             self.wake.notify_one();
@@ -378,9 +380,9 @@ mod tests {
         }
     }
 
-    fn accepting(term: u64) -> Inbox {
+    fn inbox_for_term(term: u64) -> Inbox {
         let inbox = Inbox::default();
-        inbox.accept(Some(term));
+        inbox.set_accepted_term(Some(term));
         inbox
     }
 
@@ -389,10 +391,10 @@ mod tests {
         let inbox = Inbox::default();
         let rejected = Err(ProposeError::LostLeadership);
         assert_eq!(inbox.propose(proposal(1, 0)), rejected);
-        inbox.accept(Some(2));
+        inbox.set_accepted_term(Some(2));
         assert_eq!(inbox.propose(proposal(1, 0)), rejected);
         assert_eq!(inbox.propose(proposal(2, 0)), Ok(()));
-        inbox.accept(None);
+        inbox.set_accepted_term(None);
         assert_eq!(inbox.propose(proposal(2, 0)), rejected);
         let batch = inbox.wait(EVERYTHING, Instant::now());
         assert!(batch.proposals.is_empty());
@@ -400,13 +402,13 @@ mod tests {
 
     #[test]
     fn queues_are_bounded() {
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         for _ in 0..PROPOSALS_MAX {
             assert_eq!(inbox.propose(proposal(1, 1)), Ok(()));
         }
         assert_eq!(inbox.propose(proposal(1, 1)), Err(ProposeError::Busy));
 
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         let large = PROPOSAL_BYTES_MAX / MAX_REQUEST_BYTES;
         for _ in 0..large {
             assert_eq!(inbox.propose(proposal(1, MAX_REQUEST_BYTES)), Ok(()));
@@ -415,20 +417,20 @@ mod tests {
         assert_eq!(next, Err(ProposeError::Busy));
 
         for _ in 0..MESSAGES_MAX {
-            assert!(inbox.message(Message::default()));
+            assert!(inbox.push_message(Message::default()));
         }
-        assert!(!inbox.message(Message::default()));
+        assert!(!inbox.push_message(Message::default()));
     }
 
     #[test]
     fn oversized_proposal_is_rejected() {
-        let next = accepting(1).propose(proposal(1, MAX_REQUEST_BYTES + 1));
+        let next = inbox_for_term(1).propose(proposal(1, MAX_REQUEST_BYTES + 1));
         assert_eq!(next, Err(ProposeError::TooLarge(MAX_REQUEST_BYTES + 1)));
     }
 
     #[test]
     fn batches_are_bounded_and_ordered() {
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         for id in 0..1500 {
             let mut next = proposal(1, 1);
             next.request_id = id;
@@ -440,7 +442,7 @@ mod tests {
         assert_eq!(first.len(), BATCH_PROPOSALS_MAX);
         assert!(ids.eq(0..1500));
 
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         for _ in 0..3 {
             inbox
                 .propose(proposal(1, BATCH_PROPOSAL_BYTES_MAX))
@@ -451,19 +453,24 @@ mod tests {
 
     #[test]
     fn proposals_stay_queued_under_backpressure() {
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         inbox.propose(proposal(1, 1)).unwrap();
-        let unwanted = WakeOn {
+        let no_proposals = WakeOn {
             proposals: false,
             ..EVERYTHING
         };
-        assert!(inbox.wait(unwanted, Instant::now()).proposals.is_empty());
+        assert!(
+            inbox
+                .wait(no_proposals, Instant::now())
+                .proposals
+                .is_empty()
+        );
         assert_eq!(inbox.wait(EVERYTHING, Instant::now()).proposals.len(), 1);
     }
 
     #[test]
     fn restriction_and_stop_reject_only_new_proposals() {
-        let inbox = accepting(1);
+        let inbox = inbox_for_term(1);
         inbox.propose(proposal(1, 1)).unwrap();
         inbox.restrict(Some(Restriction {
             error: ProposeError::DiskFull("x".into()),
@@ -478,6 +485,6 @@ mod tests {
         assert!(batch.stop);
         assert_eq!(batch.proposals.len(), 1);
         inbox.close();
-        assert!(!inbox.message(Message::default()));
+        assert!(!inbox.push_message(Message::default()));
     }
 }

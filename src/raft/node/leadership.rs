@@ -41,32 +41,35 @@ pub(super) enum Effect {
 /// This member's progress towards serving as leader.
 pub(super) struct LeaderState {
     phase: Phase,
-    /// The last term in which this member was elected, and the index of that term's first entry.
-    elected: (u64, u64),
+    /// The last term in which this member was elected.
+    elected_term: u64,
+    /// The index of that term's first entry.
+    term_start: u64,
     /// The number of [`Effect::Begin`] returned so far.
     terms_started: u64,
     /// The last term with a known leader.
-    last_led_term: u64,
+    last_term_with_leader: u64,
 }
 
 impl LeaderState {
     pub fn new(term: u64) -> LeaderState {
         LeaderState {
             phase: Phase::Follower,
-            elected: (0, 0),
+            elected_term: 0,
+            term_start: 0,
             terms_started: 0,
-            last_led_term: term,
+            last_term_with_leader: term,
         }
     }
 
     /// Returns the term in which this member is leader.
     pub fn term(&self) -> Option<u64> {
-        (self.phase != Phase::Follower).then_some(self.elected.0)
+        (self.phase != Phase::Follower).then_some(self.elected_term)
     }
 
     /// Returns the index of the first entry of this leader's term.
     pub fn term_start(&self) -> u64 {
-        self.elected.1
+        self.term_start
     }
 
     pub fn is_announced(&self) -> bool {
@@ -79,7 +82,7 @@ impl LeaderState {
 
     /// Records that `term` has a leader. Returns true the first time for each term.
     pub fn saw_leader(&mut self, term: u64) -> bool {
-        std::mem::replace(&mut self.last_led_term, term) != term
+        std::mem::replace(&mut self.last_term_with_leader, term) != term
     }
 
     /// Records the raft-rs role: `leader_term` is the current term if this member is leader.
@@ -87,21 +90,21 @@ impl LeaderState {
         if self.term() == leader_term {
             return None;
         }
-        let lost = self.lose();
+        let effect = self.lose();
         if let Some(term) = leader_term {
             self.phase = Phase::Elected {
                 term,
                 through: last_index,
             };
-            if term != self.elected.0 {
-                self.elected = (term, last_index);
+            if term != self.elected_term {
+                (self.elected_term, self.term_start) = (term, last_index);
             }
         }
-        lost
+        effect
     }
 
     /// Records that the entries up to `index` were sent to the applier.
-    pub fn dispatched(&mut self, index: u64) -> Option<Effect> {
+    pub fn observe_dispatched(&mut self, index: u64) -> Option<Effect> {
         match self.phase {
             Phase::Elected { term, through } if index >= through => {
                 self.phase = Phase::Beginning { term };
@@ -113,7 +116,7 @@ impl LeaderState {
     }
 
     /// Records how many terms the state machine has begun.
-    pub fn began(&mut self, terms_started: u64) -> Option<Effect> {
+    pub fn observe_terms_started(&mut self, terms_started: u64) -> Option<Effect> {
         match self.phase {
             Phase::Beginning { term } if terms_started == self.terms_started => {
                 self.phase = Phase::Announced { term };
@@ -135,9 +138,9 @@ impl LeaderState {
     /// Goes back to applying the log within the same term. Returns whether the term had begun.
     pub fn restart(&mut self, last_index: u64) -> bool {
         let term = self.term();
-        let lost = self.lose();
+        let effect = self.lose();
         self.observe(term, last_index);
-        lost == Some(Effect::Lose { began: true })
+        effect == Some(Effect::Lose { began: true })
     }
 }
 
@@ -148,6 +151,7 @@ pub(super) type TransferReply = oneshot::Sender<Result<(), RaftError>>;
 pub(super) struct LeaderTransfer {
     deadline: Option<Instant>,
     replies: Vec<TransferReply>,
+    /// The last transfer started with no transaction in flight.
     drained: bool,
 }
 
@@ -190,11 +194,14 @@ mod tests {
     fn leader_is_announced_after_applying_its_log() {
         let mut state = LeaderState::new(1);
         assert_eq!(state.observe(Some(2), 5), None);
-        assert_eq!(state.dispatched(4), None);
-        assert_eq!(state.dispatched(5), Some(Effect::Begin { term: 2 }));
-        assert_eq!(state.dispatched(6), None);
-        assert_eq!(state.began(0), None);
-        assert_eq!(state.began(1), Some(Effect::Announce { term: 2 }));
+        assert_eq!(state.observe_dispatched(4), None);
+        assert_eq!(state.observe_dispatched(5), Some(Effect::Begin { term: 2 }));
+        assert_eq!(state.observe_dispatched(6), None);
+        assert_eq!(state.observe_terms_started(0), None);
+        assert_eq!(
+            state.observe_terms_started(1),
+            Some(Effect::Announce { term: 2 })
+        );
         assert_eq!(state.observe(Some(2), 9), None);
         assert_eq!(state.observe(None, 9), Some(Effect::Lose { began: true }));
     }
@@ -210,13 +217,16 @@ mod tests {
     fn report_for_an_earlier_term_announces_nothing() {
         let mut state = LeaderState::new(1);
         state.observe(Some(2), 5);
-        state.dispatched(5);
+        state.observe_dispatched(5);
         assert_eq!(
             state.observe(Some(3), 7),
             Some(Effect::Lose { began: true })
         );
-        assert_eq!(state.dispatched(7), Some(Effect::Begin { term: 3 }));
-        assert_eq!(state.began(1), None);
-        assert_eq!(state.began(2), Some(Effect::Announce { term: 3 }));
+        assert_eq!(state.observe_dispatched(7), Some(Effect::Begin { term: 3 }));
+        assert_eq!(state.observe_terms_started(1), None);
+        assert_eq!(
+            state.observe_terms_started(2),
+            Some(Effect::Announce { term: 3 })
+        );
     }
 }

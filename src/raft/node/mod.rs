@@ -22,7 +22,7 @@ mod rollback;
 pub(super) mod start;
 pub(super) mod watchdog;
 
-use super::apply::{Applier, ApplyEntry, ApplyQueue, Installed, Machine, Task};
+use super::apply::{Applier, ApplyEntry, ApplyQueue, InstallOutcome, StateMachine, Task};
 use super::config::{Config, INFLIGHT_MAX, Retention};
 use super::convert::{self, ChangeKind};
 use super::error::{Fatal, RaftError};
@@ -31,14 +31,14 @@ use super::logging::{self, LogRateLimiter};
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
 use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
-use super::metrics::{LEADERS, LOG_REPAIRS, LOG_WRITES};
+use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITES};
 use super::storage::{DiskError, LogStore, LogView, RETRY_AFTER};
 use super::transport::Outbox;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::metrics::observe;
 use crate::storage::{Membership, Proposal, ProposeError};
-use compaction::{Compactor, PeerNeeds};
+use compaction::{Compactor, PeerLimits};
 use crossbeam_channel::{Receiver, TryRecvError};
 use disk_space::DiskSpace;
 use election::ElectionTimer;
@@ -86,7 +86,7 @@ enum Stage {
     /// Persist the term and vote, then send the snapshot to the applier.
     SaveVote,
     /// Wait for the applier to install the snapshot.
-    Install(Receiver<Installed>),
+    Install(Receiver<InstallOutcome>),
     /// Restart the log after the snapshot's index.
     ResetLog(Membership),
     /// Write the entries and the hard state.
@@ -122,7 +122,7 @@ pub(super) struct Node<L: LogStore> {
 impl<L: LogStore> Node<L> {
     /// Creates a member and its applier. The log and its commit index must reach `applied.index`;
     /// raft-rs panics otherwise.
-    pub fn new<M: Machine>(
+    pub fn new<M: StateMachine>(
         config: &Config,
         log: LogView<L>,
         machine: M,
@@ -131,7 +131,7 @@ impl<L: LogStore> Node<L> {
         now: Instant,
     ) -> Result<(Node<L>, Applier<M>), Fatal> {
         let members = Members::from(&applied.membership);
-        outbox.follow(&members);
+        outbox.set_members(&members);
         let progress = ApplyProgress {
             applied: applied.index,
             retention: applied.retention,
@@ -221,7 +221,7 @@ impl<L: LogStore> Node<L> {
         }
         if let Some(pending) = self.pending.take() {
             self.observe_store_space(&batch.progress)?;
-            self.serve(batch.requests, now);
+            self.handle_requests(batch.requests, now);
             self.persist(pending, now)?;
             self.publish_status();
         } else {
@@ -248,7 +248,7 @@ impl<L: LogStore> Node<L> {
             self.publish_disk_space();
         }
         self.propose(batch.proposals)?;
-        self.serve(batch.requests, now);
+        self.handle_requests(batch.requests, now);
         self.propose_conf_change(now);
         self.rollback.persist(self.raw.mut_store().log_mut())?;
         if self.raw.has_ready() {
@@ -257,8 +257,11 @@ impl<L: LogStore> Node<L> {
                 return Ok(());
             }
         }
-        if let Some(effect) = self.leader_state.dispatched(self.apply.dispatched()) {
-            self.take_effect(effect, ProposeError::LostLeadership)?;
+        if let Some(effect) = self
+            .leader_state
+            .observe_dispatched(self.apply.dispatched())
+        {
+            self.apply_effect(effect, ProposeError::LostLeadership)?;
         }
         if self
             .timer
@@ -308,8 +311,13 @@ impl<L: LogStore> Node<L> {
 
     fn is_reachable(&self, raft_id: u64) -> bool {
         let progress = self.raw.raft.prs().get(raft_id);
-        let assumed = !self.is_leader() || progress.is_some_and(|progress| progress.recent_active);
-        raft_id == self.raw.raft.id || self.outbox.is_active(raft_id).unwrap_or(assumed)
+        let is_assumed_reachable =
+            !self.is_leader() || progress.is_some_and(|progress| progress.recent_active);
+        raft_id == self.raw.raft.id
+            || self
+                .outbox
+                .is_reachable(raft_id)
+                .unwrap_or(is_assumed_reachable)
     }
 
     // Inputs
@@ -318,11 +326,14 @@ impl<L: LogStore> Node<L> {
         if self.apply.advance(progress) {
             self.raw.advance_apply_to(progress.applied);
             self.raw.mut_store().set_applied(progress.applied);
-            self.reads.applied(progress.applied);
+            self.reads.observe_applied(progress.applied);
         }
         self.observe_store_space(progress)?;
-        if let Some(effect) = self.leader_state.began(progress.terms_started) {
-            self.take_effect(effect, ProposeError::LostLeadership)?;
+        if let Some(effect) = self
+            .leader_state
+            .observe_terms_started(progress.terms_started)
+        {
+            self.apply_effect(effect, ProposeError::LostLeadership)?;
         }
         self.compact(progress, now)
     }
@@ -331,8 +342,9 @@ impl<L: LogStore> Node<L> {
     fn step_message(&mut self, message: Message, now: Instant) {
         let (kind, from) = (message.get_msg_type(), message.from);
         // A sole voter is the only possible leader; an unknown peer must not depose it.
-        let unknown = self.is_sole_voter() && self.members.member(from).is_none();
-        if unknown || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots()) {
+        let is_unknown_peer = self.is_sole_voter() && self.members.member(from).is_none();
+        if is_unknown_peer || (kind == MessageType::MsgSnapshot && !self.apply.accepts_snapshots())
+        {
             return tracing::debug!(from = format!("{from:x}"), ?kind, "raft message dropped");
         }
         let last_index = self.raw.raft.raft_log.last_index();
@@ -342,7 +354,7 @@ impl<L: LogStore> Node<L> {
         }
         if self.is_leader() && message.term == self.raw.raft.term {
             // A response may have been in flight when its sender died.
-            if self.conf_changes.is_probing() && self.outbox.is_active(from) != Some(false) {
+            if self.conf_changes.is_probing() && self.outbox.is_reachable(from) != Some(false) {
                 self.conf_changes.observe(&message);
             }
             if self.learners.observe(&message, now) {
@@ -378,7 +390,7 @@ impl<L: LogStore> Node<L> {
     }
 
     /// Dispatches requests. Also runs while a `Ready` is pending, so it must not append entries.
-    fn serve(&mut self, requests: Vec<Request>, now: Instant) {
+    fn handle_requests(&mut self, requests: Vec<Request>, now: Instant) {
         let mut readers = Vec::new();
         for request in requests {
             match request {
@@ -424,9 +436,9 @@ impl<L: LogStore> Node<L> {
 
     /// Reseals the log. Entries kept for slow followers are dropped only if it is too long.
     fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
-        let slow = self.shared.inbox.retention().slow;
+        let slow_follower_entries = self.shared.inbox.retention().slow_follower_entries;
         let durable = durable.min(self.apply.applied());
-        let targets = [durable.saturating_sub(slow), durable];
+        let targets = [durable.saturating_sub(slow_follower_entries), durable];
         self.raw.mut_store().reseal(ring, &targets)
     }
 
@@ -489,13 +501,13 @@ impl<L: LogStore> Node<L> {
         let metadata = pending.ready.snapshot().get_metadata();
         let (index, term) = (metadata.index, metadata.term);
         loop {
-            let written = match &pending.stage {
+            let write_result = match &pending.stage {
                 Stage::SaveVote => self.save_vote(),
                 Stage::Install(_) => Ok(()),
                 Stage::ResetLog(membership) => self.raw.mut_store().reset(index, term, membership),
                 Stage::Append => self.append(&pending.ready, now),
             };
-            self.observe_log_write(written)?;
+            self.observe_log_write(write_result)?;
             if self.disk_space.is_log_full() {
                 break;
             }
@@ -505,8 +517,8 @@ impl<L: LogStore> Node<L> {
                     Stage::Install(self.apply.install(index, term)?)
                 }
                 Stage::Install(result) => match result.try_recv() {
-                    Ok(Installed::Done(membership)) => Stage::ResetLog(membership),
-                    Ok(Installed::Unusable) => {
+                    Ok(InstallOutcome::Done(membership)) => Stage::ResetLog(membership),
+                    Ok(InstallOutcome::Unusable) => {
                         // raft-rs has already adopted it. The leader resends after the restart.
                         tracing::warn!(index, "snapshot is unusable; restarting without it");
                         self.pending = Some(pending);
@@ -590,12 +602,12 @@ impl<L: LogStore> Node<L> {
         }
         // SwarmKit's forced recovery panics on a learner entry, so an Engine gets a snapshot.
         messages.retain(|message| {
-            let withheld =
+            let is_withheld =
                 message.entries.iter().any(adds_learner) && self.outbox.is_engine(message.to);
-            if withheld {
-                self.compactor.request_full();
+            if is_withheld {
+                self.compactor.request_drop_applied();
             }
-            !withheld
+            !is_withheld
         });
         let messages = messages.into_iter().filter_map(convert::message_to_wire);
         self.outbox.send(messages.collect());
@@ -682,13 +694,13 @@ impl<L: LogStore> Node<L> {
             applied.map_err(|error| unsupported(entry, error))?;
         }
         self.members_changed();
-        self.conf_changes.applied(&change);
+        self.conf_changes.observe_applied(&change);
         Ok(self.members.to_membership())
     }
 
     fn members_changed(&mut self) {
         self.shared.members.store(self.members.clone().into());
-        self.outbox.follow(&self.members);
+        self.outbox.set_members(&self.members);
         self.removed |= self.members.is_removed(self.raw.raft.id);
         self.limit_inflight();
         self.publish_status();
@@ -713,7 +725,7 @@ impl<L: LogStore> Node<L> {
             return;
         }
         let committed = self.raw.raft.raft_log.committed;
-        let is_connected = |raft_id| self.outbox.is_active(raft_id) == Some(true);
+        let is_connected = |raft_id| self.outbox.is_reachable(raft_id) == Some(true);
         if let Some(stalled) = self
             .learners
             .tick(&self.members, committed, is_connected, now)
@@ -746,13 +758,13 @@ impl<L: LogStore> Node<L> {
             } else {
                 ProposeError::LostLeadership
             };
-            self.take_effect(effect, error)?;
+            self.apply_effect(effect, error)?;
         }
         if let Some(leader) = self.leader()
             && self.leader_state.saw_leader(term)
         {
             tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
-            if let Some(counter) = &*LEADERS {
+            if let Some(counter) = &*LEADER_CHANGES {
                 counter.inc();
             }
         }
@@ -766,7 +778,7 @@ impl<L: LogStore> Node<L> {
             .leader_state
             .restart(self.raw.raft.raft_log.last_index())
         {
-            self.shared.inbox.accept(None);
+            self.shared.inbox.set_accepted_term(None);
             self.apply.send(Task::EndTerm(error))?;
         }
         Ok(())
@@ -774,25 +786,25 @@ impl<L: LogStore> Node<L> {
 
     fn end_term(&mut self, error: ProposeError) -> Result<(), Fatal> {
         match self.leader_state.lose() {
-            Some(effect) => self.take_effect(effect, error),
+            Some(effect) => self.apply_effect(effect, error),
             None => Ok(()),
         }
     }
 
-    fn take_effect(&mut self, effect: Effect, error: ProposeError) -> Result<(), Fatal> {
+    fn apply_effect(&mut self, effect: Effect, error: ProposeError) -> Result<(), Fatal> {
         match effect {
             Effect::Begin { term } => {
-                self.shared.inbox.accept(Some(term));
+                self.shared.inbox.set_accepted_term(Some(term));
                 self.apply.send(Task::BeginTerm(term))?;
             }
             Effect::Announce { term } => {
-                self.outbox.follow(&self.members);
+                self.outbox.set_members(&self.members);
                 self.publish_status();
                 self.shared.announce(Leadership::Leader { term });
                 tracing::debug!(term, "became raft leader");
             }
             Effect::Lose { began } => {
-                self.shared.inbox.accept(None);
+                self.shared.inbox.set_accepted_term(None);
                 self.learners.clear();
                 self.publish_status();
                 self.shared.announce(Leadership::Follower {
@@ -838,7 +850,7 @@ impl<L: LogStore> Node<L> {
         let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
         self.members
             .voters()
-            .filter(|id| *id != raft.id && self.outbox.is_active(*id) != Some(false))
+            .filter(|id| *id != raft.id && self.outbox.is_reachable(*id) != Some(false))
             // Ties break differently in each term, so that no voter is skipped forever.
             .max_by_key(|id| {
                 (
@@ -860,9 +872,9 @@ impl<L: LogStore> Node<L> {
             counter.inc();
         }
         if self.compactor.awaits_applier() {
-            let needs = self.peer_needs();
+            let limits = self.peer_limits();
             self.compactor
-                .finish(self.raw.mut_store(), progress, needs, now)?;
+                .finish(self.raw.mut_store(), progress, limits, now)?;
         }
         if self.compactor.start(progress) {
             self.apply.send(Task::Sync)?;
@@ -870,20 +882,20 @@ impl<L: LogStore> Node<L> {
         Ok(())
     }
 
-    fn peer_needs(&self) -> PeerNeeds {
-        let mut needs = PeerNeeds::NONE;
+    fn peer_limits(&self) -> PeerLimits {
+        let mut limits = PeerLimits::NONE;
         if !self.is_leader() {
-            return needs;
+            return limits;
         }
         for (id, progress) in self.raw.raft.prs().iter() {
             let sent = progress.next_idx.saturating_sub(1);
             if progress.state == ProgressState::Snapshot || self.members.is_learner(*id) {
-                needs.catching_up = needs.catching_up.min(sent);
+                limits.catching_up = limits.catching_up.min(sent);
             } else if *id != self.raw.raft.id && self.is_reachable(*id) {
-                needs.followers = needs.followers.min(sent);
+                limits.followers = limits.followers.min(sent);
             }
         }
-        needs
+        limits
     }
 
     fn observe_log_write(&mut self, result: Result<(), DiskError>) -> Result<(), Fatal> {
@@ -972,14 +984,14 @@ impl<L: LogStore> Node<L> {
             catch_up: self.learners.progress(raft_id).filter(|_| learner),
             reachable: self.is_reachable(raft_id),
             match_index: matched.unwrap_or(0),
-            promised_index: match matched {
+            max_acked_index: match matched {
                 // No ack in this term yet. Assume the voter acknowledged every entry before this
                 // term's first.
                 Some(0) if !learner => self.leader_state.term_start().saturating_sub(1),
                 matched => matched.unwrap_or(0),
             },
             engine: self.outbox.is_engine(raft_id),
-            about: self.outbox.about(raft_id),
+            capabilities: self.outbox.capabilities(raft_id),
         }
     }
 
@@ -1014,12 +1026,12 @@ impl<L: LogStore> Node<L> {
         let hard_state = self.raw.raft.hard_state();
         let store = self.raw.mut_store();
         // With a pending `Ready`, the commit index may refer to entries that are not in the log.
-        let saved = if self.pending.is_some() {
+        let save_result = if self.pending.is_some() {
             Ok(())
         } else {
             store.append(&[], &hard_state)
         };
-        match saved.and_then(|()| store.log_mut().close()) {
+        match save_result.and_then(|()| store.log_mut().close()) {
             Err(DiskError::Full(reason)) => {
                 tracing::warn!(%reason, "stopping without saving the commit index");
                 Ok(())

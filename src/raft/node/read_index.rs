@@ -47,11 +47,11 @@ impl ReadIndex {
             self.confirmed
                 .extend(rounds.map(|(_, readers)| (state.index, readers)));
         }
-        self.applied(applied);
+        self.observe_applied(applied);
     }
 
     /// Responds to the readers whose index is applied.
-    pub fn applied(&mut self, applied: u64) {
+    pub fn observe_applied(&mut self, applied: u64) {
         for (index, readers) in self
             .confirmed
             .extract_if(.., |(index, _)| *index <= applied)

@@ -5,10 +5,10 @@
 //! may touch the files again, not even to close them.
 
 use super::{Applied, Node, Step};
-use crate::raft::apply::{Applier, ApplyStep, Machine, StoreMachine};
-use crate::raft::config::{Config, OnDeath};
+use crate::raft::apply::{Applier, ApplyStep, StateMachine, StoreMachine};
+use crate::raft::config::{Config, OnFatal};
 use crate::raft::error::{Fatal, RaftError};
-use crate::raft::handle::{End, Handle};
+use crate::raft::handle::{ExitStatus, Handle};
 use crate::raft::storage::{LogStore, LogView, RETRY_AFTER, ReadFailure};
 use crate::raft::transport::Outbox;
 use crate::storage::Store;
@@ -40,7 +40,7 @@ pub fn start(
 }
 
 /// Starts both threads on any log and state machine, after calling `before_run`.
-pub(in crate::raft) fn spawn<L: LogStore, M: Machine>(
+pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     config: Config,
     log: L,
     machine: M,
@@ -57,21 +57,21 @@ pub(in crate::raft) fn spawn<L: LogStore, M: Machine>(
     let handle = node.handle();
     before_run(&handle);
 
-    let on_death = config.on_death.clone();
-    let apply_thread = thread("apply", move || {
+    let on_fatal = config.on_fatal.clone();
+    let apply_thread = spawn_thread("apply", move || {
         supervise(
             || run_applier(&mut applier),
             &ReadFailure::default(),
-            &on_death,
+            &on_fatal,
         )
     })?;
-    let (shared, on_death) = (handle.shared.clone(), config.on_death);
-    thread("raft", move || {
-        let end = supervise(|| run_node(&mut node), &failure, &on_death);
+    let (shared, on_fatal) = (handle.shared.clone(), config.on_fatal);
+    spawn_thread("raft", move || {
+        let exit_status = supervise(|| run_node(&mut node), &failure, &on_fatal);
         // Close the files before any handle reports that the member has stopped.
         drop(node);
         let panicked = |_| Err(RaftError::Stopped("the apply thread panicked".into()));
-        shared.close(end.and(apply_thread.join().unwrap_or_else(panicked)));
+        shared.close(exit_status.and(apply_thread.join().unwrap_or_else(panicked)));
     })?;
     Ok(handle)
 }
@@ -86,7 +86,7 @@ fn run_node<L: LogStore>(node: &mut Node<L>) -> Result<(), Fatal> {
     }
 }
 
-fn run_applier<M: Machine>(applier: &mut Applier<M>) -> Result<(), Fatal> {
+fn run_applier<M: StateMachine>(applier: &mut Applier<M>) -> Result<(), Fatal> {
     loop {
         match applier.step()? {
             ApplyStep::Progressed => {}
@@ -97,7 +97,7 @@ fn run_applier<M: Machine>(applier: &mut Applier<M>) -> Result<(), Fatal> {
     }
 }
 
-fn thread<T: Send + 'static>(
+fn spawn_thread<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, RaftError> {
@@ -107,12 +107,12 @@ fn thread<T: Send + 'static>(
         .map_err(|error| RaftError::Start(format!("cannot create the {name} thread: {error}")))
 }
 
-/// Runs a thread's loop and calls `on_death` if it fails or panics.
+/// Runs a thread's loop and calls `on_fatal` if it fails or panics.
 fn supervise(
     run: impl FnOnce() -> Result<(), Fatal>,
     failure: &ReadFailure,
-    on_death: &OnDeath,
-) -> End {
+    on_fatal: &OnFatal,
+) -> ExitStatus {
     let error = RaftError::Stopped(match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => return Ok(()),
         Ok(Err(Fatal::Removed)) => return Err(RaftError::MemberRemoved),
@@ -122,7 +122,7 @@ fn supervise(
     });
     let thread = std::thread::current();
     tracing::error!(thread = thread.name(), %error, "raft member failed; aborting");
-    on_death(&error.to_string());
+    on_fatal(&error.to_string());
     Err(error)
 }
 

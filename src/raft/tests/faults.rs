@@ -36,7 +36,11 @@ fn full_log_fails_only_writes() {
     wait_for_term_restart(&subject, term);
     subject.write(term, b"after");
     assert_eq!(subject.member.leadership().borrow().term(), Some(term));
-    assert!(subject.deaths.with(|deaths| deaths.is_empty()));
+    assert!(
+        subject
+            .fatal_errors
+            .with(|fatal_errors| fatal_errors.is_empty())
+    );
     subject.stop();
 }
 
@@ -82,7 +86,11 @@ fn full_store_is_waited_out() {
         std::thread::yield_now();
     }
     subject.machine.wait_for(b"after");
-    assert!(subject.deaths.with(|deaths| deaths.is_empty()));
+    assert!(
+        subject
+            .fatal_errors
+            .with(|fatal_errors| fatal_errors.is_empty())
+    );
     subject.stop();
 }
 
@@ -137,7 +145,11 @@ fn member_stops_with_a_full_store() {
     let full = ProposeError::DiskFull("no space left on device".into());
     subject.machine.wait_for_call(&Call::End(full));
     subject.stop();
-    assert!(subject.deaths.with(|deaths| deaths.is_empty()));
+    assert!(
+        subject
+            .fatal_errors
+            .with(|fatal_errors| fatal_errors.is_empty())
+    );
     subject.machine.0.with(|recording| recording.fails = None);
     let subject = TestMember::start(subject.log.clone(), subject.machine.clone());
     subject.machine.wait_for(b"kept");
@@ -160,7 +172,7 @@ fn member_stops_with_a_full_log() {
 
 #[test]
 fn writes_are_rejected_below_the_reserve() {
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
     config.reserve_bytes = u64::MAX / 2;
@@ -206,8 +218,8 @@ fn applier_panic_is_fatal() {
         .with(|recording| recording.poison = Some(b"poison".to_vec()));
     subject.propose(term, b"poison").unwrap();
     let reason = subject
-        .deaths
-        .wait("a death", |deaths| deaths.first().cloned());
+        .fatal_errors
+        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
     assert!(reason.contains("poisoned entry"), "{reason}");
 }
 
@@ -239,8 +251,8 @@ fn failed_log_write_is_fatal_and_unacknowledged() {
     subject.log.0.with(|log| log.fails = Some(broken));
     subject.propose(term, b"lost").unwrap();
     let reason = subject
-        .deaths
-        .wait("a death", |deaths| deaths.first().cloned());
+        .fatal_errors
+        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
     assert!(reason.contains("the log file is corrupt"), "{reason}");
     let ended = block_on(subject.member.ended());
     assert!(ended.is_err());
@@ -261,8 +273,8 @@ fn unreadable_unapplied_entry_is_fatal() {
         .with(|log| log.unreadable = Some("checksum mismatch in file 3".into()));
     let subject = TestMember::start(subject.log.clone(), RecordingMachine::default());
     let reason = subject
-        .deaths
-        .wait("a death", |deaths| deaths.first().cloned());
+        .fatal_errors
+        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
     assert!(
         reason.contains("reading entries 1 to 3: checksum mismatch in file 3"),
         "{reason}"
@@ -271,7 +283,7 @@ fn unreadable_unapplied_entry_is_fatal() {
 
 #[test]
 fn inconsistent_state_fails_the_start() {
-    let (mut hard_state, entries) = first_log(&[record(1)]);
+    let (mut hard_state, entries) = initial_log(&[record(1)]);
     hard_state.commit = 7;
     let applied = Applied {
         index: 0,
@@ -295,7 +307,7 @@ fn child_of_a_process_that_dies() {
     if std::env::var_os(CHILD).is_none() {
         return;
     }
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let machine = RecordingMachine::default();
     machine
         .0

@@ -57,7 +57,7 @@ impl Group {
     fn with(members: u64, adjust: impl Fn(u64, &mut Config)) -> Group {
         let network = Network::default();
         let records: Vec<_> = (1..=members).map(record).collect();
-        let (hard_state, entries) = first_log(&records);
+        let (hard_state, entries) = initial_log(&records);
         let subjects = (1..=members).map(|id| {
             let log = MemLog::new(hard_state.clone(), entries.clone());
             let outbox = Box::new(network.clone());
@@ -185,7 +185,11 @@ fn heartbeat_beyond_the_log_is_ignored() {
     victim.member.step(message);
     leader.write(term, b"second");
     victim.machine.wait_for(b"second");
-    assert!(victim.deaths.with(|deaths| deaths.is_empty()));
+    assert!(
+        victim
+            .fatal_errors
+            .with(|fatal_errors| fatal_errors.is_empty())
+    );
     group.stop();
 }
 
@@ -460,8 +464,8 @@ fn exited_leader_is_replaced_without_a_timeout() {
     }
 
     // A follower's exit, then a false alarm on one member.
-    others[0].member.report_gone(3);
-    others[0].member.report_gone(1);
+    others[0].member.report_peer_exited(3);
+    others[0].member.report_peer_exited(1);
     others[0].until(|now| (now == Leadership::Follower { leader: None }).then_some(()));
     others[0].until(|now| (now == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
@@ -470,7 +474,7 @@ fn exited_leader_is_replaced_without_a_timeout() {
 
     group.network.cut.lock().insert(1);
     for subject in others {
-        subject.member.report_gone(1);
+        subject.member.report_peer_exited(1);
     }
     let (next, next_term) = group.leader(Some(1));
     assert!(next_term > term);
@@ -488,7 +492,7 @@ fn unsent_entries_are_not_compacted() {
     leader.machine.0.with(|recording| {
         recording.retention = Retention {
             interval: 10,
-            slow: 2,
+            slow_follower_entries: 2,
         };
     });
     leader.write(term, b"first");

@@ -122,9 +122,9 @@ impl Outbox for Port {
         }
     }
 
-    fn follow(&mut self, _members: &Members) {}
+    fn set_members(&mut self, _members: &Members) {}
 
-    fn is_active(&self, raft_id: u64) -> Option<bool> {
+    fn is_reachable(&self, raft_id: u64) -> Option<bool> {
         let up = self.0.members.lock().contains_key(&raft_id);
         Some(up && !self.0.faults.lock().cut.contains(&raft_id))
     }
@@ -145,7 +145,7 @@ impl Lab {
             machines: Vec::new(),
         };
         let records: Vec<RaftMember> = (1..=count).map(record).collect();
-        let (hard_state, entries) = first_log(&records);
+        let (hard_state, entries) = initial_log(&records);
         for id in 1..=count {
             let log = MemLog::new(hard_state.clone(), entries.clone());
             lab.start(id, log, RecordingMachine::default());

@@ -4,7 +4,7 @@ use super::lab::{Lab, requests, write_once};
 use super::*;
 use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
-use crate::raft::metrics::LEADERS;
+use crate::raft::metrics::LEADER_CHANGES;
 
 fn ids(member: &Handle) -> Vec<u64> {
     member.configuration().voters().collect()
@@ -158,7 +158,7 @@ fn learner_is_promoted_after_catching_up() {
 fn repeated_transfers_lose_no_write() {
     let lab = Lab::of(3, 6);
     let mut acknowledged = Vec::new();
-    let changes = || LEADERS.as_ref().unwrap().get();
+    let changes = || LEADER_CHANGES.as_ref().unwrap().get();
     let (before, rounds) = (changes(), scaled(500));
     for round in 0..rounds {
         let (leader, term, _) = lab.leader(|_| true);
@@ -221,7 +221,7 @@ fn wedged_leader_transfers_leadership() {
 // This lets a joiner that restarts with an empty log keep its raft ID.
 #[test]
 fn new_learner_has_promised_nothing() {
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let (log, machine) = (
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
@@ -240,6 +240,6 @@ fn new_learner_has_promised_nothing() {
         assert!(std::time::Instant::now() < deadline, "it is not shown");
         std::thread::sleep(TICK);
     };
-    assert_eq!((learner.match_index, learner.promised_index), (0, 0));
+    assert_eq!((learner.match_index, learner.max_acked_index), (0, 0));
     subject.stop();
 }

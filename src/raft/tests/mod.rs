@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::config::Config;
 use super::handle::{Handle, Leadership};
-use super::membership::bootstrap::first_log;
+use super::membership::bootstrap::initial_log;
 use super::node::Applied;
 use super::node::start::spawn;
 use super::storage::DiskError;
@@ -48,14 +48,14 @@ struct TestMember {
     member: Handle,
     log: MemLog,
     machine: RecordingMachine,
-    /// The causes passed to `on_death`.
-    deaths: Arc<Watched<Vec<String>>>,
+    /// The causes passed to `on_fatal`.
+    fatal_errors: Arc<Watched<Vec<String>>>,
 }
 
 impl TestMember {
     /// Starts the first member of a new group.
     fn first() -> TestMember {
-        let (hard_state, entries) = first_log(&[record(1)]);
+        let (hard_state, entries) = initial_log(&[record(1)]);
         TestMember::start(
             MemLog::new(hard_state, entries),
             RecordingMachine::default(),
@@ -83,14 +83,14 @@ impl TestMember {
         outbox: Box<dyn Outbox>,
         adjust: impl FnOnce(&mut Config),
     ) -> TestMember {
-        let deaths = Watched::new(Vec::new());
-        let hook = deaths.clone();
+        let fatal_errors = Watched::new(Vec::new());
+        let hook = fatal_errors.clone();
         let mut config = Config::new(raft_id, std::env::temp_dir());
         config.tick = TICK;
         config.reserve_bytes = 0;
         config.wedged_after = Duration::from_secs(1);
-        config.on_death =
-            Arc::new(move |reason| hook.with(|deaths| deaths.push(reason.to_owned())));
+        config.on_fatal =
+            Arc::new(move |reason| hook.with(|fatal_errors| fatal_errors.push(reason.to_owned())));
         adjust(&mut config);
         let applied = machine.0.with(|recording| Applied {
             index: recording.applied,
@@ -110,7 +110,7 @@ impl TestMember {
             member,
             log,
             machine,
-            deaths,
+            fatal_errors,
         }
     }
 

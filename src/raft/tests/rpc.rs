@@ -30,25 +30,25 @@ impl DialBack for Reachable {
     ) -> futures::future::BoxFuture<'_, Result<Option<Capabilities>, tonic::Status>> {
         let (host, port) = addr.rsplit_once(':').unwrap();
         let number = host.rsplit_once('.').unwrap().1;
-        let mut about = handshake::own(&format!("node{number}"), 0, 0, TICK);
+        let mut capabilities = handshake::local_capabilities(&format!("node{number}"), 0, 0, TICK);
         let result = match port {
             "1" => Err(tonic::Status::unavailable("connection refused")),
             // A Docker Engine.
             "2" => Ok(None),
             "3" => {
-                about.raft_tick_ms = 1000;
-                Ok(Some(about))
+                capabilities.raft_tick_ms = 1000;
+                Ok(Some(capabilities))
             }
             "4" => {
-                about.node_id = "node3".into();
-                Ok(Some(about))
+                capabilities.node_id = "node3".into();
+                Ok(Some(capabilities))
             }
             // Another process of the same node.
             "5" => {
-                about.instance ^= 1;
-                Ok(Some(about))
+                capabilities.instance ^= 1;
+                Ok(Some(capabilities))
             }
-            _ => Ok(Some(about)),
+            _ => Ok(Some(capabilities)),
         };
         Box::pin(std::future::ready(result))
     }
@@ -89,7 +89,7 @@ async fn serve() -> Served {
 }
 
 async fn leader() -> TestMember {
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let machine = RecordingMachine(Watched::new(Recording::default()));
     machine
         .0
@@ -108,9 +108,9 @@ async fn serve_member(subject: TestMember) -> Served {
 async fn serve_with(subject: TestMember, allow_engines: bool) -> Served {
     let rpc = RaftRpc::new(subject.member.clone(), Arc::new(Reachable), None)
         .allow_engine_managers(allow_engines)
-        .only_for(|node_id| node_id != "removed");
-    let about = || handshake::own("node1", 1, 0, TICK);
-    let peer = PeerService::new(about, Some(rpc.clone()), Default::default());
+        .with_node_check(|node_id| node_id != "removed");
+    let capabilities = || handshake::local_capabilities("node1", 1, 0, TICK);
+    let peer = PeerService::new(capabilities, Some(rpc.clone()), Default::default());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::builder()
@@ -260,7 +260,7 @@ impl Outbox for NoContact {
         self.0.with(|sent| sent.extend(messages));
     }
 
-    fn is_active(&self, _raft_id: u64) -> Option<bool> {
+    fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
         Some(false)
     }
 }
@@ -271,7 +271,7 @@ async fn unreachable_candidate_gets_no_vote() {
         addr: "10.0.0.2:1".into(),
         ..record(2)
     };
-    let (hard_state, entries) = first_log(&[record(1), unreachable, record(3)]);
+    let (hard_state, entries) = initial_log(&[record(1), unreachable, record(3)]);
     let log = MemLog::new(hard_state, entries);
     let outbox = NoContact(Watched::new(Vec::new()));
     let machine = RecordingMachine::default();
@@ -302,7 +302,7 @@ async fn unreachable_candidate_gets_no_vote() {
 
 #[test]
 fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
-    let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
+    let (hard_state, entries) = initial_log(&[record(1), record(2), record(3)]);
     let outbox = NoContact(Watched::new(Vec::new()));
     let (log, machine) = (
         MemLog::new(hard_state, entries),
@@ -421,7 +421,7 @@ async fn allowed_engine_joins_as_a_voter() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_leader_changes_the_group() {
-    let (hard_state, entries) = first_log(&[record(1), record(2), record(3)]);
+    let (hard_state, entries) = initial_log(&[record(1), record(2), record(3)]);
     let log = MemLog::new(hard_state, entries);
     // Without peers it never becomes leader.
     let served = serve_member(TestMember::start(log, RecordingMachine::default())).await;

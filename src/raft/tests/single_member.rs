@@ -292,12 +292,12 @@ fn history() {
 
 #[test]
 fn log_is_compacted_after_the_state_is_synced() {
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let machine = RecordingMachine::default();
     machine.0.with(|recording| {
         recording.retention = Retention {
             interval: 100,
-            slow: 10,
+            slow_follower_entries: 10,
         };
     });
     let subject = TestMember::start(MemLog::new(hard_state, entries), machine);
@@ -352,7 +352,7 @@ struct Addressed(Arc<Watched<usize>>);
 impl Outbox for Addressed {
     fn send(&mut self, _messages: Vec<raftpb::Message>) {}
 
-    fn follow(&mut self, members: &Members) {
+    fn set_members(&mut self, members: &Members) {
         self.0.with(|size| *size = members.len());
     }
 }
@@ -360,7 +360,7 @@ impl Outbox for Addressed {
 // As a follower it may have learned outdated addresses.
 #[test]
 fn new_leader_refreshes_peer_addresses() {
-    let (hard_state, entries) = first_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[record(1)]);
     let (log, machine) = (
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),

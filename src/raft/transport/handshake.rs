@@ -108,7 +108,7 @@ pub struct PeerDirectory {
     /// Advertised addresses of peers in this epoch, by raft ID.
     announced: Mutex<BTreeMap<u64, String>>,
     /// Addresses of callers from other epochs that have not been probed yet.
-    foreign: Mutex<BTreeSet<String>>,
+    other_epoch_addrs: Mutex<BTreeSet<String>>,
     split_brain: Mutex<Vec<SplitBrainPeer>>,
 }
 
@@ -162,9 +162,9 @@ impl PeerDirectory {
         match result {
             Ok(()) => self.announce(hello.raft_id, &hello.addr),
             Err(Rejection::OtherEpoch) => {
-                let mut foreign = self.foreign.lock();
-                if foreign.len() < ADDRESSES_MAX {
-                    foreign.insert(hello.addr.clone());
+                let mut other_epoch_addrs = self.other_epoch_addrs.lock();
+                if other_epoch_addrs.len() < ADDRESSES_MAX {
+                    other_epoch_addrs.insert(hello.addr.clone());
                 }
             }
             Err(Rejection::Removed | Rejection::WrongNode) => {}
@@ -201,8 +201,8 @@ impl PeerDirectory {
     }
 
     /// Returns the addresses of callers from other epochs since the last call.
-    pub fn take_foreign(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.foreign.lock())
+    pub fn take_other_epoch_addrs(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.other_epoch_addrs.lock())
     }
 
     /// Returns the managers that are known to run in another epoch.
@@ -254,7 +254,12 @@ pub fn instance() -> u64 {
 }
 
 /// Returns this manager's capabilities, without the fields that need a running member.
-pub fn own(node_id: &str, raft_id: u64, last_index: u64, tick: Duration) -> Capabilities {
+pub fn local_capabilities(
+    node_id: &str,
+    raft_id: u64,
+    last_index: u64,
+    tick: Duration,
+) -> Capabilities {
     let release = release();
     Capabilities {
         feature_level: release.feature_level,
@@ -281,7 +286,7 @@ pub async fn fetch_capabilities(channel: Channel) -> Result<Option<Capabilities>
 }
 
 /// Returns whether a manager's raft member is healthy.
-pub async fn serves(channel: Channel) -> Result<bool, Status> {
+pub async fn is_serving(channel: Channel) -> Result<bool, Status> {
     let request = HealthCheckRequest {
         service: HEALTH_SERVICE.to_owned(),
     };
@@ -317,12 +322,12 @@ mod tests {
 
     #[test]
     fn only_admitted_peers_announce_an_address() {
-        let known = RaftMember {
+        let member = RaftMember {
             raft_id: 2,
             node_id: "two".into(),
             ..Default::default()
         };
-        let members = Members::new(vec![known], vec![3]);
+        let members = Members::new(vec![member], vec![3]);
         for (epoch, raft_id, node_id, expected) in [
             (7, 2, "two", Ok(())),
             (7, 4, "unknown", Ok(())),

@@ -13,7 +13,6 @@
 pub mod handshake;
 mod peer;
 mod resumable;
-
 mod send_queue;
 pub mod server;
 mod snapshot;
@@ -31,11 +30,9 @@ use tokio::sync::Semaphore;
 use super::handle::Handle;
 use super::membership::Members;
 use crate::api::raftpb;
-
 use crate::identity::SecurityConfig;
 use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
-
 use peer::Peer;
 
 /// The shortest interval between attempts to reach a peer at its other address.
@@ -44,10 +41,10 @@ const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 /// The transport of one member: an [`Outbox`] for its raft thread.
 pub struct Transport {
     shared: Arc<Shared>,
-    own: u64,
+    local_id: u64,
     peers: BTreeMap<u64, Peer>,
     /// Addresses from the committed configuration.
-    listed: BTreeMap<u64, String>,
+    configured_addrs: BTreeMap<u64, String>,
     next_reroute: Instant,
 }
 
@@ -61,40 +58,42 @@ struct Shared {
     /// Set right after the member has started.
     member: OnceLock<Handle>,
     /// The reachability of each peer.
-    active: Mutex<BTreeMap<u64, bool>>,
+    reachable: Mutex<BTreeMap<u64, bool>>,
     /// The capabilities of each peer that was reached; `None` for a Docker Engine.
-    about: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
+    capabilities: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
     directory: Arc<PeerDirectory>,
 }
 
 impl Shared {
     /// Records a peer's reachability, and reports an unreachable peer to raft-rs.
-    fn set_reachable(&self, raft_id: u64, active: bool) {
-        let before = self.active.lock().insert(raft_id, active);
-        if before != Some(active) {
+    fn set_reachable(&self, raft_id: u64, reachable: bool) {
+        let previous = self.reachable.lock().insert(raft_id, reachable);
+        if previous != Some(reachable) {
             let id = format!("{raft_id:x}");
-            if active {
+            if reachable {
                 tracing::info!(raft_id = id, "peer became reachable")
             } else {
                 tracing::warn!(raft_id = id, "peer became unreachable")
             }
         }
-        if !active && let Some(member) = self.member.get() {
+        if !reachable && let Some(member) = self.member.get() {
             member.report_unreachable(raft_id);
         }
     }
 
     /// Records a peer's capabilities.
-    fn set_capabilities(&self, raft_id: u64, about: Option<Capabilities>) {
-        self.about.lock().insert(raft_id, about.map(Arc::new));
+    fn set_capabilities(&self, raft_id: u64, capabilities: Option<Capabilities>) {
+        self.capabilities
+            .lock()
+            .insert(raft_id, capabilities.map(Arc::new));
     }
 
     /// Records the fault that a peer reported in an acknowledgement.
     fn set_fault(&self, raft_id: u64, fault: String) {
-        if let Some(Some(about)) = self.about.lock().get_mut(&raft_id)
-            && about.fault != fault
+        if let Some(Some(capabilities)) = self.capabilities.lock().get_mut(&raft_id)
+            && capabilities.fault != fault
         {
-            Arc::make_mut(about).fault = fault;
+            Arc::make_mut(capabilities).fault = fault;
         }
     }
 
@@ -106,14 +105,14 @@ impl Shared {
     }
 
     /// Reports that a peer's process has exited.
-    fn gone(&self, raft_id: u64) {
+    fn report_peer_exited(&self, raft_id: u64) {
         if let Some(member) = self.member.get() {
-            member.report_gone(raft_id);
+            member.report_peer_exited(raft_id);
         }
     }
 
     /// Reports that a peer rejected this member as removed.
-    fn removed(&self) {
+    fn report_removed(&self) {
         if let Some(member) = self.member.get() {
             member.report_removed();
         }
@@ -136,22 +135,22 @@ impl Transport {
         security: Arc<SecurityConfig>,
         store: Store,
     ) -> (Transport, Attach) {
-        let own = directory.hello().raft_id;
+        let local_id = directory.hello().raft_id;
         let shared = Arc::new(Shared {
             security,
             runtime: tokio::runtime::Handle::current(),
             store,
             snapshots: Arc::new(Semaphore::new(peer::SNAPSHOTS_MAX)),
             member: OnceLock::new(),
-            active: Mutex::default(),
-            about: Mutex::default(),
+            reachable: Mutex::default(),
+            capabilities: Mutex::default(),
             directory,
         });
         let transport = Transport {
             shared: shared.clone(),
-            own,
+            local_id,
             peers: BTreeMap::new(),
-            listed: BTreeMap::new(),
+            configured_addrs: BTreeMap::new(),
             next_reroute: Instant::now(),
         };
         (transport, Attach(shared))
@@ -160,7 +159,7 @@ impl Transport {
     /// Ensures that there is a link to member `id` at `addr`.
     fn connect(&mut self, id: u64, addr: &str) {
         let is_current = self.peers.get(&id).is_some_and(|peer| peer.addr() == addr);
-        if id != self.own && id != 0 && !addr.is_empty() && !is_current {
+        if id != self.local_id && id != 0 && !addr.is_empty() && !is_current {
             self.peers
                 .insert(id, Peer::start(self.shared.clone(), id, addr));
         }
@@ -175,11 +174,11 @@ impl Transport {
         }
         self.next_reroute = now + REROUTE_INTERVAL;
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_failing()) {
-            let known = [
+            let addrs = [
                 self.shared.directory.announced(*id),
-                self.listed.get(id).cloned(),
+                self.configured_addrs.get(id).cloned(),
             ];
-            if let Some(addr) = known.into_iter().flatten().find(|addr| addr != peer.addr()) {
+            if let Some(addr) = addrs.into_iter().flatten().find(|addr| addr != peer.addr()) {
                 *peer = Peer::start(self.shared.clone(), *id, &addr);
             }
         }
@@ -209,46 +208,47 @@ impl Outbox for Transport {
         }
     }
 
-    fn follow(&mut self, members: &Members) {
+    fn set_members(&mut self, members: &Members) {
         self.shared.directory.prune(members);
-        let before = std::mem::take(&mut self.listed);
+        let previous = std::mem::take(&mut self.configured_addrs);
         for member in members.members() {
-            self.listed.insert(member.raft_id, member.addr.clone());
-            if before.get(&member.raft_id) != Some(&member.addr) {
+            self.configured_addrs
+                .insert(member.raft_id, member.addr.clone());
+            if previous.get(&member.raft_id) != Some(&member.addr) {
                 self.connect(member.raft_id, &member.addr);
             }
         }
         // A removed leader stops at once. Retiring its links lets the final commit index reach the
         // others.
-        let is_removed = members.is_removed(self.own);
-        if members.member(self.own).is_none() && !is_removed {
+        let is_removed = members.is_removed(self.local_id);
+        if members.member(self.local_id).is_none() && !is_removed {
             return;
         }
-        let gone: Vec<u64> = self
+        let removed_ids: Vec<u64> = self
             .peers
             .keys()
             .copied()
             .filter(|id| is_removed || members.member(*id).is_none())
             .collect();
-        for id in gone {
+        for id in removed_ids {
             if let Some(peer) = self.peers.remove(&id) {
                 peer.retire();
             }
-            self.shared.active.lock().remove(&id);
-            self.shared.about.lock().remove(&id);
+            self.shared.reachable.lock().remove(&id);
+            self.shared.capabilities.lock().remove(&id);
         }
     }
 
-    fn is_active(&self, raft_id: u64) -> Option<bool> {
-        Some(self.shared.active.lock().get(&raft_id) == Some(&true))
+    fn is_reachable(&self, raft_id: u64) -> Option<bool> {
+        Some(self.shared.reachable.lock().get(&raft_id) == Some(&true))
     }
 
-    fn about(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
-        self.shared.about.lock().get(&raft_id)?.clone()
+    fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
+        self.shared.capabilities.lock().get(&raft_id)?.clone()
     }
 
     fn is_engine(&self, raft_id: u64) -> bool {
-        matches!(self.shared.about.lock().get(&raft_id), Some(None))
+        matches!(self.shared.capabilities.lock().get(&raft_id), Some(None))
     }
 }
 
@@ -259,10 +259,10 @@ pub trait Outbox: Send + 'static {
     fn send(&mut self, messages: Vec<raftpb::Message>);
 
     /// Applies a new configuration.
-    fn follow(&mut self, _members: &Members) {}
+    fn set_members(&mut self, _members: &Members) {}
 
     /// Returns whether a peer is reachable, if known.
-    fn is_active(&self, _raft_id: u64) -> Option<bool> {
+    fn is_reachable(&self, _raft_id: u64) -> Option<bool> {
         None
     }
 
@@ -272,7 +272,7 @@ pub trait Outbox: Send + 'static {
     }
 
     /// Returns a peer's capabilities, if known.
-    fn about(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
+    fn capabilities(&self, _raft_id: u64) -> Option<Arc<Capabilities>> {
         None
     }
 }

@@ -29,13 +29,13 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between checks for overdue acknowledgements.
 const ACK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The idle time after which an empty message is sent as a keepalive.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Dial attempts after a connection closes. A dying process closes its sockets one by one, so it
 /// may still accept a connection and then reset it.
 const REDIAL_ATTEMPTS: u32 = 3;
 const REDIAL_DELAY: Duration = Duration::from_millis(5);
 /// The longest delay between a stream error and the close notification that explains it.
-const CLOSED_WITHIN: Duration = Duration::from_millis(20);
+const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The initial backoff after a failure. Messages are dropped during a backoff.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ impl Peer {
             queue: Queue::default(),
             failing: AtomicBool::new(false),
         });
-        let worker = Worker {
+        let task = PeerTask {
             link: link.clone(),
             responded: false,
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
@@ -78,7 +78,7 @@ impl Peer {
         let cancel = CancellationToken::new();
         let stop = cancel.clone();
         link.shared.runtime.spawn(async move {
-            stop.run_until_cancelled(worker.run()).await;
+            stop.run_until_cancelled(task.run()).await;
         });
         Peer {
             link,
@@ -132,7 +132,8 @@ impl PeerLink {
     }
 }
 
-struct Worker {
+/// The task that connects to the peer and drains its queue.
+struct PeerTask {
     link: Arc<PeerLink>,
     /// Whether the peer has responded on this connection.
     responded: bool,
@@ -141,7 +142,7 @@ struct Worker {
 
 /// A channel with its own close notification, so that an abandoned connection cannot affect the
 /// next.
-struct Connected {
+struct Connection {
     channel: Channel,
     closed: CancellationToken,
 }
@@ -155,24 +156,24 @@ enum Disconnect {
     Failed(Status),
 }
 
-impl Worker {
+impl PeerTask {
     /// Reconnects until the peer reports this member's removal.
     async fn run(mut self) {
         let mut is_closed = false;
         loop {
-            let connected = if is_closed {
+            let connection = if is_closed {
                 self.redial().await
             } else {
-                within(async { self.connect().await.map_err(unavailable) }).await
+                with_send_timeout(async { self.connect().await.map_err(unavailable) }).await
             };
-            let end = match connected {
-                Ok(connected) => self.serve(&connected).await,
+            let disconnect = match connection {
+                Ok(connection) => self.serve(&connection).await,
                 Err(status) => Disconnect::Failed(status),
             };
-            is_closed = matches!(end, Disconnect::Closed);
-            match end {
+            is_closed = matches!(disconnect, Disconnect::Closed);
+            match disconnect {
                 Disconnect::Closed => {}
-                Disconnect::Removed => return self.link.shared.removed(),
+                Disconnect::Removed => return self.link.shared.report_removed(),
                 Disconnect::Failed(status) => self.back_off(&status).await,
             }
         }
@@ -203,12 +204,12 @@ impl Worker {
 
     /// Dials again after a close. A refused connection proves that the process has exited, whereas
     /// a timeout may be load or a partition.
-    async fn redial(&mut self) -> Result<Connected, Status> {
+    async fn redial(&mut self) -> Result<Connection, Status> {
         for _ in 0..REDIAL_ATTEMPTS {
             match tokio::time::timeout(SEND_TIMEOUT, self.connect()).await {
-                Ok(Ok(connected)) => return Ok(connected),
+                Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) if error.is_refused() => {
-                    self.link.shared.gone(self.link.raft_id);
+                    self.link.shared.report_peer_exited(self.link.raft_id);
                     return Err(unavailable(error));
                 }
                 Ok(Err(_)) => tokio::time::sleep(REDIAL_DELAY).await,
@@ -218,42 +219,49 @@ impl Worker {
         Err(Status::unavailable("connection closed"))
     }
 
-    async fn connect(&self) -> Result<Connected, ConnectError> {
+    async fn connect(&self) -> Result<Connection, ConnectError> {
         let closed = CancellationToken::new();
         let on_close = closed.clone();
         let on_close: OnClose = Arc::new(move || on_close.cancel());
         let link = &self.link;
         let channel = connect_watched(&link.shared.security, &link.addr, on_close).await?;
-        Ok(Connected { channel, closed })
+        Ok(Connection { channel, closed })
     }
 
     /// Sends queued messages until the connection ends.
-    async fn serve(&mut self, connected: &Connected) -> Disconnect {
+    async fn serve(&mut self, connection: &Connection) -> Disconnect {
         self.responded = false;
         let (shared, raft_id) = (self.link.shared.clone(), self.link.raft_id);
-        let ended = match within(handshake::fetch_capabilities(connected.channel.clone())).await {
+        let result = match with_send_timeout(handshake::fetch_capabilities(
+            connection.channel.clone(),
+        ))
+        .await
+        {
             // A joiner of version 0.1 reports raft ID 0.
-            Ok(Some(found)) if found.raft_id != 0 && found.raft_id != raft_id => {
+            Ok(Some(capabilities))
+                if capabilities.raft_id != 0 && capabilities.raft_id != raft_id =>
+            {
                 Err(Status::unavailable("address is used by another member"))
             }
-            Ok(Some(found)) => {
-                shared.set_capabilities(raft_id, Some(found));
-                self.stream(connected).await
+            Ok(Some(capabilities)) => {
+                shared.set_capabilities(raft_id, Some(capabilities));
+                self.stream(connection).await
             }
             Ok(None) => {
                 shared.set_capabilities(raft_id, None);
-                self.send_unary(connected).await
+                self.send_unary(connection).await
             }
             Err(status) => Err(status),
         };
-        match ended {
+        match result {
             Err(status) if is_removal(&status) => Disconnect::Removed,
-            ended => {
-                let closed = tokio::time::timeout(CLOSED_WITHIN, connected.closed.cancelled());
+            result => {
+                let closed =
+                    tokio::time::timeout(CLOSE_NOTICE_TIMEOUT, connection.closed.cancelled());
                 match closed.await {
                     // Redial without backoff only if the peer has responded before.
                     Ok(()) if self.responded => Disconnect::Closed,
-                    _ => Disconnect::Failed(match ended {
+                    _ => Disconnect::Failed(match result {
                         Err(status) => status,
                         Ok(()) => Status::unavailable("stream closed by peer"),
                     }),
@@ -263,7 +271,7 @@ impl Worker {
     }
 
     /// Sends messages over one stream.
-    async fn stream(&mut self, connected: &Connected) -> Result<(), Status> {
+    async fn stream(&mut self, connection: &Connection) -> Result<(), Status> {
         let stop = CancellationToken::new();
         // Stops an abandoned stream from draining the queue.
         let _stop = stop.clone().drop_guard();
@@ -278,9 +286,11 @@ impl Worker {
             Some((message, outgoing))
         });
         let messages = messages.take_until(stop.cancelled_owned());
-        let mut client = PeerClient::new(connected.channel.clone());
+        let mut client = PeerClient::new(connection.channel.clone());
         let request = self.link.shared.directory.request(messages);
-        let mut acks = within(client.messages(request)).await?.into_inner();
+        let mut acks = with_send_timeout(client.messages(request))
+            .await?
+            .into_inner();
         let mut unacked = Unacked::new(Instant::now());
         let mut checks = tokio::time::interval(ACK_CHECK_INTERVAL);
         loop {
@@ -294,7 +304,7 @@ impl Worker {
                     }
                     None => return Ok(()),
                 },
-                () = connected.closed.cancelled() => return Ok(()),
+                () = connection.closed.cancelled() => return Ok(()),
                 _ = checks.tick() => {
                     if unacked.is_overdue(sent.load(Ordering::Relaxed), Instant::now()) {
                         return Err(timed_out());
@@ -305,27 +315,29 @@ impl Worker {
     }
 
     /// Sends each message in its own call.
-    async fn send_unary(&mut self, connected: &Connected) -> Result<(), Status> {
+    async fn send_unary(&mut self, connection: &Connection) -> Result<(), Status> {
         let link = self.link.clone();
         let mut idle = Duration::ZERO;
         loop {
-            let channel = connected.channel.clone();
+            let channel = connection.channel.clone();
             let sending = async {
                 match tokio::time::timeout(idle, link.queue.next()).await {
-                    Ok(message) => within(deliver(channel, message)).await.map(|()| true),
-                    Err(_) => within(handshake::serves(channel)).await,
+                    Ok(message) => with_send_timeout(deliver(channel, message))
+                        .await
+                        .map(|()| true),
+                    Err(_) => with_send_timeout(handshake::is_serving(channel)).await,
                 }
             };
-            let serves = tokio::select! {
+            let is_serving = tokio::select! {
                 biased;
-                () = connected.closed.cancelled() => return Ok(()),
+                () = connection.closed.cancelled() => return Ok(()),
                 sent = sending => sent?,
             };
-            if !serves {
+            if !is_serving {
                 return Err(Status::unavailable(handshake::NOT_SERVING));
             }
             self.on_response();
-            idle = PROBE_INTERVAL;
+            idle = KEEPALIVE_INTERVAL;
         }
     }
 }
@@ -343,16 +355,18 @@ impl Outgoing {
     async fn next(&mut self) -> PeerMessage {
         let message = tokio::time::timeout(self.idle, self.link.queue.next()).await;
         let message = message.ok();
-        self.idle = PROBE_INTERVAL;
+        self.idle = KEEPALIVE_INTERVAL;
         self.sent.fetch_add(1, Ordering::Relaxed);
         PeerMessage { message }
     }
 }
 
-/// Acknowledgement tracking. The first `upto` messages were sent before `since`.
+/// A detector for overdue acknowledgements.
 struct Unacked {
+    /// The number of messages that the peer has acknowledged.
     received: u64,
-    upto: u64,
+    /// The number of messages that had been sent at `since`.
+    expected: u64,
     since: Instant,
 }
 
@@ -360,17 +374,17 @@ impl Unacked {
     fn new(now: Instant) -> Unacked {
         Unacked {
             received: 0,
-            upto: 0,
+            expected: 0,
             since: now,
         }
     }
 
     /// Returns whether a message has been unacknowledged for longer than the send timeout.
     fn is_overdue(&mut self, sent: u64, now: Instant) -> bool {
-        if self.received >= self.upto {
-            (self.upto, self.since) = (sent, now);
+        if self.received >= self.expected {
+            (self.expected, self.since) = (sent, now);
         }
-        self.received < self.upto && now.duration_since(self.since) >= SEND_TIMEOUT
+        self.received < self.expected && now.duration_since(self.since) >= SEND_TIMEOUT
     }
 }
 
@@ -382,7 +396,7 @@ fn timed_out() -> Status {
     Status::deadline_exceeded("peer timed out")
 }
 
-pub(super) async fn within<T>(
+pub(super) async fn with_send_timeout<T>(
     future: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::time::timeout(SEND_TIMEOUT, future)
@@ -436,9 +450,9 @@ mod tests {
             addr: format!("127.0.0.1:{raft_id}"),
             ..Default::default()
         };
-        transport.follow(&Members::new(vec![member(1), member(2)], Vec::new()));
+        transport.set_members(&Members::new(vec![member(1), member(2)], Vec::new()));
         let sending = transport.peers[&2].cancel.clone();
-        transport.follow(&Members::new(vec![member(2)], vec![1]));
+        transport.set_members(&Members::new(vec![member(2)], vec![1]));
         drop(transport);
         assert!(!sending.is_cancelled());
     }

@@ -68,22 +68,27 @@ pub(super) async fn send(
     };
 
     let (output, mut chunks) = mpsc::channel(1);
-    let reader = tokio::task::spawn_blocking(move || read(&snapshot, &output));
-    while let Some(data) = chunks.recv().await {
-        chunk.data = data;
-        sender.deliver(&chunk).await?;
-        chunk.offset += chunk.data.len() as u64;
-    }
-    let tail = reader
-        .await
-        .map_err(|error| Status::internal(error.to_string()))?;
-    (chunk.data, chunk.last) = (tail.map_err(internal)?, true);
+    let read_all = async {
+        blocking(move || read_chunks(&snapshot, &output))
+            .await
+            .map_err(internal)
+    };
+    let send_all = async {
+        while let Some(data) = chunks.recv().await {
+            chunk.data = data;
+            sender.deliver(&chunk).await?;
+            chunk.offset += chunk.data.len() as u64;
+        }
+        Ok(())
+    };
+    let (tail, ()) = tokio::try_join!(read_all, send_all)?;
+    (chunk.data, chunk.last) = (tail, true);
     sender.deliver(&chunk).await?;
     Ok(chunk.offset + chunk.data.len() as u64)
 }
 
 /// Writes full chunks to `output` until it is closed, and returns the remaining bytes.
-fn read(
+fn read_chunks(
     snapshot: &OutgoingSnapshot,
     output: &mpsc::Sender<Vec<u8>>,
 ) -> Result<Vec<u8>, StoreError> {
@@ -170,18 +175,18 @@ fn is_connection_error(status: &Status) -> bool {
 }
 
 /// A partly received snapshot. Dropping it deletes its spool file.
-pub(super) struct Partial {
+pub(super) struct PartialSnapshot {
     transfer_id: u64,
     received: u64,
     spool: Spool,
 }
 
 /// The one transfer that a member receives at a time. The lock also guards the spool file.
-pub(super) type Slot = Mutex<Option<Partial>>;
+pub(super) type ReceiveSlot = Mutex<Option<PartialSnapshot>>;
 
 /// Stores a chunk. The first chunk of a transfer replaces any other transfer.
 pub(super) async fn receive(
-    slot: &Arc<Slot>,
+    slot: &Arc<ReceiveSlot>,
     incoming: Arc<Incoming>,
     chunk: SnapshotChunk,
 ) -> Result<(), Status> {
@@ -190,11 +195,11 @@ pub(super) async fn receive(
         tokio::spawn(expire(Arc::downgrade(slot), chunk.transfer_id));
     }
     // The blocking task completes even if the call is cancelled, so the offset matches the spool.
-    blocking(move || store(&mut partial, &incoming, chunk)).await
+    blocking(move || store_chunk(&mut partial, &incoming, chunk)).await
 }
 
-fn store(
-    slot: &mut Option<Partial>,
+fn store_chunk(
+    slot: &mut Option<PartialSnapshot>,
     incoming: &Incoming,
     chunk: SnapshotChunk,
 ) -> Result<(), Status> {
@@ -213,7 +218,7 @@ fn store(
             let spool = incoming
                 .begin(&metadata.unwrap_or_default())
                 .map_err(failed)?;
-            Partial {
+            PartialSnapshot {
                 transfer_id,
                 received: 0,
                 spool,
@@ -239,7 +244,7 @@ fn store(
 }
 
 /// Deletes a transfer's spool once its sender has given up.
-async fn expire(slot: Weak<Slot>, transfer_id: u64) {
+async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
     let mut received = 0;
     loop {
         sleep(EXPIRY_INTERVAL).await;

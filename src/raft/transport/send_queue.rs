@@ -205,13 +205,13 @@ mod tests {
     #[test]
     fn consecutive_appends_are_merged() {
         // Appends alternate with commit-only messages.
-        let found = merged([
+        let messages = merged([
             append(5, 6, 3),
             append(7, 6, 5),
             append(7, 9, 5),
             append(10, 9, 8),
         ]);
-        assert_eq!(found, [append(5, 9, 8)]);
+        assert_eq!(messages, [append(5, 9, 8)]);
         // A commit index never goes back.
         assert_eq!(
             merged([append(5, 6, 4), append(7, 7, 2)]),
@@ -245,12 +245,12 @@ mod tests {
             merged([response(5, false), response(5, false), response(9, false)]),
             [response(9, false)]
         );
-        for apart in [
+        for pair in [
             [response(9, false), response(5, false)],
             [response(5, false), response(9, true)],
             [response(5, true), response(9, false)],
         ] {
-            assert_eq!(merged(apart.clone()), apart);
+            assert_eq!(merged(pair.clone()), pair);
         }
     }
 
@@ -261,8 +261,11 @@ mod tests {
             message.entries[0].data = Some(vec![1; MERGED_BYTES_MAX / 2 - 100]);
             message
         };
-        let found = merged((1..=5).map(long));
-        let lengths: Vec<usize> = found.iter().map(|message| message.entries.len()).collect();
+        let messages = merged((1..=5).map(long));
+        let lengths: Vec<usize> = messages
+            .iter()
+            .map(|message| message.entries.len())
+            .collect();
         assert_eq!(lengths, [2, 2, 1]);
     }
 

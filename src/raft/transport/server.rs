@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
-use super::resumable::{self, Partial, Slot};
+use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{self, Assembly, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{
@@ -37,7 +37,7 @@ use crate::raft::convert::{self, ConvertError};
 use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
 use crate::raft::membership::Members;
-use crate::raft::membership::service::{KnownNodes, MembershipService, plain};
+use crate::raft::membership::service::{MembershipService, NodeExists, unknown_status};
 use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
@@ -47,19 +47,19 @@ pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDi
 /// Messages assembled from several chunks at a time.
 const ASSEMBLIES_MAX: usize = 4;
 /// Concurrent dial-backs to candidates. Further vote requests are dropped.
-const CANDIDATES_MAX: usize = 8;
+const DIAL_BACKS_MAX: usize = 8;
 
 /// The `Raft` service of one member.
 #[derive(Clone)]
 pub struct RaftRpc {
     member: Handle,
-    assemblies: Arc<Semaphore>,
-    candidates: Arc<Semaphore>,
+    assembly_permits: Arc<Semaphore>,
+    dial_back_permits: Arc<Semaphore>,
     dial_back: Arc<dyn DialBack>,
     incoming: Option<Arc<Incoming>>,
     /// The snapshot being received.
-    receiving: Arc<Slot>,
-    is_known: Arc<KnownNodes>,
+    receiving: Arc<ReceiveSlot>,
+    node_exists: Arc<NodeExists>,
     directory: Arc<PeerDirectory>,
     allow_engine_managers: bool,
 }
@@ -75,10 +75,10 @@ impl RaftRpc {
             incoming,
             receiving: Arc::default(),
             member,
-            assemblies: Arc::new(Semaphore::new(ASSEMBLIES_MAX)),
-            candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
+            assembly_permits: Arc::new(Semaphore::new(ASSEMBLIES_MAX)),
+            dial_back_permits: Arc::new(Semaphore::new(DIAL_BACKS_MAX)),
             dial_back,
-            is_known: Arc::new(|_| true),
+            node_exists: Arc::new(|_| true),
             directory: Arc::default(),
             allow_engine_managers: false,
         }
@@ -118,9 +118,12 @@ impl RaftRpc {
     }
 
     /// Restricts joins to existing nodes, because deny-list entries for removed nodes expire.
-    pub fn only_for(self, is_known: impl Fn(&str) -> bool + Send + Sync + 'static) -> RaftRpc {
+    pub fn with_node_check(
+        self,
+        node_exists: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> RaftRpc {
         RaftRpc {
-            is_known: Arc::new(is_known),
+            node_exists: Arc::new(node_exists),
             ..self
         }
     }
@@ -136,13 +139,13 @@ impl RaftRpc {
             self.member.clone(),
             self.directory.epoch().id,
             self.dial_back.clone(),
-            self.is_known.clone(),
+            self.node_exists.clone(),
             self.allow_engine_managers,
         ))
     }
 
     /// Spools a streamed snapshot to disk.
-    async fn receive(
+    async fn receive_snapshot(
         &self,
         incoming: Arc<Incoming>,
         mut first: raftpb::Message,
@@ -152,34 +155,34 @@ impl RaftRpc {
             Status::resource_exhausted("another snapshot is being received; try again later")
         })?;
         *guard = None;
-        let head = without_data(&first);
-        let metadata = head.snapshot.as_ref().and_then(|s| s.metadata.clone());
+        let header = without_data(&first);
+        let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
         let started = blocking(move || {
-            Ok(Spooling {
+            Ok(LockedSpool {
                 spool: incoming.begin(&metadata)?,
                 _guard: guard,
             })
         });
-        let mut spooling = spool(started.await.map_err(snapshot_status)?, &mut first).await?;
+        let mut locked = spool(started.await.map_err(snapshot_status)?, &mut first).await?;
         while let Some(chunk) = chunks.message().await.map_err(size_error)? {
-            let next = snapshot::next_chunk(head.index(), chunk.message);
+            let next = snapshot::next_chunk(header.index(), chunk.message);
             let mut message = next.map_err(chunk_status)?;
             if !is_snapshot(&message) {
                 return Err(chunk_status(ChunkError::NotSnapshot));
             }
-            spooling = spool(spooling, &mut message).await?;
+            locked = spool(locked, &mut message).await?;
         }
         // A cancelled stream looks like a complete one. Yielding lets the server drop this future
         // before a partial snapshot is finished.
         tokio::task::yield_now().await;
         blocking(move || {
-            let Spooling { spool, _guard } = spooling;
+            let LockedSpool { spool, _guard } = locked;
             spool.finish()
         })
         .await
         .map_err(snapshot_status)?;
-        Ok(head)
+        Ok(header)
     }
 
     /// Validates a message and steps it.
@@ -215,14 +218,16 @@ impl RaftRpc {
     /// would win and then be unable to lead. Without recent contact, it is dialed in the
     /// background.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
-        if self.member.reaches(message.from) {
+        if self.member.is_reachable(message.from) {
             return self.member.step(message);
         }
-        let listed = members.member(message.from).map(|known| known.addr.clone());
+        let listed = members
+            .member(message.from)
+            .map(|member| member.addr.clone());
         let Some(addr) = self.directory.announced(message.from).or(listed) else {
             return;
         };
-        let Ok(permit) = self.candidates.clone().try_acquire_owned() else {
+        let Ok(permit) = self.dial_back_permits.clone().try_acquire_owned() else {
             return tracing::debug!("vote request dropped: too many dial-backs in flight");
         };
         let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
@@ -271,6 +276,7 @@ impl RaftRpc {
         (message.from() == self.member.raft_id()).then_some("it claims to come from this member")
     }
 
+    /// Reads one message from a stream of chunks. Snapshot data goes to the spool, if there is one.
     async fn assemble(
         &self,
         caller: &Caller,
@@ -289,12 +295,12 @@ impl RaftRpc {
                     return Ok(without_data(first));
                 }
                 let first = first.clone();
-                return self.receive(incoming.clone(), first, chunks).await;
+                return self.receive_snapshot(incoming.clone(), first, chunks).await;
             }
             count += 1;
             if count == 2 {
                 // Single-chunk messages, the common case, need no permit.
-                let granted = self.assemblies.try_acquire();
+                let granted = self.assembly_permits.try_acquire();
                 permit = Some(granted.map_err(|_| {
                     Status::resource_exhausted("too many Raft messages are being assembled")
                 })?);
@@ -330,16 +336,19 @@ fn without_data(message: &raftpb::Message) -> raftpb::Message {
 }
 
 /// A spool and the lock on its file. A blocking write may outlive the call that started it.
-struct Spooling {
+struct LockedSpool {
     spool: Spool,
-    _guard: OwnedMutexGuard<Option<Partial>>,
+    _guard: OwnedMutexGuard<Option<PartialSnapshot>>,
 }
 
 /// Appends a chunk on the blocking pool.
-async fn spool(mut spooling: Spooling, message: &mut raftpb::Message) -> Result<Spooling, Status> {
+async fn spool(
+    mut locked: LockedSpool,
+    message: &mut raftpb::Message,
+) -> Result<LockedSpool, Status> {
     let snapshot = message.snapshot.take().ok_or(ChunkError::NoSnapshot);
     let data = snapshot.map_err(chunk_status)?.data.unwrap_or_default();
-    blocking(move || spooling.spool.push(&data).map(|()| spooling))
+    blocking(move || locked.spool.push(&data).map(|()| locked))
         .await
         .map_err(snapshot_status)
 }
@@ -402,7 +411,7 @@ impl Raft for RaftRpc {
         request: Request<ResolveAddressRequest>,
     ) -> Result<Response<ResolveAddressResponse>, Status> {
         if !self.member.is_member() {
-            return Err(plain(RaftError::NoRaftMember));
+            return Err(unknown_status(RaftError::NoRaftMember));
         }
         let raft_id = request.into_inner().raft_id;
         match self.member.configuration().member(raft_id) {
@@ -420,7 +429,7 @@ const ACK_INTERVAL: Duration = Duration::from_millis(100);
 /// The `Peer` service of one manager.
 #[derive(Clone)]
 pub struct PeerService {
-    about: Arc<dyn Fn() -> Capabilities + Send + Sync>,
+    capabilities: Arc<dyn Fn() -> Capabilities + Send + Sync>,
     /// `None` while the node is joining; messages are then dropped.
     raft: Option<RaftRpc>,
     /// Ends the streams, which would otherwise block the server's shutdown.
@@ -429,12 +438,12 @@ pub struct PeerService {
 
 impl PeerService {
     pub fn new(
-        about: impl Fn() -> Capabilities + Send + Sync + 'static,
+        capabilities: impl Fn() -> Capabilities + Send + Sync + 'static,
         raft: Option<RaftRpc>,
         stop: CancellationToken,
     ) -> PeerService {
         PeerService {
-            about: Arc::new(about),
+            capabilities: Arc::new(capabilities),
             raft,
             stop,
         }
@@ -444,7 +453,7 @@ impl PeerService {
         PeerServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    fn take(&self, caller: &Caller, message: PeerMessage) -> Result<(), Status> {
+    fn handle_message(&self, caller: &Caller, message: PeerMessage) -> Result<(), Status> {
         match &self.raft {
             Some(raft) if !raft.member.is_member() => {
                 Err(Status::unavailable(handshake::NOT_SERVING))
@@ -461,7 +470,7 @@ impl Peer for PeerService {
         &self,
         request: Request<CapabilitiesRequest>,
     ) -> Result<Response<Capabilities>, Status> {
-        let mut capabilities = (self.about)();
+        let mut capabilities = (self.capabilities)();
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
             capabilities.fault = raft.fault();
@@ -559,7 +568,7 @@ impl InboundStream {
                         Ok(message) => message?,
                         Err(status) => return Some(Err(size_error(status))),
                     };
-                    if let Err(status) = self.service.take(&self.caller, message) {
+                    if let Err(status) = self.service.handle_message(&self.caller, message) {
                         return Some(Err(status));
                     }
                     self.received += 1;

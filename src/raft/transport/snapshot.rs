@@ -27,7 +27,7 @@ use crate::storage::metrics::observe;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{Store, StoreError};
 
-/// Pieces read ahead of the network.
+/// Pieces of snapshot data that are read ahead of the network. Each becomes one chunk.
 const PIECES_AHEAD: usize = 4;
 /// The overhead of the request around a message.
 const WRAPPING_BYTES: usize = 16;
@@ -76,38 +76,40 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     shared.snapshot_sent(raft_id, delivered);
 }
 
+/// Sends the snapshot over `StreamRaftMessage`, and returns its size.
 async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<usize, Status> {
     let channel = connect_manager(&shared.security, addr).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     let outgoing = OutgoingSnapshot::from_store(&shared.store);
     let outgoing = outgoing.map_err(|error| Status::internal(error.to_string()))?;
     let metadata = outgoing.metadata();
-    let (pieces, ready) = mpsc::channel::<Vec<u8>>(PIECES_AHEAD);
+    let (pieces, piece_rx) = mpsc::channel::<Vec<u8>>(PIECES_AHEAD);
     let runtime = shared.runtime.clone();
     let complete = Arc::new(AtomicBool::new(false));
-    let mut reading = tokio::task::spawn_blocking({
+    let reading = blocking({
         let complete = complete.clone();
         move || {
             let mut bytes = 0;
-            let written = outgoing.write(|piece| {
+            let write_result = outgoing.write(|piece| {
                 bytes += piece.len();
                 runtime
                     .block_on(pieces.send_timeout(piece, PIECE_TIMEOUT))
                     .is_ok()
             });
             // Set this before dropping `pieces` ends the stream.
-            complete.store(matches!(written, Ok(true)), Ordering::Release);
-            (written, bytes)
+            complete.store(matches!(write_result, Ok(true)), Ordering::Release);
+            (write_result, bytes)
         }
     });
-    let chunks = chunks(ready, message.clone(), metadata, complete);
+    let chunks = chunks(piece_rx, message.clone(), metadata, complete);
     let mut client = RaftClient::new(channel.clone());
     let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
-    let (early, (written, bytes)) = tokio::select! {
-        response = &mut sent => (Some(response), read((&mut reading).await)?),
-        result = &mut reading => (None, read(result)?),
+    tokio::pin!(reading);
+    let (early_response, (write_result, bytes)) = tokio::select! {
+        response = &mut sent => (Some(response), (&mut reading).await),
+        result = &mut reading => (None, result),
     };
-    let response = match early {
+    let response = match early_response {
         Some(response) => response,
         None => tokio::time::timeout(RESPONSE_TIMEOUT, sent)
             .await
@@ -118,7 +120,7 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     {
         return deliver_unary(shared, channel, message).await;
     }
-    match written {
+    match write_result {
         Ok(true) => response.map(|_| bytes),
         Ok(false) => match response {
             Err(status) => Err(status),
@@ -147,7 +149,7 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
     let failed = |error: StoreError| Status::internal(error.to_string());
     let outgoing = OutgoingSnapshot::from_store(store).map_err(failed)?;
     let mut data = Vec::new();
-    let taken = outgoing.write(|piece| {
+    let write_result = outgoing.write(|piece| {
         data.extend_from_slice(&piece);
         data.len() <= MESSAGE_BYTES_MAX
     });
@@ -158,7 +160,8 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
         }),
         ..message
     };
-    if taken.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
+    if write_result.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX
+    {
         Ok(message)
     } else {
         Err(Status::failed_precondition(
@@ -190,10 +193,6 @@ fn chunks(
             }),
         })
         .chain(tokio_stream::iter(end.flatten()))
-}
-
-fn read<T>(result: Result<T, tokio::task::JoinError>) -> Result<T, Status> {
-    result.map_err(|_| Status::internal("snapshot reader was interrupted"))
 }
 
 /// Returns a chunk that every receiver rejects. The end of the stream is the only completion
@@ -293,12 +292,12 @@ mod tests {
     /// Returns the stream for a snapshot of one piece.
     async fn after_one_piece(is_complete: bool) -> Vec<raftpb::Message> {
         let complete = Arc::new(AtomicBool::new(false));
-        let (pieces, ready) = mpsc::channel(PIECES_AHEAD);
+        let (pieces, piece_rx) = mpsc::channel(PIECES_AHEAD);
         let message = raftpb::Message {
             r#type: Some(raftpb::MessageType::MsgSnap as i32),
             ..Default::default()
         };
-        let stream = chunks(ready, message, Default::default(), complete.clone());
+        let stream = chunks(piece_rx, message, Default::default(), complete.clone());
         pieces.send(vec![1]).await.unwrap();
         complete.store(is_complete, Ordering::Release);
         drop(pieces);
@@ -319,7 +318,7 @@ mod tests {
         assert!(aborted[1].snapshot.is_none());
     }
 
-    async fn store_of(configs: usize) -> TestStore {
+    async fn store_with_configs(configs: usize) -> TestStore {
         let store = TestStore::new();
         for at in 0..configs {
             let create = move |tx: &mut Tx| -> Result<(), StoreError> {
@@ -342,7 +341,7 @@ mod tests {
         store
     }
 
-    fn data_of(store: &TestStore) -> Vec<u8> {
+    fn snapshot_data(store: &TestStore) -> Vec<u8> {
         let mut data = Vec::new();
         let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
         let take = |piece: Vec<u8>| {
@@ -365,9 +364,9 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_fit_the_message_limit() {
-        let store = store_of(28).await;
+        let store = store_with_configs(28).await;
         let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
-        let (pieces, ready) = mpsc::channel(1000);
+        let (pieces, piece_rx) = mpsc::channel(1000);
         assert!(
             outgoing
                 .write(|piece| pieces.try_send(piece).is_ok())
@@ -376,7 +375,7 @@ mod tests {
         drop(pieces);
         let complete = Arc::new(AtomicBool::new(true));
         let metadata = outgoing.metadata();
-        let sent: Vec<_> = chunks(ready, snapshot(), metadata.clone(), complete)
+        let sent: Vec<_> = chunks(piece_rx, snapshot(), metadata.clone(), complete)
             .collect()
             .await;
         assert!(sent.len() >= 3, "{} chunks", sent.len());
@@ -390,7 +389,7 @@ mod tests {
             data.extend(piece.data.unwrap());
         }
         assert!(data.len() > 12 << 20);
-        assert!(data == data_of(&store));
+        assert!(data == snapshot_data(&store));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -398,18 +397,18 @@ mod tests {
         let cluster = TestCluster::new();
         let node = |id: &str| cluster.node(id, Role::Manager).security;
         let (messages, mut received) = mpsc::unbounded_channel();
-        let old = FakePeer {
+        let unary_peer = FakePeer {
             messages,
             resolved_addr: String::new(),
         };
         let stop = CancellationToken::new();
-        let (addr, serving) = old.serve(node("two"), &stop).await;
-        let small = store_of(2).await;
+        let (addr, serving) = unary_peer.serve(node("two"), &stop).await;
+        let small = store_with_configs(2).await;
         let (transport, _attach) = Transport::new(Arc::default(), node("one"), small.store());
         let bytes = deliver(&transport.shared, &addr, snapshot()).await.unwrap();
         let message = received.recv().await.unwrap();
         assert_eq!(message.encoded_len(), bytes);
-        assert!(message.snapshot.unwrap().data.unwrap() == data_of(&small));
+        assert!(message.snapshot.unwrap().data.unwrap() == snapshot_data(&small));
 
         // Other messages also use one call each.
         let mut transport = transport;
@@ -425,7 +424,7 @@ mod tests {
             assert_eq!(received.recv().await.unwrap(), heartbeat(commit));
         }
 
-        let large = store_of(10).await;
+        let large = store_with_configs(10).await;
         let (transport, _attach) = Transport::new(Arc::default(), node("three"), large.store());
         let refused = deliver(&transport.shared, &addr, snapshot())
             .await
@@ -458,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_chunks() {
+    fn invalid_chunks_are_rejected() {
         let snap = |index| chunk(MessageType::MsgSnap, index, b"x");
         let mut assembly = Assembly::default();
         assembly.push(snap(0)).unwrap();

@@ -72,7 +72,10 @@ impl Group for Diagnostics {
             let fault = if member.raft_id == status.raft_id {
                 status.storage_error.as_deref()
             } else if member.reachable {
-                member.about.as_ref().map(|about| about.fault.as_str())
+                member
+                    .capabilities
+                    .as_ref()
+                    .map(|about| about.fault.as_str())
             } else if !foreign.contains(&member.addr) && self.autolock() == Some(true) {
                 // A locked manager has no usable TLS key, so it looks like one that is down.
                 Some("unreachable, and may be locked; run `swarmctl unlock` there")

@@ -346,9 +346,9 @@ impl AdminParts {
         let own = member.raft_id == self.member.raft_id();
         let own = own.then(|| handshake::Capabilities {
             allows_engine_managers: self.allow_engine_managers,
-            ..handshake::own(&self.node_id, 0, 0, self.member.tick())
+            ..handshake::local_capabilities(&self.node_id, 0, 0, self.member.tick())
         });
-        let about = own.or_else(|| member.about.as_deref().cloned());
+        let about = own.or_else(|| member.capabilities.as_deref().cloned());
         let about = about.unwrap_or_default();
         MemberStatus {
             raft_id: member.raft_id,

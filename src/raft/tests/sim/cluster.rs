@@ -15,7 +15,7 @@ use crate::api::types::RaftMember;
 use crate::raft::apply::{Applier, ApplyStep};
 use crate::raft::convert::{self, ChangeKind};
 use crate::raft::error::Fatal;
-use crate::raft::membership::bootstrap::first_log;
+use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::Change;
 use crate::raft::membership::recovery::fork_entries;
 use crate::raft::membership::service::{JoinPlan, plan_join};
@@ -330,7 +330,7 @@ impl Cluster {
         data.crash(power_loss);
         if !power_loss {
             for peer in self.reachable(host).filter_map(|peer| self.handle(peer)) {
-                peer.report_gone(data.raft_id);
+                peer.report_peer_exited(data.raft_id);
             }
         }
         *disk = DiskState {
@@ -401,7 +401,11 @@ impl Cluster {
     }
 
     fn request(&self, host: usize, request: inbox::Request) {
-        self.handle(host).unwrap().shared.inbox.request(request);
+        self.handle(host)
+            .unwrap()
+            .shared
+            .inbox
+            .push_request(request);
     }
 
     fn change(&self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
@@ -416,14 +420,14 @@ impl Cluster {
     /// Returns the running peers that `host` has a working address for.
     fn known_peers(&self, host: usize) -> Vec<usize> {
         let members = self.hosts[host].disk.lock().data.last_members();
-        let is_known = |peer: usize| {
+        let has_address = |peer: usize| {
             self.hosts[host].join_via == Some(peer)
                 || members
                     .members()
                     .any(|member| member.addr == self.hosts[peer].addr)
         };
         self.reachable(host)
-            .filter(|peer| *peer != host && self.member(*peer).is_some() && is_known(*peer))
+            .filter(|peer| *peer != host && self.member(*peer).is_some() && has_address(*peer))
             .collect()
     }
 
@@ -474,7 +478,7 @@ impl Cluster {
             StartMode::Resume => {}
             StartMode::Bootstrap => {
                 let data = &mut disk.lock().data;
-                let (hard_state, entries) = first_log(&[own]);
+                let (hard_state, entries) = initial_log(&[own]);
                 data.write(&entries, &hard_state);
                 self.last_epoch += 1;
                 (data.raft_id, data.epoch) = (raft_id, Epoch::new(self.last_epoch));

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, EntryType, HardState};
 
 use crate::api::admin::Epoch;
-use crate::raft::apply::{Installed, Machine};
+use crate::raft::apply::{InstallOutcome, StateMachine};
 use crate::raft::config::Retention;
 use crate::raft::convert;
 use crate::raft::membership::Members;
@@ -19,7 +19,7 @@ use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 /// Small enough that most runs compact the log and send snapshots.
 pub const RETENTION: Retention = Retention {
     interval: 20,
-    slow: 5,
+    slow_follower_entries: 5,
 };
 /// The error of a write that [`Fault::PowerLoss`] interrupts.
 pub const POWER_LOSS: &str = "power loss";
@@ -272,7 +272,7 @@ impl LogStore for Disk {
     }
 }
 
-impl Machine for Disk {
+impl StateMachine for Disk {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
         self.write_store(|disk| {
             let state = &mut disk.data.state;
@@ -332,11 +332,11 @@ impl Machine for Disk {
         index: u64,
         term: u64,
         _: &dyn Fn() -> bool,
-    ) -> Result<Installed, DiskError> {
+    ) -> Result<InstallOutcome, DiskError> {
         self.write_store(|disk| {
             let position = LogPosition { index, term };
             let Some(state) = disk.spool.take_if(|state| state.applied == position) else {
-                return Installed::Unusable;
+                return InstallOutcome::Unusable;
             };
             disk.hashes.push((index, state.hash));
             disk.data.state = State {
@@ -344,7 +344,7 @@ impl Machine for Disk {
                 ..state
             };
             disk.data.sync_state();
-            Installed::Done(disk.data.state.membership.clone())
+            InstallOutcome::Done(disk.data.state.membership.clone())
         })
     }
 
