@@ -62,11 +62,11 @@ pub struct MemState {
     /// Entries per durable write, in order.
     pub writes: Vec<usize>,
     /// Every write fails with this.
-    pub fails: Option<DiskError>,
+    pub write_error: Option<DiskError>,
     /// Every read fails with this.
-    pub unreadable: Option<String>,
+    pub read_error: Option<String>,
     /// Writes wait while this is set.
-    pub held: bool,
+    pub blocked: bool,
     /// A write is waiting.
     pub waiting: bool,
     pub closed: bool,
@@ -111,12 +111,12 @@ impl LogStore for MemLog {
 
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError> {
         self.0.with(|log| {
-            if let Some(reason) = &log.unreadable {
+            if let Some(reason) = &log.read_error {
                 return Err(DiskError::Broken(reason.clone()));
             }
             let mut bytes = 0;
-            let wanted = log.entries.iter().filter(|entry| entry.index >= low);
-            let fitting = wanted.take_while(|entry| {
+            let from_low = log.entries.iter().filter(|entry| entry.index >= low);
+            let fitting = from_low.take_while(|entry| {
                 let first = bytes == 0;
                 bytes += 1 + entry.data.len() as u64;
                 entry.index < high && (first || bytes <= bytes_max)
@@ -131,15 +131,16 @@ impl LogStore for MemLog {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
         self.0.with(|log| log.waiting = true);
-        self.0
-            .wait("a log that is not held", |log| (!log.held).then_some(()));
+        self.0.wait("a log that is not blocked", |log| {
+            (!log.blocked).then_some(())
+        });
         self.0.with(|log| {
             log.waiting = false;
-            if let Some(error) = &log.fails {
+            if let Some(error) = &log.write_error {
                 return Err(error.clone());
             }
-            let promised = (log.hard_state.term, log.hard_state.vote);
-            if !entries.is_empty() || promised != (hard_state.term, hard_state.vote) {
+            let stored_vote = (log.hard_state.term, log.hard_state.vote);
+            if !entries.is_empty() || stored_vote != (hard_state.term, hard_state.vote) {
                 log.writes.push(entries.len());
             }
             if let Some(first) = entries.first() {
@@ -210,14 +211,14 @@ pub enum Call {
 pub struct Recording {
     pub calls: Vec<Call>,
     /// Entries per call of `apply`.
-    pub runs: Vec<usize>,
+    pub batch_sizes: Vec<usize>,
     pub applied: u64,
     pub membership: Membership,
     pub retention: Retention,
     /// Applying waits while this is set.
-    pub held: bool,
+    pub blocked: bool,
     /// Applying fails with this.
-    pub fails: Option<DiskError>,
+    pub write_error: Option<DiskError>,
     /// Applying a request with this data panics.
     pub poison: Option<Vec<u8>>,
 }
@@ -244,9 +245,9 @@ impl RecordingMachine {
     }
 
     /// Waits until this call is recorded.
-    pub fn wait_for_call(&self, wanted: &Call) {
-        self.0.wait(&format!("{wanted:?}"), |recording| {
-            recording.calls.contains(wanted).then_some(())
+    pub fn wait_for_call(&self, expected: &Call) {
+        self.0.wait(&format!("{expected:?}"), |recording| {
+            recording.calls.contains(expected).then_some(())
         });
     }
 
@@ -257,14 +258,14 @@ impl RecordingMachine {
 
 impl StateMachine for RecordingMachine {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
-        self.0.wait("a machine that is not held", |recording| {
-            (!recording.held).then_some(())
+        self.0.wait("a machine that is not blocked", |recording| {
+            (!recording.blocked).then_some(())
         });
         self.0.with(|recording| {
-            if let Some(error) = &recording.fails {
+            if let Some(error) = &recording.write_error {
                 return Err(error.clone());
             }
-            recording.runs.push(entries.len());
+            recording.batch_sizes.push(entries.len());
             for entry in entries {
                 assert_eq!(entry.index, recording.applied + 1, "entries out of order");
                 let call = match entry.payload {

@@ -5,17 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::lab::{Faults, Lab, Net, write_once};
+use super::faulty_group::{Faults, FaultyGroup, Net, write_once};
 use super::*;
 
 /// How long one fault lasts, in ticks: several elections.
 const FAULT_TICKS: u32 = 40;
-
-fn rounds(full: u32) -> u32 {
-    let scale = std::env::var("SWARM_TEST_SCALE").ok();
-    let scale = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1_f64);
-    ((f64::from(full) * scale) as u32).max(1)
-}
 
 /// Concurrent writers and readers.
 struct Load {
@@ -27,14 +21,15 @@ struct Load {
 impl Load {
     fn start(net: &Net) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let floor = Arc::new(AtomicU64::new(0));
+        let acked_index = Arc::new(AtomicU64::new(0));
         let writers = (0..2).map(|writer| {
-            let (net, stop, floor) = (net.clone(), stop.clone(), floor.clone());
-            std::thread::spawn(move || write_on(&net, &stop, &floor, writer))
+            let (net, stop, acked_index) = (net.clone(), stop.clone(), acked_index.clone());
+            std::thread::spawn(move || write_until_stopped(&net, &stop, &acked_index, writer))
         });
         let writers = writers.collect();
-        let (net, ending) = (net.clone(), stop.clone());
-        let reader = std::thread::spawn(move || read_on(&net, &ending, &floor));
+        let (net, reader_stop) = (net.clone(), stop.clone());
+        let reader =
+            std::thread::spawn(move || read_until_stopped(&net, &reader_stop, &acked_index));
         Load {
             stop,
             writers,
@@ -43,30 +38,35 @@ impl Load {
     }
 
     /// Returns the acknowledged writes and the number of linearizable reads.
-    fn end(self) -> (Vec<Vec<u8>>, u64) {
+    fn finish(self) -> (Vec<Vec<u8>>, u64) {
         self.stop.store(true, Ordering::SeqCst);
-        let done = self.writers.into_iter().map(|w| w.join().unwrap());
-        let done = done.flatten().collect();
-        (done, self.reader.join().unwrap())
+        let acknowledged = self.writers.into_iter().map(|w| w.join().unwrap());
+        let acknowledged = acknowledged.flatten().collect();
+        (acknowledged, self.reader.join().unwrap())
     }
 }
 
-fn write_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64, writer: u32) -> Vec<Vec<u8>> {
-    let mut done = Vec::new();
+fn write_until_stopped(
+    net: &Net,
+    stop: &AtomicBool,
+    acked_index: &AtomicU64,
+    writer: u32,
+) -> Vec<Vec<u8>> {
+    let mut acknowledged = Vec::new();
     let mut number = 0;
     while !stop.load(Ordering::SeqCst) {
         number += 1;
         let data = format!("{writer}:{number}").into_bytes();
         if let Some(index) = write_once(net, &data) {
-            floor.fetch_max(index, Ordering::SeqCst);
-            done.push(data);
+            acked_index.fetch_max(index, Ordering::SeqCst);
+            acknowledged.push(data);
         }
     }
-    done
+    acknowledged
 }
 
 /// Requests a read index from each member. It must cover every previously acknowledged write.
-fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
+fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
     let mut confirmed = 0;
     while !stop.load(Ordering::SeqCst) {
         let members: Vec<Handle> = net
@@ -76,11 +76,11 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
             .map(|(member, _)| member.clone())
             .collect();
         for member in members {
-            let known = floor.load(Ordering::SeqCst);
+            let min_index = acked_index.load(Ordering::SeqCst);
             let read_index =
                 async { tokio::time::timeout(20 * TICK, member.confirm_leader()).await };
             if let Ok(Ok(index)) = block_on(read_index) {
-                assert!(index >= known, "a stale read: {index} < {known}");
+                assert!(index >= min_index, "a stale read: {index} < {min_index}");
                 confirmed += 1;
             }
         }
@@ -90,94 +90,101 @@ fn read_on(net: &Net, stop: &AtomicBool, floor: &AtomicU64) -> u64 {
 }
 
 /// Injects one fault and heals it.
-fn inject_fault(lab: &mut Lab, rng: &mut StdRng) {
-    let ids: Vec<u64> = lab.subjects.keys().copied().collect();
-    let leader = lab.net.leader().map(|(member, _, _)| member.raft_id());
-    let any = ids[rng.random_range(0..ids.len())];
+fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
+    let ids: Vec<u64> = group.nodes.keys().copied().collect();
+    let leader = group.net.leader().map(|(member, _, _)| member.raft_id());
+    let random_id = ids[rng.random_range(0..ids.len())];
     let victim = if rng.random_bool(0.6) {
-        leader.unwrap_or(any)
+        leader.unwrap_or(random_id)
     } else {
-        any
+        random_id
     };
-    let faults = |change: &dyn Fn(&mut Faults)| change(&mut lab.net.faults.lock());
-    let hold = || std::thread::sleep(FAULT_TICKS * TICK);
+    let faults = |change: &dyn Fn(&mut Faults)| change(&mut group.net.faults.lock());
+    let wait_out_fault = || std::thread::sleep(FAULT_TICKS * TICK);
     match rng.random_range(0..9) {
+        // An isolated member.
         0 => {
             faults(&|f| {
-                f.cut.insert(victim);
+                f.isolated.insert(victim);
             });
-            hold();
+            wait_out_fault();
         }
-        // A one-way partition.
+        // A member that receives nothing.
         1 => {
             faults(&|f| f.one_way.extend(ids.iter().map(|id| (*id, victim))));
-            hold();
+            wait_out_fault();
         }
+        // A member whose messages are all lost.
         2 => {
             faults(&|f| f.one_way.extend(ids.iter().map(|id| (victim, *id))));
-            hold();
+            wait_out_fault();
         }
         3 => {
             faults(&|f| f.loss_percent = 25);
-            hold();
+            wait_out_fault();
         }
         4 => {
             faults(&|f| f.delay_max = 4 * TICK);
-            hold();
+            wait_out_fault();
         }
+        // A flapping link.
         5 => {
             for _ in 0..FAULT_TICKS / 4 {
                 faults(&|f| {
-                    f.cut.insert(victim);
+                    f.isolated.insert(victim);
                 });
                 std::thread::sleep(rng.random_range(1..6) * TICK);
-                faults(&|f| f.cut.clear());
+                faults(&|f| f.isolated.clear());
                 std::thread::sleep(rng.random_range(1..4) * TICK);
             }
         }
         // A slow disk: the member must not acknowledge unwritten entries.
-        7 => {
-            if let Some(subject) = lab.subjects.get(&victim) {
+        6 => {
+            if let Some(node) = group.nodes.get(&victim) {
                 for _ in 0..FAULT_TICKS / 8 {
-                    subject.log.0.with(|log| log.held = true);
+                    node.log.0.with(|log| log.blocked = true);
                     std::thread::sleep(rng.random_range(1..12) * TICK);
-                    subject.log.0.with(|log| log.held = false);
+                    node.log.0.with(|log| log.blocked = false);
                     std::thread::sleep(rng.random_range(0..3) * TICK);
                 }
             }
         }
-        6 => {
-            let left = lab.crash(victim);
-            hold();
-            lab.restart(victim, left, rng.random_bool(0.5));
+        7 => {
+            let saved_data = group.crash(victim);
+            wait_out_fault();
+            if rng.random_bool(0.5) {
+                group.restart(victim, saved_data);
+            } else {
+                group.restart_without_state(victim, saved_data);
+            }
         }
         _ => {
-            if let Some(subject) = lab.subjects.get(&victim) {
-                let transfer = subject.member.transfer_leadership();
+            if let Some(node) = group.nodes.get(&victim) {
+                let transfer = node.member.transfer_leadership();
                 let _ = block_on(async { tokio::time::timeout(50 * TICK, transfer).await });
             }
         }
     }
-    lab.net.heal();
+    group.net.heal();
     std::thread::sleep(rng.random_range(5..30) * TICK);
 }
 
-fn run_chaos(count: u64, full: u32, seed: u64) {
-    let mut lab = Lab::of(count, seed);
+fn run_chaos(members: u64, soak_faults: u32, seed: u64) {
+    let mut group = FaultyGroup::new(members, seed);
     let mut rng = StdRng::seed_from_u64(seed);
-    lab.write("first");
-    let load = Load::start(&lab.net);
-    for _ in 0..rounds(full) {
-        inject_fault(&mut lab, &mut rng);
+    group.write("first");
+    let load = Load::start(&group.net);
+    for _ in 0..scaled(soak_faults) {
+        inject_fault(&mut group, &mut rng);
     }
-    let (acknowledged, confirmed) = load.end();
+    let (acknowledged, confirmed) = load.finish();
     assert!(!acknowledged.is_empty() && confirmed > 0);
-    let applied = lab.check_history(&acknowledged);
+    let applied = group.check_history(&acknowledged);
     println!(
         "seed {seed}: {} acknowledged, {applied} applied, {confirmed} reads",
         acknowledged.len()
     );
-    lab.stop();
+    group.stop();
 }
 
 // Crashes lose neither acknowledged writes nor votes.

@@ -12,40 +12,38 @@ fn no_space() -> DiskError {
 
 #[test]
 fn full_log_fails_only_writes() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    let before = subject.write(term, b"before");
-    subject.log.0.with(|log| log.fails = Some(no_space()));
-    subject.propose(term, b"unlucky").unwrap();
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    let before = node.write(term, b"before");
+    node.log.0.with(|log| log.write_error = Some(no_space()));
+    node.propose(term, b"unlucky").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_for_call(&Call::End(full.clone()));
-    assert_eq!(subject.propose(term, b"refused"), Err(full.clone()));
+    node.machine.wait_for_call(&Call::End(full.clone()));
+    assert_eq!(node.propose(term, b"refused"), Err(full.clone()));
     assert_eq!(
-        subject
-            .member
+        node.member
             .changes_between(before - 1, before)
             .unwrap()
             .len(),
         1
     );
-    let storage_error = subject.member.status().storage_error;
+    let storage_error = node.member.status().storage_error;
     assert_eq!(storage_error, Some(full.to_string()));
-    assert!(subject.member.is_member());
+    assert!(node.member.is_member());
 
-    subject.log.0.with(|log| log.fails = None);
-    wait_for_term_restart(&subject, term);
-    subject.write(term, b"after");
-    assert_eq!(subject.member.leadership().borrow().term(), Some(term));
+    node.log.0.with(|log| log.write_error = None);
+    wait_for_term_restart(&node, term);
+    node.write(term, b"after");
+    assert_eq!(node.member.leadership().borrow().term(), Some(term));
     assert!(
-        subject
-            .fatal_errors
+        node.fatal_errors
             .with(|fatal_errors| fatal_errors.is_empty())
     );
-    subject.stop();
+    node.stop();
 }
 
-fn wait_for_term_restart(subject: &TestMember, term: u64) {
-    subject.machine.0.wait("a new beginning", |recording| {
+fn wait_for_term_restart(node: &TestMember, term: u64) {
+    node.machine.0.wait("the term to begin again", |recording| {
         let begins = recording
             .calls
             .iter()
@@ -56,123 +54,123 @@ fn wait_for_term_restart(subject: &TestMember, term: u64) {
 
 #[test]
 fn full_store_is_waited_out() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject.write(term, b"before");
-    subject
-        .machine
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.write(term, b"before");
+    node.machine
         .0
-        .with(|recording| recording.fails = Some(no_space()));
-    subject.propose(term, b"late").unwrap();
+        .with(|recording| recording.write_error = Some(no_space()));
+    node.propose(term, b"late").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_for_call(&Call::End(full.clone()));
+    node.machine.wait_for_call(&Call::End(full.clone()));
     let deadline = Instant::now() + TIMEOUT;
-    while subject.propose(term, b"refused") != Err(full.clone()) {
+    while node.propose(term, b"refused") != Err(full.clone()) {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
     // Proposals that slipped in before the error may still be on their way to the log.
-    let before = subject.member.position().unwrap().commit;
-    let confirmed = block_on(subject.member.confirm_leader()).unwrap();
-    let after = subject.member.position().unwrap().commit;
+    let before = node.member.position().unwrap().commit;
+    let confirmed = block_on(node.member.confirm_leader()).unwrap();
+    let after = node.member.position().unwrap().commit;
     assert!((before..=after).contains(&confirmed));
 
-    subject.machine.0.with(|recording| recording.fails = None);
+    node.machine
+        .0
+        .with(|recording| recording.write_error = None);
     // Logged entries are still applied, before the term begins again.
-    subject.machine.wait_for(b"late");
-    wait_for_term_restart(&subject, term);
-    while subject.propose(term, b"after").is_err() {
+    node.machine.wait_for(b"late");
+    wait_for_term_restart(&node, term);
+    while node.propose(term, b"after").is_err() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
-    subject.machine.wait_for(b"after");
+    node.machine.wait_for(b"after");
     assert!(
-        subject
-            .fatal_errors
+        node.fatal_errors
             .with(|fatal_errors| fatal_errors.is_empty())
     );
-    subject.stop();
+    node.stop();
 }
 
 /// The raft thread is blocked in a log write for the whole shortage.
 #[test]
 fn term_restarts_after_an_unobserved_shortage() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject.machine.0.with(|recording| recording.held = true);
-    subject.propose(term, b"late").unwrap();
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.machine.0.with(|recording| recording.blocked = true);
+    node.propose(term, b"late").unwrap();
     // It is in the log, and with the applier.
     let deadline = Instant::now() + TIMEOUT;
-    while subject.member.position().unwrap().commit < 3 {
+    while node.member.position().unwrap().commit < 3 {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
-    subject.log.0.with(|log| log.held = true);
-    subject.propose(term, b"held").unwrap();
-    subject
-        .log
+    node.log.0.with(|log| log.blocked = true);
+    node.propose(term, b"held").unwrap();
+    node.log
         .0
         .wait("a write that hangs", |log| log.waiting.then_some(()));
-    subject.machine.0.with(|recording| {
-        recording.fails = Some(no_space());
-        recording.held = false;
+    node.machine.0.with(|recording| {
+        recording.write_error = Some(no_space());
+        recording.blocked = false;
     });
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_for_call(&Call::End(full));
-    subject.machine.0.with(|recording| recording.fails = None);
-    subject.machine.wait_for(b"late");
+    node.machine.wait_for_call(&Call::End(full));
+    node.machine
+        .0
+        .with(|recording| recording.write_error = None);
+    node.machine.wait_for(b"late");
 
-    subject.log.0.with(|log| log.held = false);
-    wait_for_term_restart(&subject, term);
-    subject.machine.wait_for(b"held");
-    while subject.propose(term, b"after").is_err() {
+    node.log.0.with(|log| log.blocked = false);
+    wait_for_term_restart(&node, term);
+    node.machine.wait_for(b"held");
+    while node.propose(term, b"after").is_err() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
-    subject.machine.wait_for(b"after");
-    subject.stop();
+    node.machine.wait_for(b"after");
+    node.stop();
 }
 
 #[test]
 fn member_stops_with_a_full_store() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject
-        .machine
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.machine
         .0
-        .with(|recording| recording.fails = Some(no_space()));
-    subject.propose(term, b"kept").unwrap();
+        .with(|recording| recording.write_error = Some(no_space()));
+    node.propose(term, b"kept").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    subject.machine.wait_for_call(&Call::End(full));
-    subject.stop();
+    node.machine.wait_for_call(&Call::End(full));
+    node.stop();
     assert!(
-        subject
-            .fatal_errors
+        node.fatal_errors
             .with(|fatal_errors| fatal_errors.is_empty())
     );
-    subject.machine.0.with(|recording| recording.fails = None);
-    let subject = TestMember::start(subject.log.clone(), subject.machine.clone());
-    subject.machine.wait_for(b"kept");
-    subject.stop();
+    node.machine
+        .0
+        .with(|recording| recording.write_error = None);
+    let node = TestMember::start(node.log.clone(), node.machine.clone());
+    node.machine.wait_for(b"kept");
+    node.stop();
 }
 
 #[test]
 fn member_stops_with_a_full_log() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject.log.0.with(|log| log.fails = Some(no_space()));
-    subject.propose(term, b"unlucky").unwrap();
-    subject
-        .machine
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.log.0.with(|log| log.write_error = Some(no_space()));
+    node.propose(term, b"unlucky").unwrap();
+    node.machine
         .wait_for_call(&Call::End(ProposeError::DiskFull(
             "no space left on device".into(),
         )));
-    subject.stop();
+    node.stop();
 }
 
 #[test]
 fn writes_are_rejected_below_the_reserve() {
-    let (hard_state, entries) = initial_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
     config.reserve_bytes = u64::MAX / 2;
@@ -186,8 +184,8 @@ fn writes_are_rejected_below_the_reserve() {
     let member = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
     let mut leadership = member.leadership();
     let term = block_on(async {
-        let leads = leadership.wait_for(|now| now.term().is_some()).await;
-        leads.unwrap().term().unwrap()
+        let role = leadership.wait_for(|role| role.term().is_some()).await;
+        role.unwrap().term().unwrap()
     });
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -210,16 +208,15 @@ fn writes_are_rejected_below_the_reserve() {
 
 #[test]
 fn applier_panic_is_fatal() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject
-        .machine
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.machine
         .0
         .with(|recording| recording.poison = Some(b"poison".to_vec()));
-    subject.propose(term, b"poison").unwrap();
-    let reason = subject
-        .fatal_errors
-        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
+    node.propose(term, b"poison").unwrap();
+    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
+        fatal_errors.first().cloned()
+    });
     assert!(reason.contains("poisoned entry"), "{reason}");
 }
 
@@ -227,54 +224,50 @@ fn applier_panic_is_fatal() {
 fn log_write_latency_is_recorded() {
     const SLOW: Duration = Duration::from_millis(200);
     let seconds = || LOG_WRITES.as_ref().unwrap().get_sample_sum();
-    let subject = TestMember::first();
-    let term = subject.leads();
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
     let before = seconds();
-    subject.log.0.with(|log| log.held = true);
-    subject.propose(term, b"slow").unwrap();
-    subject
-        .log
-        .0
-        .wait("a write", |log| log.waiting.then_some(()));
+    node.log.0.with(|log| log.blocked = true);
+    node.propose(term, b"slow").unwrap();
+    node.log.0.wait("a write", |log| log.waiting.then_some(()));
     std::thread::sleep(SLOW);
-    subject.log.0.with(|log| log.held = false);
-    subject.machine.wait_for(b"slow");
+    node.log.0.with(|log| log.blocked = false);
+    node.machine.wait_for(b"slow");
     assert!(seconds() - before >= SLOW.as_secs_f64() * 0.99);
-    subject.stop();
+    node.stop();
 }
 
 #[test]
 fn failed_log_write_is_fatal_and_unacknowledged() {
-    let subject = TestMember::first();
-    let term = subject.leads();
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
     let broken = DiskError::Broken("the log file is corrupt".into());
-    subject.log.0.with(|log| log.fails = Some(broken));
-    subject.propose(term, b"lost").unwrap();
-    let reason = subject
-        .fatal_errors
-        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
+    node.log.0.with(|log| log.write_error = Some(broken));
+    node.propose(term, b"lost").unwrap();
+    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
+        fatal_errors.first().cloned()
+    });
     assert!(reason.contains("the log file is corrupt"), "{reason}");
-    let ended = block_on(subject.member.ended());
+    let ended = block_on(node.member.ended());
     assert!(ended.is_err());
-    let calls = subject.machine.calls();
+    let calls = node.machine.calls();
     assert!(!calls.iter().any(|call| matches!(call, Call::Request(..))));
-    assert_eq!(subject.propose(term, b"x"), Err(ProposeError::Stopped));
+    assert_eq!(node.propose(term, b"x"), Err(ProposeError::Stopped));
 }
 
 #[test]
 fn unreadable_unapplied_entry_is_fatal() {
-    let subject = TestMember::first();
-    let term = subject.leads();
-    subject.write(term, b"x");
-    subject.stop();
-    subject
-        .log
+    let node = TestMember::bootstrap();
+    let term = node.wait_until_leader();
+    node.write(term, b"x");
+    node.stop();
+    node.log
         .0
-        .with(|log| log.unreadable = Some("checksum mismatch in file 3".into()));
-    let subject = TestMember::start(subject.log.clone(), RecordingMachine::default());
-    let reason = subject
-        .fatal_errors
-        .wait("a death", |fatal_errors| fatal_errors.first().cloned());
+        .with(|log| log.read_error = Some("checksum mismatch in file 3".into()));
+    let node = TestMember::start(node.log.clone(), RecordingMachine::default());
+    let reason = node.fatal_errors.wait("a fatal error", |fatal_errors| {
+        fatal_errors.first().cloned()
+    });
     assert!(
         reason.contains("reading entries 1 to 3: checksum mismatch in file 3"),
         "{reason}"
@@ -283,7 +276,7 @@ fn unreadable_unapplied_entry_is_fatal() {
 
 #[test]
 fn inconsistent_state_fails_the_start() {
-    let (mut hard_state, entries) = initial_log(&[record(1)]);
+    let (mut hard_state, entries) = initial_log(&[raft_member(1)]);
     hard_state.commit = 7;
     let applied = Applied {
         index: 0,
@@ -303,11 +296,11 @@ const CHILD: &str = "SWARM_TEST_RAFT_CHILD";
 
 /// The child process of the next test.
 #[test]
-fn child_of_a_process_that_dies() {
+fn child_with_a_failing_member() {
     if std::env::var_os(CHILD).is_none() {
         return;
     }
-    let (hard_state, entries) = initial_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let machine = RecordingMachine::default();
     machine
         .0
@@ -322,8 +315,8 @@ fn child_of_a_process_that_dies() {
     let member = spawn(config, log, machine, applied, Box::new(NoPeers), |_| {}).unwrap();
     let mut leadership = member.leadership();
     let term = block_on(async {
-        let leads = leadership.wait_for(|now| now.term().is_some()).await;
-        leads.unwrap().term().unwrap()
+        let role = leadership.wait_for(|role| role.term().is_some()).await;
+        role.unwrap().term().unwrap()
     });
     let proposal = Proposal {
         request_id: 1,
@@ -340,7 +333,7 @@ fn process_aborts_when_its_member_fails() {
     let mut child = Command::new(program)
         .args([
             "--exact",
-            "raft::tests::faults::child_of_a_process_that_dies",
+            "raft::tests::faults::child_with_a_failing_member",
         ])
         .env(CHILD, "1")
         .stdout(Stdio::null())

@@ -1,19 +1,23 @@
 //! Membership changes, leadership transfer and quorum loss.
 
-use super::lab::{Lab, requests, write_once};
+use super::faulty_group::{FaultyGroup, requests, write_once};
 use super::*;
 use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
 use crate::raft::metrics::LEADER_CHANGES;
 
-fn ids(member: &Handle) -> Vec<u64> {
+fn voter_ids(member: &Handle) -> Vec<u64> {
     member.configuration().voters().collect()
 }
 
 /// Waits until all members have these voters.
-fn wait_members(lab: &Lab, expected: &[u64]) {
+fn wait_for_voters(group: &FaultyGroup, expected: &[u64]) {
     let deadline = std::time::Instant::now() + TIMEOUT;
-    while !lab.subjects.values().all(|s| ids(&s.member) == expected) {
+    while !group
+        .nodes
+        .values()
+        .all(|s| voter_ids(&s.member) == expected)
+    {
         assert!(std::time::Instant::now() < deadline, "not {expected:?}");
         std::thread::sleep(TICK);
     }
@@ -21,12 +25,12 @@ fn wait_members(lab: &Lab, expected: &[u64]) {
 
 #[test]
 fn without_a_quorum_nothing_is_acknowledged() {
-    let mut lab = Lab::of(5, 3);
-    let (leader, term, machine) = lab.leader(|_| true);
-    let old = leader.raft_id();
-    let mut lost = Vec::new();
-    for id in (1..=5).filter(|id| *id != old).take(3) {
-        lost.push((id, lab.crash(id)));
+    let mut group = FaultyGroup::new(5, 3);
+    let (leader, term, machine) = group.leader(|_| true);
+    let old_leader_id = leader.raft_id();
+    let mut crashed = Vec::new();
+    for id in (1..=5).filter(|id| *id != old_leader_id).take(3) {
+        crashed.push((id, group.crash(id)));
     }
     let proposal = Proposal {
         request_id: 1,
@@ -35,155 +39,155 @@ fn without_a_quorum_nothing_is_acknowledged() {
     };
     // It may have stepped down already.
     let _ = leader.propose(proposal);
-    lab.subjects[&old].until(|now| now.term().is_none().then_some(()));
+    group.nodes[&old_leader_id].wait_for_role(|role| role.term().is_none().then_some(()));
     assert!(requests(&machine).is_empty());
-    assert_eq!(write_once(&lab.net, b"neither"), None);
+    assert_eq!(write_once(&group.net, b"neither"), None);
     assert!(block_on(leader.confirm_leader()).is_err());
 
-    let (id, left) = lost.pop().unwrap();
-    lab.restart(id, left, true);
-    lab.write("again");
-    for (id, left) in lost {
-        lab.restart(id, left, false);
+    let (id, saved_data) = crashed.pop().unwrap();
+    group.restart(id, saved_data);
+    group.write("again");
+    for (id, saved_data) in crashed {
+        group.restart_without_state(id, saved_data);
     }
-    lab.check_history(&[]);
-    lab.stop();
+    group.check_history(&[]);
+    group.stop();
 }
 
 #[test]
 fn removal_requires_a_remaining_quorum() {
-    let mut lab = Lab::of(3, 4);
-    let (data, _) = lab.write("a");
-    let (leader, _, _) = lab.leader(|_| true);
-    let own = leader.raft_id();
-    let others: Vec<u64> = (1..=3).filter(|id| *id != own).collect();
+    let mut group = FaultyGroup::new(3, 4);
+    let (data, _) = group.write("a");
+    let (leader, _, _) = group.leader(|_| true);
+    let leader_id = leader.raft_id();
+    let others: Vec<u64> = (1..=3).filter(|id| *id != leader_id).collect();
     let unknown = block_on(leader.remove_member(77));
     assert!(unknown.is_err(), "{unknown:?}");
 
     // With one follower down, the other cannot be removed.
-    let left = lab.crash(others[0]);
+    let saved_data = group.crash(others[0]);
     // Its last responses may still be in flight.
-    let refused = block_on(leader.remove_member(others[1]));
-    assert_eq!(refused, Err(RaftError::CannotRemoveMember));
-    assert_eq!(ids(&leader).len(), 3);
-    lab.restart(others[0], left, true);
-    lab.write("b");
+    let result = block_on(leader.remove_member(others[1]));
+    assert_eq!(result, Err(RaftError::CannotRemoveMember));
+    assert_eq!(voter_ids(&leader).len(), 3);
+    group.restart(others[0], saved_data);
+    group.write("b");
 
     block_on(leader.remove_member(others[0])).unwrap();
-    let gone = lab.subjects.remove(&others[0]).unwrap();
-    lab.net.members.lock().remove(&others[0]);
-    gone.member.shared.inbox.stop();
-    let _ = block_on(gone.member.ended());
-    let mut rest = vec![own, others[1]];
+    let removed = group.nodes.remove(&others[0]).unwrap();
+    group.net.members.lock().remove(&others[0]);
+    removed.member.shared.inbox.stop();
+    let _ = block_on(removed.member.ended());
+    let mut rest = vec![leader_id, others[1]];
     rest.sort_unstable();
-    wait_members(&lab, &rest);
+    wait_for_voters(&group, &rest);
     assert!(leader.configuration().is_removed(others[0]));
 
     // The leader removes itself, and the last member takes over.
-    block_on(leader.remove_member(own)).unwrap();
+    block_on(leader.remove_member(leader_id)).unwrap();
     let end = block_on(leader.ended());
     assert_eq!(end, Err(RaftError::MemberRemoved));
-    lab.subjects.remove(&own);
-    lab.net.members.lock().remove(&own);
-    lab.leader(|id| id == others[1]);
-    wait_members(&lab, &[others[1]]);
-    let (leader, _, _) = lab.leader(|_| true);
-    let refused = block_on(leader.remove_member(others[1]));
-    assert_eq!(refused, Err(RaftError::CannotRemoveMember));
-    lab.check_history(&[data]);
-    lab.stop();
+    group.nodes.remove(&leader_id);
+    group.net.members.lock().remove(&leader_id);
+    group.leader(|id| id == others[1]);
+    wait_for_voters(&group, &[others[1]]);
+    let (leader, _, _) = group.leader(|_| true);
+    let result = block_on(leader.remove_member(others[1]));
+    assert_eq!(result, Err(RaftError::CannotRemoveMember));
+    group.check_history(&[data]);
+    group.stop();
 }
 
 #[test]
 fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
-    let mut lab = Lab::of(3, 6);
-    lab.write("a");
-    let (leader, _, _) = lab.leader(|_| true);
+    let mut group = FaultyGroup::new(3, 6);
+    group.write("a");
+    let (leader, _, _) = group.leader(|_| true);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader.raft_id()).collect();
-    let left = lab.crash(others[0]);
+    let saved_data = group.crash(others[0]);
     leader.set_force_removal(others[1], true);
     assert!(leader.is_removal_forced(others[1]));
     block_on(leader.remove_member(others[1])).unwrap();
-    assert_eq!(ids(&leader).len(), 2);
-    lab.restart(others[0], left, true);
-    let gone = lab.subjects.remove(&others[1]).unwrap();
-    lab.net.members.lock().remove(&others[1]);
-    gone.member.shared.inbox.stop();
-    let _ = block_on(gone.member.ended());
-    lab.write("b");
-    lab.stop();
+    assert_eq!(voter_ids(&leader).len(), 2);
+    group.restart(others[0], saved_data);
+    let removed = group.nodes.remove(&others[1]).unwrap();
+    group.net.members.lock().remove(&others[1]);
+    removed.member.shared.inbox.stop();
+    let _ = block_on(removed.member.ended());
+    group.write("b");
+    group.stop();
 
-    let lab = Lab::of(1, 7);
-    let (leader, _, _) = lab.leader(|_| true);
+    let group = FaultyGroup::new(1, 7);
+    let (leader, _, _) = group.leader(|_| true);
     leader.set_force_removal(leader.raft_id(), true);
-    let refused = block_on(leader.remove_member(leader.raft_id()));
-    assert_eq!(refused, Err(RaftError::CannotRemoveMember));
-    lab.stop();
+    let result = block_on(leader.remove_member(leader.raft_id()));
+    assert_eq!(result, Err(RaftError::CannotRemoveMember));
+    group.stop();
 }
 
 #[test]
 fn learner_is_promoted_after_catching_up() {
-    let mut lab = Lab::of(3, 5);
-    let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| lab.write(&format!("{at}")).0).collect();
-    let (leader, _, _) = lab.leader(|_| true);
+    let mut group = FaultyGroup::new(3, 5);
+    let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| group.write(&format!("{at}")).0).collect();
+    let (leader, _, _) = group.leader(|_| true);
     let empty = MemLog::new(Default::default(), Vec::new());
-    lab.start(4, empty, RecordingMachine::default());
-    block_on(leader.change(ChangeKind::AddLearner, record(4))).unwrap();
-    wait_members(&lab, &[1, 2, 3, 4]);
-    lab.check_history(&acknowledged);
+    group.start(4, empty, RecordingMachine::default());
+    block_on(leader.change(ChangeKind::AddLearner, raft_member(4))).unwrap();
+    wait_for_voters(&group, &[1, 2, 3, 4]);
+    group.check_history(&acknowledged);
 
     // An address change reaches all members and demotes none.
-    let (leader, _, _) = lab.leader(|_| true);
+    let (leader, _, _) = group.leader(|_| true);
     let moved = RaftMember {
         addr: "10.9.9.9:1".into(),
-        ..record(4)
+        ..raft_member(4)
     };
     block_on(leader.update_member(moved)).unwrap();
-    let (marker, _) = lab.write("moved");
-    for subject in lab.subjects.values() {
-        subject.machine.wait_for(&marker);
+    let (marker, _) = group.write("moved");
+    for node in group.nodes.values() {
+        node.machine.wait_for(&marker);
         assert_eq!(
-            subject.member.configuration().member(4).unwrap().addr,
+            node.member.configuration().member(4).unwrap().addr,
             "10.9.9.9:1"
         );
     }
-    let old = leader.raft_id();
+    let old_leader_id = leader.raft_id();
     block_on(leader.transfer_leadership()).unwrap();
-    lab.leader(|id| id != old);
-    lab.write("after");
-    lab.stop();
+    group.leader(|id| id != old_leader_id);
+    group.write("after");
+    group.stop();
 }
 
 #[test]
 fn repeated_transfers_lose_no_write() {
-    let lab = Lab::of(3, 6);
+    let group = FaultyGroup::new(3, 6);
     let mut acknowledged = Vec::new();
     let changes = || LEADER_CHANGES.as_ref().unwrap().get();
     let (before, rounds) = (changes(), scaled(500));
     for round in 0..rounds {
-        let (leader, term, _) = lab.leader(|_| true);
-        let old = leader.raft_id();
+        let (leader, term, _) = group.leader(|_| true);
+        let old_leader_id = leader.raft_id();
         let begin = std::time::Instant::now();
-        acknowledged.push(lab.write(&format!("{round}")).0);
+        acknowledged.push(group.write(&format!("{round}")).0);
         assert!(begin.elapsed() < Duration::from_secs(3), "round {round}");
         block_on(leader.transfer_leadership()).unwrap();
-        let (_, next, _) = lab.leader(|id| id != old);
+        let (_, next, _) = group.leader(|id| id != old_leader_id);
         assert!(next > term);
     }
     // Other tests in this process count as well.
     assert!(changes() - before >= u64::from(rounds));
-    lab.check_history(&acknowledged);
-    lab.stop();
+    group.check_history(&acknowledged);
+    group.stop();
 }
 
 // A leader that is demoted while it stops gets two requests.
 #[test]
 fn concurrent_transfer_requests_all_succeed() {
-    let lab = Lab::of(3, 8);
-    let (before, _) = lab.write("before");
-    let (leader, term, machine) = lab.leader(|_| true);
+    let group = FaultyGroup::new(3, 8);
+    let (before, _) = group.write("before");
+    let (leader, term, machine) = group.leader(|_| true);
     // A write in flight keeps the first request pending until the second arrives.
-    machine.0.with(|recording| recording.held = true);
+    machine.0.with(|recording| recording.blocked = true);
     let proposal = Proposal {
         request_id: 1,
         data: b"in flight".to_vec(),
@@ -192,48 +196,48 @@ fn concurrent_transfer_requests_all_succeed() {
     leader.propose(proposal).unwrap();
     let both = async { tokio::join!(leader.transfer_leadership(), leader.transfer_leadership()) };
     assert_eq!(block_on(both), (Ok(()), Ok(())));
-    machine.0.with(|recording| recording.held = false);
-    lab.check_history(&[before]);
-    lab.stop();
+    machine.0.with(|recording| recording.blocked = false);
+    group.check_history(&[before]);
+    group.stop();
 }
 
 #[test]
 fn wedged_leader_transfers_leadership() {
-    let lab = Lab::of(3, 7);
-    lab.write("before");
-    let (leader, term, machine) = lab.leader(|_| true);
-    let old = leader.raft_id();
-    machine.0.with(|recording| recording.held = true);
+    let group = FaultyGroup::new(3, 7);
+    group.write("before");
+    let (leader, term, machine) = group.leader(|_| true);
+    let old_leader_id = leader.raft_id();
+    machine.0.with(|recording| recording.blocked = true);
     let proposal = Proposal {
         request_id: 1,
         data: b"stuck".to_vec(),
         term,
     };
     leader.propose(proposal).unwrap();
-    let (_, next, _) = lab.leader(|id| id != old);
+    let (_, next, _) = group.leader(|id| id != old_leader_id);
     assert!(next > term);
-    lab.write("after");
-    machine.0.with(|recording| recording.held = false);
-    lab.check_history(&[b"stuck".to_vec()]);
-    lab.stop();
+    group.write("after");
+    machine.0.with(|recording| recording.blocked = false);
+    group.check_history(&[b"stuck".to_vec()]);
+    group.stop();
 }
 
 // This lets a joiner that restarts with an empty log keep its raft ID.
 #[test]
-fn new_learner_has_promised_nothing() {
-    let (hard_state, entries) = initial_log(&[record(1)]);
+fn new_learner_has_acknowledged_nothing() {
+    let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let (log, machine) = (
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
     let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = TestMember::start_with(1, log, machine, Box::new(NoPeers), slow_elections);
-    let term = subject.leads();
-    subject.write(term, b"first");
-    block_on(subject.member.change(ChangeKind::AddLearner, record(2))).unwrap();
+    let node = TestMember::start_with(1, log, machine, Box::new(NoPeers), slow_elections);
+    let term = node.wait_until_leader();
+    node.write(term, b"first");
+    block_on(node.member.change(ChangeKind::AddLearner, raft_member(2))).unwrap();
     let deadline = std::time::Instant::now() + TIMEOUT;
     let learner = loop {
-        let status = subject.member.status();
+        let status = node.member.status();
         if let Some(found) = status.members.iter().find(|m| m.raft_id == 2) {
             break found.clone();
         }
@@ -241,5 +245,5 @@ fn new_learner_has_promised_nothing() {
         std::thread::sleep(TICK);
     };
     assert_eq!((learner.match_index, learner.max_acked_index), (0, 0));
-    subject.stop();
+    node.stop();
 }

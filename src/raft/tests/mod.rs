@@ -2,10 +2,10 @@
 
 mod chaos;
 mod faults;
+mod faulty_group;
 mod group;
-mod lab;
 mod members;
-mod real;
+mod on_disk;
 mod rpc;
 mod sim;
 mod single_member;
@@ -27,14 +27,14 @@ use crate::storage::{Proposal, ProposeError, Proposer};
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Scales a full count to this run; at least one.
+/// Scales the count that `make soak` uses by `SWARM_TEST_SCALE`, to at least one.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
     let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
     ((f64::from(full) * scale) as u32).max(1)
 }
 
-fn record(raft_id: u64) -> RaftMember {
+fn raft_member(raft_id: u64) -> RaftMember {
     RaftMember {
         raft_id,
         node_id: format!("node{raft_id}"),
@@ -54,8 +54,8 @@ struct TestMember {
 
 impl TestMember {
     /// Starts the first member of a new group.
-    fn first() -> TestMember {
-        let (hard_state, entries) = initial_log(&[record(1)]);
+    fn bootstrap() -> TestMember {
+        let (hard_state, entries) = initial_log(&[raft_member(1)]);
         TestMember::start(
             MemLog::new(hard_state, entries),
             RecordingMachine::default(),
@@ -115,15 +115,15 @@ impl TestMember {
     }
 
     /// Waits until this member leads; returns the term.
-    fn leads(&self) -> u64 {
-        self.until(|leadership| leadership.term())
+    fn wait_until_leader(&self) -> u64 {
+        self.wait_for_role(|leadership| leadership.term())
     }
 
     /// Waits for a leadership that `predicate` accepts.
-    fn until<R>(&self, predicate: impl Fn(Leadership) -> Option<R>) -> R {
+    fn wait_for_role<R>(&self, predicate: impl Fn(Leadership) -> Option<R>) -> R {
         let mut leadership = self.member.leadership();
         block_on(async {
-            let found = leadership.wait_for(|now| predicate(*now).is_some()).await;
+            let found = leadership.wait_for(|role| predicate(*role).is_some()).await;
             predicate(*found.unwrap()).unwrap()
         })
     }

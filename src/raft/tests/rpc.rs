@@ -20,10 +20,13 @@ use crate::raft::transport::server::{
     DialBack, MESSAGE_BYTES_MAX, METADATA_NO_RETRY, PeerService, RaftRpc,
 };
 
-/// A dial-back that finds node N without raft data at 10.0.0.N. Low ports select other outcomes.
-struct Reachable;
+/// The raft ID that the test leader lists as removed.
+const REMOVED_ID: u64 = 66;
 
-impl DialBack for Reachable {
+/// A dial-back that finds node N without raft data at 10.0.0.N. Low ports select other outcomes.
+struct FakeDialBack;
+
+impl DialBack for FakeDialBack {
     fn probe(
         &self,
         addr: String,
@@ -35,10 +38,12 @@ impl DialBack for Reachable {
             "1" => Err(tonic::Status::unavailable("connection refused")),
             // A Docker Engine.
             "2" => Ok(None),
+            // A manager with another tick interval.
             "3" => {
                 capabilities.raft_tick_ms = 1000;
                 Ok(Some(capabilities))
             }
+            // Another node.
             "4" => {
                 capabilities.node_id = "node3".into();
                 Ok(Some(capabilities))
@@ -56,9 +61,9 @@ impl DialBack for Reachable {
 
 /// An interceptor that authenticates requests as this node, unless their metadata names another.
 #[derive(Clone)]
-struct ByNode(&'static str);
+struct AuthenticateAs(&'static str);
 
-impl tonic::service::Interceptor for ByNode {
+impl tonic::service::Interceptor for AuthenticateAs {
     fn call(
         &mut self,
         mut request: tonic::Request<()>,
@@ -79,34 +84,34 @@ impl tonic::service::Interceptor for ByNode {
 }
 
 /// A member and a connection to its services.
-struct Served {
-    subject: TestMember,
+struct TestServer {
+    node: TestMember,
     channel: Channel,
 }
 
-async fn serve() -> Served {
+async fn serve() -> TestServer {
     serve_member(leader().await).await
 }
 
 async fn leader() -> TestMember {
-    let (hard_state, entries) = initial_log(&[record(1)]);
+    let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let machine = RecordingMachine(Watched::new(Recording::default()));
     machine
         .0
-        .with(|recording| recording.membership.removed = vec![66]);
-    let subject = TestMember::start(MemLog::new(hard_state, entries), machine);
-    let mut leadership = subject.member.leadership();
-    let leads = leadership.wait_for(|now| now.term().is_some()).await;
-    leads.unwrap();
-    subject
+        .with(|recording| recording.membership.removed = vec![REMOVED_ID]);
+    let node = TestMember::start(MemLog::new(hard_state, entries), machine);
+    let mut leadership = node.member.leadership();
+    let role = leadership.wait_for(|role| role.term().is_some()).await;
+    role.unwrap();
+    node
 }
 
-async fn serve_member(subject: TestMember) -> Served {
-    serve_with(subject, false).await
+async fn serve_member(node: TestMember) -> TestServer {
+    serve_with(node, false).await
 }
 
-async fn serve_with(subject: TestMember, allow_engines: bool) -> Served {
-    let rpc = RaftRpc::new(subject.member.clone(), Arc::new(Reachable), None)
+async fn serve_with(node: TestMember, allow_engines: bool) -> TestServer {
+    let rpc = RaftRpc::new(node.member.clone(), Arc::new(FakeDialBack), None)
         .allow_engine_managers(allow_engines)
         .with_node_check(|node_id| node_id != "removed");
     let capabilities = || handshake::local_capabilities("node1", 1, 0, TICK);
@@ -114,25 +119,27 @@ async fn serve_with(subject: TestMember, allow_engines: bool) -> Served {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::builder()
-        .layer(tonic::service::InterceptorLayer::new(ByNode("node2")))
+        .layer(tonic::service::InterceptorLayer::new(AuthenticateAs(
+            "node2",
+        )))
         .add_service(rpc.raft_server())
         .add_service(rpc.membership_server())
         .add_service(peer.server())
         .serve_with_incoming(TcpListenerStream::new(listener));
     tokio::spawn(server);
     let channel = Channel::from_shared(format!("http://{address}")).unwrap();
-    Served {
-        subject,
+    TestServer {
+        node,
         channel: channel.connect().await.unwrap(),
     }
 }
 
-impl Served {
+impl TestServer {
     async fn process(&self, message: Option<Message>) -> Result<(), tonic::Status> {
-        self.process_by("node2", message).await
+        self.process_as("node2", message).await
     }
 
-    async fn process_by(
+    async fn process_as(
         &self,
         node_id: &'static str,
         message: Option<Message>,
@@ -154,7 +161,7 @@ impl Served {
     }
 
     fn term(&self) -> u64 {
-        self.subject.member.leadership().borrow().term().unwrap()
+        self.node.member.leadership().borrow().term().unwrap()
     }
 }
 
@@ -182,11 +189,11 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn messages_are_checked_before_they_are_stepped() {
-    let served = serve().await;
-    let term = served.term();
-    served.process(None).await.unwrap();
-    let removed = served
-        .process(Some(message(MessageType::MsgHeartbeat, 66)))
+    let services = serve().await;
+    let term = services.term();
+    services.process(None).await.unwrap();
+    let removed = services
+        .process(Some(message(MessageType::MsgHeartbeat, REMOVED_ID)))
         .await;
     let removed = removed.unwrap_err();
     assert_eq!(removed.code(), Code::NotFound);
@@ -196,66 +203,66 @@ async fn messages_are_checked_before_they_are_stepped() {
     );
     // Dropped: an unknown candidate, a proposal, a wrong recipient, and this member's own ID.
     let vote = message(MessageType::MsgVote, 9);
-    served.process(Some(vote)).await.unwrap();
+    services.process(Some(vote)).await.unwrap();
     let proposal = message(MessageType::MsgProp, 9);
-    served.process(Some(proposal)).await.unwrap();
+    services.process(Some(proposal)).await.unwrap();
     let mut foreign = message(MessageType::MsgHeartbeat, 9);
     foreign.to = Some(2);
-    served.process(Some(foreign)).await.unwrap();
+    services.process(Some(foreign)).await.unwrap();
     let own = message(MessageType::MsgHeartbeat, 1);
-    served.process(Some(own)).await.unwrap();
+    services.process(Some(own)).await.unwrap();
     let mut unknown = message(MessageType::MsgHeartbeat, 9);
     unknown.r#type = Some(19);
-    let refused = served.process(Some(unknown)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    let error = services.process(Some(unknown)).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
     let heartbeat = message(MessageType::MsgHeartbeat, 9);
-    served.process(Some(heartbeat)).await.unwrap();
+    services.process(Some(heartbeat)).await.unwrap();
     assert_eq!(
-        served.term(),
+        services.term(),
         term,
         "nothing of all this deposed the leader"
     );
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
     let late = message(MessageType::MsgHeartbeat, 9);
-    served.process(Some(late)).await.unwrap();
+    services.process(Some(late)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn message_stream_acknowledges_and_reports_removal() {
-    let served = serve().await;
-    let mut peer = PeerClient::new(served.channel.clone());
+    let services = serve().await;
+    let mut peer = PeerClient::new(services.channel.clone());
     let (messages, outgoing) = tokio::sync::mpsc::channel(10);
     let stream = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut receipts = peer.messages(stream).await.unwrap().into_inner();
+    let mut acks = peer.messages(stream).await.unwrap().into_inner();
     let send = async |message| messages.send(PeerMessage { message }).await.unwrap();
     send(None).await;
-    assert_eq!(receipts.message().await.unwrap().unwrap().received, 1);
+    assert_eq!(acks.message().await.unwrap().unwrap().received, 1);
     for _ in 0..5 {
         send(Some(message(MessageType::MsgProp, 9))).await;
     }
     let mut count = 0;
-    while receipts.message().await.unwrap().unwrap().received < 6 {
+    while acks.message().await.unwrap().unwrap().received < 6 {
         count += 1;
     }
-    assert!(count < 5, "a receipt for each");
-    send(Some(message(MessageType::MsgHeartbeat, 66))).await;
-    let removed = receipts.message().await.unwrap_err();
+    assert!(count < 5, "acknowledgements are not batched");
+    send(Some(message(MessageType::MsgHeartbeat, REMOVED_ID))).await;
+    let removed = acks.message().await.unwrap_err();
     assert_eq!(
         (removed.code(), removed.message()),
         (Code::NotFound, "raft: member was removed from the cluster")
     );
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
     let stream = tokio_stream::once(PeerMessage::default());
-    let mut receipts = peer.messages(stream).await.unwrap().into_inner();
-    let gone = receipts.message().await.unwrap_err();
-    assert_eq!(gone.code(), Code::Unavailable);
+    let mut acks = peer.messages(stream).await.unwrap().into_inner();
+    let error = acks.message().await.unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable);
 }
 
 /// An outbox that records messages and reports all peers as unreachable.
 #[derive(Clone)]
-struct NoContact(Arc<Watched<Vec<Message>>>);
+struct RecordingOutbox(Arc<Watched<Vec<Message>>>);
 
-impl Outbox for NoContact {
+impl Outbox for RecordingOutbox {
     fn send(&mut self, messages: Vec<Message>) {
         self.0.with(|sent| sent.extend(messages));
     }
@@ -269,26 +276,26 @@ impl Outbox for NoContact {
 async fn unreachable_candidate_gets_no_vote() {
     let unreachable = RaftMember {
         addr: "10.0.0.2:1".into(),
-        ..record(2)
+        ..raft_member(2)
     };
-    let (hard_state, entries) = initial_log(&[record(1), unreachable, record(3)]);
+    let (hard_state, entries) = initial_log(&[raft_member(1), unreachable, raft_member(3)]);
     let log = MemLog::new(hard_state, entries);
-    let outbox = NoContact(Watched::new(Vec::new()));
+    let outbox = RecordingOutbox(Watched::new(Vec::new()));
     let machine = RecordingMachine::default();
-    let subject = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
-    let served = serve_member(subject).await;
+    let node = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
+    let services = serve_member(node).await;
     // The members of the first entries are known once these are applied.
     let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
-    served.subject.machine.0.wait("its members", has_applied);
+    services.node.machine.0.wait("its members", has_applied);
     let vote = |from| Message {
         index: Some(1000),
         log_term: Some(99),
         ..message(MessageType::MsgVote, from)
     };
-    served.process(Some(vote(2))).await.unwrap();
+    services.process(Some(vote(2))).await.unwrap();
     // A request under another node's raft ID gets none either.
-    served.process(Some(vote(3))).await.unwrap();
-    served.process_by("node3", Some(vote(3))).await.unwrap();
+    services.process(Some(vote(3))).await.unwrap();
+    services.process_as("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
     let responses = |sent: &mut Vec<Message>| {
         let responses = sent.iter().filter(|message| message.r#type == kind);
@@ -296,34 +303,35 @@ async fn unreachable_candidate_gets_no_vote() {
         (!responses.is_empty()).then_some(responses)
     };
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
 }
 
 #[test]
 fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
-    let (hard_state, entries) = initial_log(&[record(1), record(2), record(3)]);
-    let outbox = NoContact(Watched::new(Vec::new()));
+    let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
+    let outbox = RecordingOutbox(Watched::new(Vec::new()));
     let (log, machine) = (
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
     // It campaigns only on `MsgTimeoutNow`.
     let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
-    let subject = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), slow_elections);
+    let node = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), slow_elections);
     let deadline = std::time::Instant::now() + TIMEOUT;
-    while subject.member.status().applied < 3 {
+    while node.member.status().applied < 3 {
         assert!(std::time::Instant::now() < deadline, "nothing is applied");
         std::thread::yield_now();
     }
     let step = |message| {
         let message = crate::raft::convert::message_from_wire(message);
-        subject.member.step(message.unwrap());
+        node.member.step(message.unwrap());
     };
     let of_term = |term, kind, from| Message {
         term: Some(term),
         ..message(kind, from)
     };
+    // A heartbeat reveals that entries up to 1000 are lost.
     step(Message {
         commit: Some(1000),
         ..of_term(1, MessageType::MsgHeartbeat, 2)
@@ -338,6 +346,7 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
     };
     let vote_request = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
     assert_eq!(vote_request.len(), 2);
+    // The member ignores the votes that it is granted.
     for (voter, term) in vote_request {
         step(of_term(term, MessageType::MsgVoteResp, voter));
     }
@@ -349,26 +358,26 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
         });
     }
     outbox.0.wait("a vote", sent(MessageType::MsgVoteResp));
-    subject.stop();
+    node.stop();
     let votes = outbox.0.with(sent(MessageType::MsgVoteResp));
     assert_eq!(
         votes,
         Some(vec![(3, 100)]),
-        "for the one that has everything"
+        "only the candidate with all entries gets a vote"
     );
     let appended = outbox.0.with(sent(MessageType::MsgApp));
-    assert_eq!(appended, None, "it has led");
+    assert_eq!(appended, None, "it became leader");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn streams_are_assembled_or_rejected() {
-    let served = serve().await;
-    served.stream(vec![chunk(0, 2 << 20)]).await.unwrap();
-    served
+    let services = serve().await;
+    services.stream(vec![chunk(0, 2 << 20)]).await.unwrap();
+    services
         .stream(vec![chunk(0, 1000), chunk(0, 1000)])
         .await
         .unwrap();
-    let large = served
+    let large = services
         .stream(vec![chunk(0, MESSAGE_BYTES_MAX)])
         .await
         .unwrap_err();
@@ -379,7 +388,7 @@ async fn streams_are_assembled_or_rejected() {
         "{text}"
     );
     assert!(text.ends_with(" vs. 4194304)"), "{text}");
-    let mixed = served
+    let mixed = services
         .stream(vec![chunk(0, 1), chunk(1, 1)])
         .await
         .unwrap_err();
@@ -389,19 +398,19 @@ async fn streams_are_assembled_or_rejected() {
         "Raft message chunk with index 1 is different from the previously received raft message index 0"
     );
     let append = || Some(message(MessageType::MsgApp, 5));
-    let appends = served.stream(vec![append(), append()]).await.unwrap_err();
+    let appends = services.stream(vec![append(), append()]).await.unwrap_err();
     assert_eq!(appends.message(), "Raft message chunk is not of type 7");
-    let empty = served.stream(Vec::new()).await.unwrap_err();
+    let empty = services.stream(Vec::new()).await.unwrap_err();
     assert_eq!(empty.code(), Code::InvalidArgument);
-    let no_message = served.stream(vec![None]).await.unwrap_err();
+    let no_message = services.stream(vec![None]).await.unwrap_err();
     assert_eq!(no_message.code(), Code::InvalidArgument);
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn allowed_engine_joins_as_a_voter() {
-    let served = serve_with(leader().await, true).await;
-    let mut membership = RaftMembershipClient::new(served.channel.clone());
+    let services = serve_with(leader().await, true).await;
+    let mut membership = RaftMembershipClient::new(services.channel.clone());
     let addr = "10.0.0.2:2".to_owned();
     let admitted = membership
         .join(JoinRequest { addr })
@@ -410,22 +419,22 @@ async fn allowed_engine_joins_as_a_voter() {
         .into_inner();
     assert_eq!(admitted.members.len(), 2);
     assert!(
-        served
-            .subject
+        services
+            .node
             .member
             .configuration()
             .is_voter(admitted.raft_id)
     );
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_leader_changes_the_group() {
-    let (hard_state, entries) = initial_log(&[record(1), record(2), record(3)]);
+    let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
     let log = MemLog::new(hard_state, entries);
     // Without peers it never becomes leader.
-    let served = serve_member(TestMember::start(log, RecordingMachine::default())).await;
-    let mut membership = RaftMembershipClient::new(served.channel.clone());
+    let services = serve_member(TestMember::start(log, RecordingMachine::default())).await;
+    let mut membership = RaftMembershipClient::new(services.channel.clone());
     let text = "raft: failed to process the request: node lost leader status";
     let addr = "10.0.0.2:2377".to_owned();
     let join = membership.join(JoinRequest { addr }).await.unwrap_err();
@@ -433,20 +442,23 @@ async fn only_the_leader_changes_the_group() {
         (join.code(), join.message()),
         (Code::FailedPrecondition, text)
     );
-    let node = Some(record(2));
-    let leave = membership.leave(LeaveRequest { node }).await.unwrap_err();
+    let target = Some(raft_member(2));
+    let leave = membership
+        .leave(LeaveRequest { node: target })
+        .await
+        .unwrap_err();
     assert_eq!((leave.code(), leave.message()), (Code::Unknown, text));
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn addresses_and_membership() {
-    let served = serve().await;
-    let mut raft = RaftClient::new(served.channel.clone());
-    let known = raft
+async fn invalid_membership_requests_are_rejected() {
+    let services = serve().await;
+    let mut raft = RaftClient::new(services.channel.clone());
+    let response = raft
         .resolve_address(ResolveAddressRequest { raft_id: 1 })
         .await;
-    assert_eq!(known.unwrap().into_inner().addr, "10.0.0.1:2377");
+    assert_eq!(response.unwrap().into_inner().addr, "10.0.0.1:2377");
     let unknown = raft
         .resolve_address(ResolveAddressRequest { raft_id: 0xab })
         .await;
@@ -456,8 +468,8 @@ async fn addresses_and_membership() {
         (Code::NotFound, "member ab not found")
     );
 
-    let mut membership = RaftMembershipClient::new(served.channel.clone());
-    for (addr, is_final, code, text) in [
+    let mut membership = RaftMembershipClient::new(services.channel.clone());
+    for (addr, is_permanent, code, text) in [
         (
             "bad",
             false,
@@ -494,18 +506,21 @@ async fn addresses_and_membership() {
         ),
     ] {
         let addr = addr.to_owned();
-        let refused = membership.join(JoinRequest { addr }).await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (code, text));
-        assert_eq!(refused.metadata().contains_key(METADATA_NO_RETRY), is_final);
+        let error = membership.join(JoinRequest { addr }).await.unwrap_err();
+        assert_eq!((error.code(), error.message()), (code, text));
+        assert_eq!(
+            error.metadata().contains_key(METADATA_NO_RETRY),
+            is_permanent
+        );
     }
     // A copy of a member that is alive.
     let addr = "10.0.0.1:5".to_owned();
     let mut copy = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("node1");
     copy.metadata_mut().insert("by-node", node_id);
-    let refused = membership.join(copy).await.unwrap_err();
-    assert!(refused.metadata().contains_key(METADATA_NO_RETRY));
-    let text = refused.message();
+    let error = membership.join(copy).await.unwrap_err();
+    assert!(error.metadata().contains_key(METADATA_NO_RETRY));
+    let text = error.message();
     assert!(
         text.starts_with("node node1 runs at 10.0.0.1:2377: a copy"),
         "{text}"
@@ -515,10 +530,10 @@ async fn addresses_and_membership() {
     let mut removed = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("removed");
     removed.metadata_mut().insert("by-node", node_id);
-    let refused = membership.join(removed).await.unwrap_err();
-    assert!(refused.metadata().contains_key(METADATA_NO_RETRY));
-    assert!(refused.message().contains("it was removed"), "{refused}");
-    assert_eq!(served.subject.member.configuration().len(), 1);
+    let error = membership.join(removed).await.unwrap_err();
+    assert!(error.metadata().contains_key(METADATA_NO_RETRY));
+    assert!(error.message().contains("it was removed"), "{error}");
+    assert_eq!(services.node.member.configuration().len(), 1);
 
     let missing = membership
         .leave(LeaveRequest { node: None })
@@ -532,14 +547,20 @@ async fn addresses_and_membership() {
             "raft: member cannot be removed, because removing it may result in loss of quorum",
         ),
         (2, "membership: member not found in cluster list"),
-        (66, "membership: node was removed during cluster lifetime"),
+        (
+            REMOVED_ID,
+            "membership: node was removed during cluster lifetime",
+        ),
     ] {
-        let node = Some(record(raft_id));
-        let refused = membership.leave(LeaveRequest { node }).await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::Unknown, text));
+        let target = Some(raft_member(raft_id));
+        let error = membership
+            .leave(LeaveRequest { node: target })
+            .await
+            .unwrap_err();
+        assert_eq!((error.code(), error.message()), (Code::Unknown, text));
     }
 
-    served.subject.member.stop().await.unwrap();
+    services.node.member.stop().await.unwrap();
     let message = "raft: node is not yet part of a raft cluster";
     let addr = "10.0.0.2:2377".to_owned();
     let join = membership.join(JoinRequest { addr }).await.unwrap_err();
@@ -547,9 +568,9 @@ async fn addresses_and_membership() {
         (join.code(), join.message()),
         (Code::FailedPrecondition, message)
     );
-    let gone = raft
+    let error = raft
         .resolve_address(ResolveAddressRequest { raft_id: 1 })
         .await
         .unwrap_err();
-    assert_eq!((gone.code(), gone.message()), (Code::Unknown, message));
+    assert_eq!((error.code(), error.message()), (Code::Unknown, message));
 }

@@ -76,9 +76,9 @@ pub fn name(host: usize) -> String {
 }
 
 #[derive(Clone, Default)]
-struct Sent(Arc<Mutex<Vec<raftpb::Message>>>);
+struct SimOutbox(Arc<Mutex<Vec<raftpb::Message>>>);
 
-impl Outbox for Sent {
+impl Outbox for SimOutbox {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
         self.0.lock().extend(messages);
     }
@@ -89,7 +89,7 @@ struct Member {
     node: Node<Disk>,
     applier: Applier<Disk>,
     handle: Handle,
-    sent: Sent,
+    outbox: SimOutbox,
     directory: PeerDirectory,
     leaderless_seconds: u64,
 }
@@ -142,7 +142,7 @@ pub struct Host {
     flag: Option<UnitFlag>,
     history: EpochHistory,
     /// Every epoch that the host has entered, in order, to check `history` against.
-    entered: Vec<u64>,
+    entered_epochs: Vec<u64>,
     /// The writes in each quarantined copy, oldest first.
     quarantine: Vec<BTreeSet<u64>>,
     /// The host crashes in its next join, right after giving up its old data.
@@ -178,7 +178,7 @@ pub struct Cluster {
     /// The epoch of each acknowledged write.
     acked: BTreeMap<u64, u64>,
     /// Writes of which an operator has discarded a copy.
-    released: BTreeSet<u64>,
+    discarded_writes: BTreeSet<u64>,
     /// The state hash by epoch and index.
     hashes: BTreeMap<(u64, u64), u64>,
     /// The raft IDs that have applied their own admission.
@@ -203,7 +203,7 @@ impl Cluster {
             last_id: 0,
             last_epoch: 0,
             acked: BTreeMap::new(),
-            released: BTreeSet::new(),
+            discarded_writes: BTreeSet::new(),
             hashes: BTreeMap::new(),
             caught_up: BTreeSet::new(),
         }
@@ -263,7 +263,7 @@ impl Cluster {
             .max_by_key(|peer| self.leader_term(*peer))
     }
 
-    fn record(&self, host: usize, raft_id: u64) -> RaftMember {
+    fn raft_member(&self, host: usize, raft_id: u64) -> RaftMember {
         RaftMember {
             raft_id,
             node_id: name(host),
@@ -310,7 +310,7 @@ impl Cluster {
         match self.choose(host, request) {
             Ok(mode) => {
                 self.log(host, format!("starting in mode {mode:?}"));
-                self.enter(host, &mode, request)?;
+                self.start_in_mode(host, &mode, request)?;
             }
             Err(error) => {
                 self.log(host, format!("start refused: {error:?}"));
@@ -373,7 +373,7 @@ impl Cluster {
         }
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
-        self.change(leader, ChangeKind::Remove, self.record(host, raft_id));
+        self.change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
     }
 
     /// Makes an applied entry unreadable, if the log has one before the applied index.
@@ -469,9 +469,10 @@ impl Cluster {
         })
     }
 
-    fn enter(&mut self, host: usize, mode: &StartMode, request: Request) -> Result {
+    /// Prepares the raft data for `mode`, and starts the member or its join.
+    fn start_in_mode(&mut self, host: usize, mode: &StartMode, request: Request) -> Result {
         let raft_id = self.next_id();
-        let own = self.record(host, raft_id);
+        let own = self.raft_member(host, raft_id);
 
         let disk = self.hosts[host].disk.clone();
         match mode {
@@ -528,7 +529,7 @@ impl Cluster {
     fn call_join(&mut self, host: usize, leader: usize, raft_id: u64, last_index: u64) -> JoinPlan {
         let fresh_id = self.next_id();
         let handle = self.handle(leader).unwrap();
-        let joiner = self.record(host, raft_id);
+        let joiner = self.raft_member(host, raft_id);
         let plan = plan_join(
             &handle.configuration(),
             &handle.status().members,
@@ -546,14 +547,14 @@ impl Cluster {
         let Host {
             join_via, history, ..
         } = &self.hosts[host];
-        let is_asked = |peer: &usize| match &joiner.target {
+        let is_target = |peer: &usize| match &joiner.target {
             JoinTarget::Known => true,
             JoinTarget::JoinAddr => *join_via == Some(*peer),
             JoinTarget::Peer { addr, .. } => *addr == self.hosts[*peer].addr,
         };
         let leader = self
             .reachable(host)
-            .filter(is_asked)
+            .filter(is_target)
             .map(|peer| self.epoch(peer))
             .filter(|epoch| joiner.target.accepts(*epoch, history))
             .find_map(|epoch| self.leader_for(host, Some(epoch)));
@@ -567,8 +568,11 @@ impl Cluster {
         }
         let epoch = self.member(leader).unwrap().directory.epoch().clone();
         let by_operator = joiner.request == Request::Rejoin;
-        let entered = &self.hosts[host].entered;
-        if !by_operator && entered.contains(&epoch.id) && entered.last() != Some(&epoch.id) {
+        let entered_epochs = &self.hosts[host].entered_epochs;
+        if !by_operator
+            && entered_epochs.contains(&epoch.id)
+            && entered_epochs.last() != Some(&epoch.id)
+        {
             return Err(Violation::Returned(name(host)));
         }
         self.enter_epoch(host, epoch.id);
@@ -602,7 +606,7 @@ impl Cluster {
     }
 
     fn enter_epoch(&mut self, host: usize, epoch: u64) {
-        self.hosts[host].entered.push(epoch);
+        self.hosts[host].entered_epochs.push(epoch);
         if self.disabled != Some(Mechanism::EpochHistory) {
             self.hosts[host].history.enter(epoch, None);
         }
@@ -642,13 +646,13 @@ impl Cluster {
             retention: RETENTION,
         };
         let log = LogView::new(disk.clone(), applied.index, &applied.membership);
-        let sent = Sent::default();
+        let outbox = SimOutbox::default();
         let (node, applier) = Node::new(
             &config,
             log,
             disk,
             applied,
-            Box::new(sent.clone()),
+            Box::new(outbox.clone()),
             self.now(),
         )
         .map_err(|error| Violation::Failed(error.to_string()))?;
@@ -656,7 +660,7 @@ impl Cluster {
             handle: node.handle(),
             node,
             applier,
-            sent,
+            outbox,
             directory: PeerDirectory::new(epoch, raft_id, self.hosts[host].addr.clone()),
             leaderless_seconds: 0,
         }));
@@ -846,7 +850,7 @@ impl Cluster {
             node,
             applier,
             handle,
-            sent,
+            outbox,
             ..
         } = &mut **member;
         let batch = handle
@@ -856,7 +860,7 @@ impl Cluster {
         let result = batch.map(|batch| node.step(batch, now)).transpose();
         while !self.rng.random_bool(self.loss) && applier.step().unwrap() == ApplyStep::Progressed {
         }
-        let messages = std::mem::take(&mut *sent.0.lock());
+        let messages = std::mem::take(&mut *outbox.0.lock());
         for message in messages {
             self.send(host, message);
         }
@@ -922,26 +926,28 @@ impl Cluster {
         let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
         let copies = &mut self.hosts[host].quarantine;
         match discard {
-            Discard::Wipe => self.released.extend(&writes),
+            Discard::Wipe => self.discarded_writes.extend(&writes),
             Discard::Quarantine => copies.push(writes.clone()),
             Discard::Superseded => {}
         }
         if copies.len() > COPIES_MAX {
-            self.released.extend(copies.remove(0));
+            self.discarded_writes.extend(copies.remove(0));
         }
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
-        let needed = copies.fold(&writes - &self.released, |needed, copy| &needed - copy);
+        let needed = copies.fold(&writes - &self.discarded_writes, |needed, copy| {
+            &needed - copy
+        });
         self.check_holds(&Vec::from_iter(0..HOSTS), &needed, host)
     }
 
     /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
     fn check_holds(&self, holders: &[usize], writes: &BTreeSet<u64>, host: usize) -> Result {
-        let held: BTreeSet<_> = holders
+        let stored_writes: BTreeSet<_> = holders
             .iter()
             .flat_map(|peer| self.hosts[*peer].disk.lock().data.writes())
             .collect();
         match writes
-            .difference(&held)
+            .difference(&stored_writes)
             .find(|write| self.is_acked(**write))
         {
             Some(&write) => Err(Violation::LostWrite {

@@ -121,14 +121,15 @@ fn simulate(cluster: &mut Cluster) -> Result {
 fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
-    let mut winner = None;
+    let mut surviving_epoch = None;
     for second in 0..120 {
-        let leader = cluster.leader_for(0, winner);
+        let leader = cluster.leader_for(0, surviving_epoch);
         leaderless_seconds = leader.map_or(leaderless_seconds + 1, |_| 0);
-        winner = leader.map(|leader| cluster.epoch(leader));
+        surviving_epoch = leader.map(|leader| cluster.epoch(leader));
         for host in 0..hosts {
             cluster.hosts[host].join_via = Some(leader.unwrap_or(second % hosts));
-            if winner.is_some_and(|epoch| epoch != cluster.epoch(host)) && second % 5 == 0 {
+            if surviving_epoch.is_some_and(|epoch| epoch != cluster.epoch(host)) && second % 5 == 0
+            {
                 cluster.start(host, Request::Rejoin)?;
             } else if cluster.handle(host).is_none() && second % 5 == 0 {
                 cluster.start(host, Request::None)?;
@@ -148,7 +149,7 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
         }
         cluster.run(SECOND)?;
         let has_converged = |host| {
-            winner == Some(cluster.epoch(host))
+            surviving_epoch == Some(cluster.epoch(host))
                 && cluster
                     .handle(host)
                     .is_some_and(|handle| handle.configuration().voters().count() == hosts)
@@ -201,7 +202,7 @@ fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
 fn quorum_is_lost_without_learners() {
     assert!(
         violations_without(Mechanism::Learners)
-            .any(|found| matches!(found, Violation::NoLeader(_)))
+            .any(|violation| matches!(violation, Violation::NoLeader(_)))
     );
 }
 
@@ -209,7 +210,7 @@ fn quorum_is_lost_without_learners() {
 fn writes_are_lost_without_the_epoch_check() {
     assert!(
         violations_without(Mechanism::EpochCheck)
-            .any(|found| matches!(found, Violation::LostWrite { .. }))
+            .any(|violation| matches!(violation, Violation::LostWrite { .. }))
     );
 }
 
@@ -217,7 +218,7 @@ fn writes_are_lost_without_the_epoch_check() {
 fn majority_elects_no_leader_without_the_handshake() {
     assert!(
         violations_without(Mechanism::Handshake)
-            .any(|found| matches!(found, Violation::NoLeader(_)))
+            .any(|violation| matches!(violation, Violation::NoLeader(_)))
     );
 }
 
@@ -225,7 +226,7 @@ fn majority_elects_no_leader_without_the_handshake() {
 fn abandoned_side_is_joined_without_the_epoch_history() {
     assert!(
         violations_without(Mechanism::EpochHistory)
-            .any(|found| matches!(found, Violation::Returned(_)))
+            .any(|violation| matches!(violation, Violation::Returned(_)))
     );
 }
 
@@ -233,6 +234,6 @@ fn abandoned_side_is_joined_without_the_epoch_history() {
 fn flag_acts_twice_without_its_record() {
     assert!(
         violations_without(Mechanism::OneShotFlags)
-            .any(|found| matches!(found, Violation::ActedTwice(_)))
+            .any(|violation| matches!(violation, Violation::ActedTwice(_)))
     );
 }

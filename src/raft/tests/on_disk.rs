@@ -42,8 +42,8 @@ impl Manager {
         let ring = DekRing::single(Dek::from_bytes(&[7; 32]).unwrap());
         let engines = RaftStores::open(&dir, &ring, options).unwrap();
         let mut log = engines.log;
-        let claimed = log.identity().map(|identity| identity.raft_id);
-        let raft_id = match claimed {
+        let stored_id = log.identity().map(|identity| identity.raft_id);
+        let raft_id = match stored_id {
             Some(raft_id) => raft_id,
             None => bootstrap(&mut log, "node", "cluster", "10.0.0.1:2377").unwrap(),
         };
@@ -59,10 +59,10 @@ impl Manager {
         }
     }
 
-    async fn leads(&self) -> u64 {
+    async fn wait_until_leader(&self) -> u64 {
         let mut leadership = self.member.leadership();
-        let leads = leadership.wait_for(|now| now.term().is_some()).await;
-        leads.unwrap().term().unwrap()
+        let role = leadership.wait_for(|role| role.term().is_some()).await;
+        role.unwrap().term().unwrap()
     }
 
     async fn create(&self, name: &str) -> Result<(), StoreError> {
@@ -97,7 +97,7 @@ impl Manager {
 async fn objects_survive_an_orderly_restart() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
-    assert_eq!(manager.leads().await, 2);
+    assert_eq!(manager.wait_until_leader().await, 2);
     manager.create("kept").await.unwrap();
     let before = manager.member.status();
     assert_eq!(before.members.len(), 1);
@@ -111,7 +111,7 @@ async fn objects_survive_an_orderly_restart() {
         after.applied, after.commit,
         "an orderly stop leaves nothing to replay"
     );
-    assert_eq!(manager.leads().await, 3);
+    assert_eq!(manager.wait_until_leader().await, 3);
     assert!(manager.has("kept"));
     manager.create("new").await.unwrap();
     println!(
@@ -128,7 +128,7 @@ async fn objects_survive_an_orderly_restart() {
 async fn history_comes_from_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
-    manager.leads().await;
+    manager.wait_until_leader().await;
     let from = manager.store.applied();
     for number in 0..20 {
         manager.create(&format!("c{number}")).await.unwrap();
@@ -141,19 +141,19 @@ async fn history_comes_from_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_share_the_disk() {
+async fn concurrent_writers_share_fsyncs() {
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start(dir.path());
-    manager.leads().await;
+    manager.wait_until_leader().await;
     let (rounds, count) = (4, 50u32);
     // Alternate, and take the best round of each, because the machine is shared.
-    let (mut alone, mut together) = (Duration::MAX, Duration::MAX);
+    let (mut sequential, mut concurrent) = (Duration::MAX, Duration::MAX);
     for round in 0..rounds {
         let started = Instant::now();
         for number in 0..count {
             manager.create(&format!("a{round}-{number}")).await.unwrap();
         }
-        alone = alone.min(started.elapsed());
+        sequential = sequential.min(started.elapsed());
         let started = Instant::now();
         let names = (0..count * 10).map(|number| format!("b{round}-{number}"));
         let results: Vec<_> = futures::stream::iter(names)
@@ -164,13 +164,15 @@ async fn many_writers_share_the_disk() {
             .buffer_unordered(64)
             .collect()
             .await;
-        together = together.min(started.elapsed());
+        concurrent = concurrent.min(started.elapsed());
         assert!(results.iter().all(Result::is_ok));
     }
     let created = u64::from(rounds * count) * 11;
     assert_eq!(manager.store.len(Table::Config), created);
-    let gain = 10.0 * alone.as_secs_f64() / together.as_secs_f64();
-    println!("one writer: {alone:?} for {count}; 64 writers: {gain:.1} times as many per second");
+    let gain = 10.0 * sequential.as_secs_f64() / concurrent.as_secs_f64();
+    println!(
+        "one writer: {sequential:?} for {count}; 64 writers: {gain:.1} times as many per second"
+    );
     assert!(gain > 2.0, "no group commit: gain {gain:.1}");
     manager.stop().await;
 }
@@ -192,17 +194,17 @@ async fn the_state_directory_stays_small() {
     const OBJECTS: u32 = 1000;
     const UPDATES: u32 = 1_000_000;
     const ALLOWANCE_BYTES: u64 = 256 << 20;
-    let part = |full: u64| full * u64::from(scaled(UPDATES)) / u64::from(UPDATES);
+    let scale = |full: u64| full * u64::from(scaled(UPDATES)) / u64::from(UPDATES);
     let mut options = RaftStoreOptions::default();
-    options.log.file_bytes = part(options.log.file_bytes);
-    options.log.purge_bytes = part(options.log.purge_bytes);
-    options.db.write_buffer_bytes = part(options.db.write_buffer_bytes as u64) as usize;
-    options.db.wal_bytes = part(options.db.wal_bytes);
+    options.log.file_bytes = scale(options.log.file_bytes);
+    options.log.purge_bytes = scale(options.log.purge_bytes);
+    options.db.write_buffer_bytes = scale(options.db.write_buffer_bytes as u64) as usize;
+    options.db.wal_bytes = scale(options.db.wal_bytes);
     let dir = tempfile::tempdir().unwrap();
     let manager = Manager::start_with(dir.path(), &options, |config| {
-        config.log_bytes_max = part(config.log_bytes_max);
+        config.log_bytes_max = scale(config.log_bytes_max);
     });
-    manager.leads().await;
+    manager.wait_until_leader().await;
     let mut batch = manager.store.batch();
     // Incompressible data.
     let noise: Vec<u8> = rand::random_iter().take(1 << 16).collect();
@@ -237,12 +239,12 @@ async fn the_state_directory_stays_small() {
     let took = started.elapsed();
     manager.stop().await;
     let live = u64::from(OBJECTS) * object(0).encoded_len() as u64;
-    let (taken, allowed) = (bytes_on_disk(dir.path()), 3 * live + part(ALLOWANCE_BYTES));
+    let (used, allowed) = (bytes_on_disk(dir.path()), 3 * live + scale(ALLOWANCE_BYTES));
     let parts = ["log", "db"].map(|name| bytes_on_disk(&dir.path().join("raft").join(name)));
-    println!("{taken} bytes of {allowed} allowed, {live} live; updates took {took:?}");
+    println!("{used} bytes of {allowed} allowed, {live} live; updates took {took:?}");
     assert!(
-        taken <= allowed,
-        "{taken} bytes, {allowed} allowed: {parts:?}"
+        used <= allowed,
+        "{used} bytes, {allowed} allowed: {parts:?}"
     );
 }
 
@@ -253,7 +255,7 @@ async fn history_reads_race_safely_with_purges() {
     let mut options = RaftStoreOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (32 << 10, 64 << 10);
     let manager = Arc::new(Manager::start_with(dir.path(), &options, |_| {}));
-    manager.leads().await;
+    manager.wait_until_leader().await;
     let cluster = Cluster {
         id: "cluster".into(),
         spec: Some(ClusterSpec {
@@ -278,7 +280,7 @@ async fn history_reads_race_safely_with_purges() {
     let reader = {
         let (manager, done) = (manager.clone(), done.clone());
         std::thread::spawn(move || {
-            let (mut read, mut gone) = (0, 0);
+            let (mut read, mut compacted) = (0, 0);
             while !done.load(Ordering::Relaxed) {
                 let to = manager.store.applied();
                 // Include the entries that are about to be compacted.
@@ -289,11 +291,11 @@ async fn history_reads_race_safely_with_purges() {
                         let indexes = changes.iter().map(|(index, _)| *index);
                         assert!(indexes.eq(from.max(2) + 1..=to), "{from} to {to}");
                     }
-                    Err(HistoryError::Compacted) => gone += 1,
+                    Err(HistoryError::Compacted) => compacted += 1,
                     Err(error) => panic!("{error}"),
                 }
             }
-            (read, gone)
+            (read, compacted)
         })
     };
     let names = (0..scaled(30_000)).map(|number| format!("c{number}"));
@@ -304,8 +306,8 @@ async fn history_reads_race_safely_with_purges() {
         })
         .await;
     done.store(true, Ordering::Relaxed);
-    let (read, gone) = reader.join().unwrap();
-    println!("{read} times read, {gone} times too late");
+    let (read, compacted) = reader.join().unwrap();
+    println!("{read} times read, {compacted} times too late");
     assert!(read > 0);
     assert!(manager.member.status().first > 1, "nothing was compacted");
     manager.member.stop().await.unwrap();
@@ -339,7 +341,7 @@ fn no_worker_thread_waits_for_the_disk() {
         .build()
         .unwrap();
     let manager = Arc::new(Manager::start(dir.path()));
-    runtime.block_on(manager.leads());
+    runtime.block_on(manager.wait_until_leader());
     let done = Arc::new(AtomicBool::new(false));
     let writers = (0..16).map(|writer| {
         let (manager, done) = (manager.clone(), done.clone());
@@ -399,7 +401,7 @@ fn child_that_writes_until_it_is_killed() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let manager = Manager::start(Path::new(&dir));
-        manager.leads().await;
+        manager.wait_until_leader().await;
         println!("\nready");
         let names = (0..CHILD_ENTRIES).map(|number| format!("r{round}-{number}"));
         futures::stream::iter(names)
@@ -419,7 +421,7 @@ fn child_that_writes_until_it_is_killed() {
 fn spawn_child(dir: &Path, round: u32) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "--nocapture"])
-        .arg("raft::tests::real::child_that_writes_until_it_is_killed")
+        .arg("raft::tests::on_disk::child_that_writes_until_it_is_killed")
         .env(CHILD_DIR, dir)
         .env("SWARM_TEST_RAFT_CHILD_ROUND", round.to_string())
         .stdout(Stdio::piped())
@@ -465,7 +467,7 @@ fn acknowledged_writes_survive_sigkill() {
 fn check_after_kill(dir: &Path, acknowledged: &[String]) {
     block_on(async {
         let manager = Manager::start(dir);
-        manager.leads().await;
+        manager.wait_until_leader().await;
         for name in acknowledged {
             assert!(manager.has(name), "{name} was acknowledged and is gone");
         }
@@ -477,12 +479,12 @@ fn check_after_kill(dir: &Path, acknowledged: &[String]) {
 
 #[cfg(feature = "failpoints")]
 #[test]
-fn a_full_disk_on_the_real_log() {
+fn writes_resume_after_a_full_log() {
     let scenario = fail::FailScenario::setup();
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let manager = Manager::start(dir.path());
-        manager.leads().await;
+        manager.wait_until_leader().await;
         manager.create("before").await.unwrap();
         fail::cfg("log::write::no_space", "return").unwrap();
         let full = manager.create("unlucky").await.unwrap_err();

@@ -11,13 +11,12 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::api::raftpb;
 use crate::raft::convert;
-use crate::raft::membership::Members;
 
 /// The injected network faults.
 #[derive(Default)]
 pub struct Faults {
     /// Isolated members.
-    pub cut: BTreeSet<u64>,
+    pub isolated: BTreeSet<u64>,
     /// Directed links that drop everything.
     pub one_way: BTreeSet<(u64, u64)>,
     pub loss_percent: u32,
@@ -26,12 +25,15 @@ pub struct Faults {
 }
 
 impl Faults {
-    fn pass(&self, from: u64, to: u64) -> bool {
-        !self.cut.contains(&from) && !self.cut.contains(&to) && !self.one_way.contains(&(from, to))
+    fn allows(&self, from: u64, to: u64) -> bool {
+        !self.isolated.contains(&from)
+            && !self.isolated.contains(&to)
+            && !self.one_way.contains(&(from, to))
     }
 }
 
-type Flight = Reverse<(Instant, u64, u64, Vec<u8>)>;
+/// A message in transit: delivery time, sequence number, recipient and encoding.
+type InTransit = Reverse<(Instant, u64, u64, Vec<u8>)>;
 
 /// The network that all members share.
 #[derive(Clone)]
@@ -39,6 +41,7 @@ pub struct Net {
     pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
     pub faults: Arc<Mutex<Faults>>,
     rng: Arc<Mutex<StdRng>>,
+    /// Takes the delivery time, recipient and encoding of each message.
     wire: crossbeam_channel::Sender<(Instant, u64, Vec<u8>)>,
 }
 
@@ -75,15 +78,17 @@ fn deliver_messages(
     sent: &crossbeam_channel::Receiver<(Instant, u64, Vec<u8>)>,
     members: &Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>,
 ) {
-    let mut in_flight: BinaryHeap<Flight> = BinaryHeap::new();
-    let mut number = 0;
+    let mut in_flight: BinaryHeap<InTransit> = BinaryHeap::new();
+    let mut sequence = 0;
     loop {
-        let far = Instant::now() + Duration::from_secs(1);
-        let due = in_flight.peek().map_or(far, |Reverse(first)| first.0);
+        let idle_deadline = Instant::now() + Duration::from_secs(1);
+        let due = in_flight
+            .peek()
+            .map_or(idle_deadline, |Reverse(first)| first.0);
         match sent.recv_deadline(due) {
             Ok((due, to, bytes)) => {
-                number += 1;
-                in_flight.push(Reverse((due, number, to, bytes)));
+                sequence += 1;
+                in_flight.push(Reverse((due, sequence, to, bytes)));
             }
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {}
             Err(crossbeam_channel::RecvTimeoutError::Disconnected) => return,
@@ -102,15 +107,15 @@ fn deliver_messages(
 }
 
 /// The network as one member sees it.
-struct Port(Net);
+struct NetworkOutbox(Net);
 
-impl Outbox for Port {
+impl Outbox for NetworkOutbox {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
         let faults = self.0.faults.lock();
         let mut rng = self.0.rng.lock();
         for message in messages {
             let lost = rng.random_range(0..100) < faults.loss_percent;
-            if lost || !faults.pass(message.from(), message.to()) {
+            if lost || !faults.allows(message.from(), message.to()) {
                 continue;
             }
             let delay = faults.delay_max.mul_f64(rng.random_range(0.0..=1.0));
@@ -122,73 +127,70 @@ impl Outbox for Port {
         }
     }
 
-    fn set_members(&mut self, _members: &Members) {}
-
     fn is_reachable(&self, raft_id: u64) -> Option<bool> {
         let up = self.0.members.lock().contains_key(&raft_id);
-        Some(up && !self.0.faults.lock().cut.contains(&raft_id))
+        Some(up && !self.0.faults.lock().isolated.contains(&raft_id))
     }
 }
 
 /// A group, and every state machine that ever belonged to it.
-pub struct Lab {
-    pub subjects: BTreeMap<u64, TestMember>,
+pub struct FaultyGroup {
+    pub nodes: BTreeMap<u64, TestMember>,
     pub net: Net,
     machines: Vec<RecordingMachine>,
 }
 
-impl Lab {
-    pub fn of(count: u64, seed: u64) -> Lab {
-        let mut lab = Lab {
-            subjects: BTreeMap::new(),
+impl FaultyGroup {
+    pub fn new(count: u64, seed: u64) -> FaultyGroup {
+        let mut group = FaultyGroup {
+            nodes: BTreeMap::new(),
             net: Net::new(seed),
             machines: Vec::new(),
         };
-        let records: Vec<RaftMember> = (1..=count).map(record).collect();
+        let records: Vec<RaftMember> = (1..=count).map(raft_member).collect();
         let (hard_state, entries) = initial_log(&records);
         for id in 1..=count {
             let log = MemLog::new(hard_state.clone(), entries.clone());
-            lab.start(id, log, RecordingMachine::default());
+            group.start(id, log, RecordingMachine::default());
         }
-        lab
+        group
     }
 
     pub fn start(&mut self, id: u64, log: MemLog, machine: RecordingMachine) {
         self.machines.push(machine.clone());
-        let port = Box::new(Port(self.net.clone()));
-        let subject = TestMember::start_as(id, log, machine.clone(), port);
-        let entry = (subject.member.clone(), machine);
+        let outbox = Box::new(NetworkOutbox(self.net.clone()));
+        let node = TestMember::start_as(id, log, machine.clone(), outbox);
+        let entry = (node.member.clone(), machine);
         self.net.members.lock().insert(id, entry);
-        self.subjects.insert(id, subject);
+        self.nodes.insert(id, node);
     }
 
-    /// Crashes a member during a log write, which is lost.
+    /// Crashes a member during a log write, which is lost. Returns its data.
     pub fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
-        let subject = self.subjects.remove(&id).unwrap();
-        let log = subject.log.clone();
+        let node = self.nodes.remove(&id).unwrap();
+        let log = node.log.clone();
         log.0
-            .with(|log| log.fails = Some(DiskError::Broken("crash".into())));
-        let member = subject.member.clone();
+            .with(|log| log.write_error = Some(DiskError::Broken("crash".into())));
+        let member = node.member.clone();
         block_on(async {
             // A member that has nothing to write crashes when it closes its log.
             let _ = tokio::time::timeout(10 * TICK, member.ended()).await;
             let _ = member.stop().await;
         });
         self.net.members.lock().remove(&id);
-        (log, subject.machine)
+        (log, node.machine)
     }
 
-    /// Restarts a crashed member. Without `keep`, its state machine is empty.
-    pub fn restart(&mut self, id: u64, left: (MemLog, RecordingMachine), keep: bool) {
-        let (log, machine) = left;
-        let machine = if keep {
-            machine
-        } else {
-            RecordingMachine::default()
-        };
+    /// Restarts a crashed member with an empty state machine, as if it had never been synced.
+    pub fn restart_without_state(&mut self, id: u64, (log, _): (MemLog, RecordingMachine)) {
+        self.restart(id, (log, RecordingMachine::default()));
+    }
+
+    /// Restarts a crashed member.
+    pub fn restart(&mut self, id: u64, (log, machine): (MemLog, RecordingMachine)) {
         let applied = machine.0.with(|recording| recording.applied);
         log.0.with(|log| {
-            log.fails = None;
+            log.write_error = None;
             log.closed = false;
             // Opening the real engines also raises the commit index to the applied index.
             log.hard_state.commit = log.hard_state.commit.max(applied);
@@ -230,32 +232,32 @@ impl Lab {
     pub fn check_history(&self, acknowledged: &[Vec<u8>]) -> usize {
         self.net.heal();
         let (last, _) = self.write("last");
-        for subject in self.subjects.values() {
-            subject.machine.wait_for(&last);
+        for node in self.nodes.values() {
+            node.machine.wait_for(&last);
         }
-        let truth = self
-            .subjects
+        let longest = self
+            .nodes
             .values()
             .map(|s| requests(&s.machine))
             .max_by_key(Vec::len);
-        let truth = truth.unwrap();
+        let longest = longest.unwrap();
         for machine in &self.machines {
             let found = requests(machine);
-            assert_eq!(found, truth[..found.len()], "histories differ");
+            assert_eq!(found, longest[..found.len()], "histories differ");
         }
-        let distinct: BTreeSet<&Vec<u8>> = truth.iter().map(|(_, data)| data).collect();
-        assert_eq!(distinct.len(), truth.len(), "something was applied twice");
+        let distinct: BTreeSet<&Vec<u8>> = longest.iter().map(|(_, data)| data).collect();
+        assert_eq!(distinct.len(), longest.len(), "something was applied twice");
         let lost = acknowledged.iter().filter(|data| !distinct.contains(data));
         assert_eq!(lost.count(), 0, "acknowledged writes are lost");
-        truth.len()
+        longest.len()
     }
 
     pub fn stop(self) {
-        for subject in self.subjects.values() {
-            subject.member.shared.inbox.stop();
+        for node in self.nodes.values() {
+            node.member.shared.inbox.stop();
         }
-        for subject in self.subjects.values() {
-            block_on(subject.member.ended()).unwrap();
+        for node in self.nodes.values() {
+            block_on(node.member.ended()).unwrap();
         }
     }
 }
