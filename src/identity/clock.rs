@@ -110,8 +110,8 @@ mod tests {
         let clone = clock.clone();
         let before = clone.unix_secs();
         clock.set_offset(86_400);
-        let moved = clone.unix_secs() - before;
-        assert!((86_400..86_410).contains(&moved), "{moved}");
+        let shift_secs = clone.unix_secs() - before;
+        assert!((86_400..86_410).contains(&shift_secs), "{shift_secs}");
         clock.set_offset(i64::MIN);
         assert_eq!(clone.unix_secs(), 0);
     }

@@ -2,8 +2,8 @@
 //!
 //! Each certificate takes one HTTPS request, authenticated with the manager's certificate. The URLs
 //! of a CA are tried in order until one signs. Responses are bounded in time and size, and
-//! [`ExternalErrorKind::is_retryable`] separates transient from permanent failures. The caller must verify the
-//! returned certificate.
+//! [`ExternalErrorKind::is_retryable`] separates transient from permanent failures. The caller must
+//! verify the returned certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,19 +83,8 @@ pub enum ExternalErrorKind {
 impl ExternalErrorKind {
     /// Returns whether a retry may succeed. Only an explicit result from the CA is final.
     pub fn is_retryable(&self) -> bool {
-        match self {
-            ExternalErrorKind::Address
-            | ExternalErrorKind::Connect(_)
-            | ExternalErrorKind::Handshake(_)
-            | ExternalErrorKind::Timeout
-            | ExternalErrorKind::ConnectionLost(_)
-            | ExternalErrorKind::Status { .. }
-            | ExternalErrorKind::Json(_) => true,
-            ExternalErrorKind::Rejected(_)
-            | ExternalErrorKind::Failed
-            | ExternalErrorKind::ResultType
-            | ExternalErrorKind::CertificateType => false,
-        }
+        use ExternalErrorKind::{CertificateType, Failed, Rejected, ResultType};
+        !matches!(self, Rejected(_) | Failed | ResultType | CertificateType)
     }
 }
 
@@ -145,15 +134,14 @@ impl ExternalCa {
         root: &Certificate,
         request: &CaRequest,
     ) -> Result<Vec<u8>, ExternalError> {
-        let (critical, constraints) = &request.constraints;
         let request = json!({
             "certificate_request": String::from_utf8_lossy(&request.csr),
-            "subject": subject_of(root),
+            "subject": subject_json(root),
             "profile": CA_PROFILE,
             "extensions": [{
                 "id": BASIC_CONSTRAINTS,
-                "critical": critical,
-                "value": HEXLOWER.encode(constraints),
+                "critical": request.constraints_critical,
+                "value": HEXLOWER.encode(&request.constraints),
             }],
         });
         self.submit(request).await
@@ -169,7 +157,7 @@ impl ExternalCa {
             });
             match connected.await {
                 Ok(()) => return Ok(()),
-                Err(problem) => failures.push(failure(url, problem)),
+                Err(kind) => failures.push(external_error(url, kind)),
             }
         }
         Err(failures)
@@ -178,18 +166,18 @@ impl ExternalCa {
     /// Tries each URL until one signs. Returns the last error if none does.
     async fn submit(&self, request: Value) -> Result<Vec<u8>, ExternalError> {
         let body = Bytes::from(request.to_string());
-        let mut last = None;
+        let mut last_error = None;
         for url in self.urls.iter() {
             match with_timeout(self.post(url, body.clone())).await {
                 Ok(certificate) => return Ok(certificate),
-                Err(problem) => {
-                    let failure = failure(url, problem);
+                Err(kind) => {
+                    let failure = external_error(url, kind);
                     tracing::warn!(%failure, "external CA request failed");
-                    last = Some(failure);
+                    last_error = Some(failure);
                 }
             }
         }
-        Err(last.unwrap_or_else(|| failure("", ExternalErrorKind::Address)))
+        Err(last_error.unwrap_or_else(|| external_error("", ExternalErrorKind::Address)))
     }
 
     async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, ExternalErrorKind> {
@@ -225,14 +213,14 @@ impl ExternalCa {
             .map_err(|_| ExternalErrorKind::Address)?;
         let response = sender.send_request(request).await.map_err(http_error)?;
         let status = response.status();
-        let body = read(response.into_body()).await.map_err(http_error)?;
+        let body = read_body(response.into_body()).await.map_err(http_error)?;
         if status != StatusCode::OK {
             return Err(ExternalErrorKind::Status {
                 code: status.as_u16(),
                 body: excerpt(&body),
             });
         }
-        certificate_of(&body)
+        parse_response(&body)
     }
 }
 
@@ -243,10 +231,10 @@ async fn with_timeout<T>(
     result.unwrap_or(Err(ExternalErrorKind::Timeout))
 }
 
-fn failure(url: &str, problem: ExternalErrorKind) -> ExternalError {
+fn external_error(url: &str, kind: ExternalErrorKind) -> ExternalError {
     ExternalError {
         url: url.to_owned(),
-        kind: problem,
+        kind,
     }
 }
 
@@ -287,7 +275,7 @@ pub fn is_usable_url(url: &str) -> bool {
 }
 
 /// Reads at most [`RESPONSE_BYTES_MAX`] of a response body.
-async fn read(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
+async fn read_body(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame?.into_data() {
@@ -307,7 +295,7 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 /// Extracts the certificate from a CFSSL response.
-fn certificate_of(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
+fn parse_response(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
     let response: Value =
         serde_json::from_slice(body).map_err(|error| ExternalErrorKind::Json(error.to_string()))?;
     let result = &response["result"];
@@ -332,9 +320,9 @@ fn certificate_of(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
 }
 
 /// Encodes the subject of `root` as CFSSL JSON.
-fn subject_of(root: &Certificate) -> Value {
+fn subject_json(root: &Certificate) -> Value {
     /// CFSSL attribute names and their OIDs.
-    const PARTS: [(&str, &str); 5] = [
+    const ATTRIBUTES: [(&str, &str); 5] = [
         ("C", "2.5.4.6"),
         ("ST", "2.5.4.8"),
         ("L", "2.5.4.7"),
@@ -343,15 +331,18 @@ fn subject_of(root: &Certificate) -> Value {
     ];
     let mut names: Vec<serde_json::Map<String, Value>> = Vec::new();
     if let Ok((_, parsed)) = X509Certificate::from_der(&root.der) {
-        for (part, oid) in PARTS {
+        for (attribute_name, oid) in ATTRIBUTES {
             let values = parsed.subject().iter_attributes().filter(|attribute| {
                 attribute.attr_type().to_id_string() == oid && attribute.as_str().is_ok()
             });
-            for (at, value) in values.enumerate() {
-                if names.len() == at {
+            for (position, value) in values.enumerate() {
+                if names.len() == position {
                     names.push(serde_json::Map::new());
                 }
-                names[at].insert(part.into(), value.as_str().unwrap_or_default().into());
+                names[position].insert(
+                    attribute_name.into(),
+                    value.as_str().unwrap_or_default().into(),
+                );
             }
         }
     }
@@ -479,15 +470,15 @@ mod tests {
     #[tokio::test]
     async fn fails_over_to_next_url() {
         let fixture = Fixture::new().await;
-        let silent = TestAuthority::start(&fixture.cluster.root).await;
-        silent.set(Behavior::Hangs);
+        let unresponsive = TestAuthority::start(&fixture.cluster.root).await;
+        unresponsive.set(Behavior::Hangs);
         let closed_port = "https://localhost:1/sign";
         let plain = "http://localhost/sign";
-        let client = fixture.client(&[closed_port, plain, &silent.url, &fixture.server.url]);
+        let client = fixture.client(&[closed_port, plain, &unresponsive.url, &fixture.server.url]);
         let start = Instant::now();
         fixture.submit(&client).await.unwrap();
         assert!(start.elapsed() >= REQUEST_TIMEOUT);
-        assert_eq!(silent.requests().len(), 1);
+        assert_eq!(unresponsive.requests().len(), 1);
         client.probe().await.unwrap();
 
         let client = fixture.client(&[plain, closed_port]);
@@ -497,13 +488,13 @@ mod tests {
             "{failure}"
         );
         let failures = client.probe().await.unwrap_err();
-        let problems: Vec<_> = failures.iter().map(|failure| &failure.kind).collect();
+        let kinds: Vec<_> = failures.iter().map(|failure| &failure.kind).collect();
         assert!(
             matches!(
-                problems[..],
+                kinds[..],
                 [ExternalErrorKind::Address, ExternalErrorKind::Connect(_)]
             ),
-            "{problems:?}"
+            "{kinds:?}"
         );
     }
 

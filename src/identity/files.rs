@@ -39,7 +39,7 @@ impl FileError {
     }
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
     let path = path.to_owned();
     move |source| FileError {
         action,
@@ -50,25 +50,27 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileEr
 
 /// Replaces a file atomically and durably.
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
-    files::replace(path, content, mode).map_err(failed("replace", path))
+    files::replace(path, content, mode).map_err(file_error("replace", path))
 }
 
 /// Renames a file within its directory and syncs the directory.
 pub fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
-    fs::rename(from, to).map_err(failed("rename to", to))?;
+    fs::rename(from, to).map_err(file_error("rename to", to))?;
     sync_dir(to.parent().unwrap_or(Path::new(".")))
 }
 
 /// Removes a file if it exists.
 pub fn remove(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(file_error("remove", path)(error))
+        }
         _ => Ok(()),
     }
 }
 
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
-    fs::read(path).map_err(failed("read", path))
+    fs::read(path).map_err(file_error("read", path))
 }
 
 /// Reads a small secret, such as a passphrase, and strips one trailing newline.
@@ -76,13 +78,13 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     let mut secret = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX as usize + 1));
     fs::File::open(path)
         .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut secret))
-        .map_err(failed("read", path))?;
+        .map_err(file_error("read", path))?;
     if secret.len() as u64 > SECRET_BYTES_MAX {
         let error = io::Error::other(format!("file exceeds {SECRET_BYTES_MAX} bytes"));
-        return Err(failed("use", path)(error));
+        return Err(file_error("use", path)(error));
     }
-    for end in [b'\n', b'\r'] {
-        if secret.last() == Some(&end) {
+    for line_ending in [b'\n', b'\r'] {
+        if secret.last() == Some(&line_ending) {
             secret.pop();
         }
     }
@@ -100,7 +102,7 @@ pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
 
 /// Creates a directory and its missing parents with `mode`. Existing ones are unchanged.
 pub fn ensure_dir(path: &Path, mode: u32) -> Result<(), FileError> {
-    files::create_directory(path, mode).map_err(failed("create directory", path))
+    files::create_directory(path, mode).map_err(file_error("create directory", path))
 }
 
 /// Removes temporary files left by interrupted writes.
@@ -122,9 +124,9 @@ pub fn sweep_temporary(dir: &Path) {
 
 /// Returns whether the file has any group or world permissions.
 pub fn readable_by_others(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o077 != 0)
+    fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
 }
 
 fn sync_dir(dir: &Path) -> Result<(), FileError> {
-    files::sync_directory(dir).map_err(failed("sync directory", dir))
+    files::sync_directory(dir).map_err(file_error("sync directory", dir))
 }

@@ -27,7 +27,7 @@ use super::{Dek, PrivateKey};
 use crate::api::roles::Role;
 
 /// Inputs between deadline checks.
-const ROUND: u32 = 64;
+const CASES_PER_ROUND: u32 = 64;
 /// Cumulative allocation allowed per input byte, on top of [`ALLOCATED_BASE`].
 const ALLOCATED_PER_BYTE: u64 = 256;
 const ALLOCATED_BASE: u64 = 1 << 20;
@@ -67,24 +67,24 @@ enum Edit {
 }
 
 impl Edit {
-    fn apply(self, at: Index, bytes: &mut Vec<u8>) {
+    fn apply(self, offset: Index, bytes: &mut Vec<u8>) {
         if bytes.is_empty() {
             return;
         }
-        let at = at.index(bytes.len());
-        let end = |length: usize| (at + length).min(bytes.len());
+        let offset = offset.index(bytes.len());
+        let end = |length: usize| (offset + length).min(bytes.len());
         match self {
-            Edit::Overwrite(with) => {
-                let end = end(with.len());
-                bytes.splice(at..end, with);
+            Edit::Overwrite(replacement) => {
+                let end = end(replacement.len());
+                bytes.splice(offset..end, replacement);
             }
             Edit::Cut(length) => {
                 let end = end(length);
-                bytes.drain(at..end);
+                bytes.drain(offset..end);
             }
             Edit::Repeat(length) => {
-                let piece = bytes[at..end(length)].to_vec();
-                bytes.splice(at..at, piece);
+                let piece = bytes[offset..end(length)].to_vec();
+                bytes.splice(offset..offset, piece);
             }
         }
     }
@@ -98,32 +98,32 @@ fn inputs(seeds: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     ];
     let edited = (select(seeds), vec((any::<Index>(), edit), 0..6));
     let edited = edited.prop_map(|(mut bytes, edits)| {
-        for (at, edit) in edits {
-            edit.apply(at, &mut bytes);
+        for (offset, edit) in edits {
+            edit.apply(offset, &mut bytes);
         }
         bytes
     });
     prop_oneof![1 => vec(any::<u8>(), 0..1000), 5 => edited]
 }
 
-/// Feeds mutated `seeds` to `read` until the deadline.
-fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, read: impl Fn(&[u8])) {
+/// Feeds mutated `seeds` to `parse` until the deadline.
+fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, parse: impl Fn(&[u8])) {
     let config = Config {
-        cases: ROUND,
+        cases: CASES_PER_ROUND,
         source_file: Some(file!()),
         test_name: Some(name),
         ..Config::default()
     };
     for bytes in &seeds {
-        read(bytes);
+        parse(bytes);
     }
     let inputs = inputs(seeds);
     let start = Instant::now();
     while start.elapsed() < time_per_parser() {
         let outcome = TestRunner::new(config.clone()).run(&inputs, |bytes| {
-            let before = allocated();
-            read(&bytes);
-            let used = allocated().saturating_sub(before);
+            let before = thread_allocated_bytes();
+            parse(&bytes);
+            let used = thread_allocated_bytes().saturating_sub(before);
             let limit = ALLOCATED_BASE + ALLOCATED_PER_BYTE * bytes.len() as u64;
             prop_assert!(used <= limit, "{used} bytes for {}", bytes.len());
             Ok(())
@@ -136,7 +136,7 @@ fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, read: impl Fn(&[u8])) {
 
 /// Returns the total bytes allocated by this thread.
 #[cfg(feature = "jemalloc")]
-fn allocated() -> u64 {
+fn thread_allocated_bytes() -> u64 {
     use std::ffi::{c_char, c_int, c_void};
     unsafe extern "C" {
         fn mallctl(
@@ -150,7 +150,7 @@ fn allocated() -> u64 {
     let mut bytes = 0u64;
     let mut size = size_of::<u64>();
     // SAFETY: the allocator writes `size` bytes into `bytes` and reads nothing.
-    let failure = unsafe {
+    let error_code = unsafe {
         mallctl(
             c"thread.allocated".as_ptr(),
             (&raw mut bytes).cast(),
@@ -159,29 +159,33 @@ fn allocated() -> u64 {
             0,
         )
     };
-    assert_eq!(failure, 0, "allocator statistics are unavailable");
+    assert_eq!(error_code, 0, "allocator statistics are unavailable");
     bytes
 }
 
 /// Other allocators have no per-thread statistics.
 #[cfg(not(feature = "jemalloc"))]
-fn allocated() -> u64 {
+fn thread_allocated_bytes() -> u64 {
     0
 }
 
 fn certificates_in_pem() {
     let cluster = TestCluster::new();
     let chain = cluster.pair("node", Role::Manager).certificate_pem;
-    let two = [&chain[..], cluster.root.roots_pem()].concat();
-    fuzz("certificates_in_pem", vec![chain, two], |text| {
-        let bundle = pem::normalize_bundle(text);
-        assert_eq!(pem::normalize_bundle(&bundle), bundle);
-        for certificate in Certificate::parse_bundle(text).unwrap_or_default() {
-            let _ = certificate.node_subject();
-            let _ = certificate.check_ca_algorithms();
-            let _ = certificate.is_signed_by(&certificate);
-        }
-    });
+    let bundle_with_root = [&chain[..], cluster.root.roots_pem()].concat();
+    fuzz(
+        "certificates_in_pem",
+        vec![chain, bundle_with_root],
+        |text| {
+            let bundle = pem::normalize_bundle(text);
+            assert_eq!(pem::normalize_bundle(&bundle), bundle);
+            for certificate in Certificate::parse_bundle(text).unwrap_or_default() {
+                let _ = certificate.node_subject();
+                let _ = certificate.check_ca_algorithms();
+                let _ = certificate.is_signed_by(&certificate);
+            }
+        },
+    );
 }
 
 fn certificate_requests() {
@@ -224,14 +228,14 @@ fn node_key_files() {
     fuzz("node_key_files", files.to_vec(), |bytes| {
         let file = KeyFile::new(dir.path(), kek.clone());
         std::fs::write(file.key_path(), bytes).unwrap();
-        if let Ok(read) = file.read() {
-            assert_eq!(read.certificate_pem, pair.certificate_pem);
+        if let Ok(parsed) = file.read() {
+            assert_eq!(parsed.certificate_pem, pair.certificate_pem);
         }
     });
 }
 
 /// Decodes one header per line. The first byte selects the key.
-fn metadata(bytes: &[u8]) -> HeaderMap {
+fn decode_headers(bytes: &[u8]) -> HeaderMap {
     const KEYS: [&str; 7] = [
         "forwarded_cert",
         "forwarded_cert_cn",
@@ -269,7 +273,7 @@ fn metadata_of_forwarded_calls() {
         "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
     let seeds = seeds.as_bytes().to_vec();
     fuzz("metadata_of_forwarded_calls", vec![seeds], |bytes| {
-        let mut headers = metadata(bytes);
+        let mut headers = decode_headers(bytes);
         let _ = forwarded::read(&headers);
         // A worker cannot influence the identity that the leader sees.
         forwarded::prepare(&mut headers, &worker).unwrap();

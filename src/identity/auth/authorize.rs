@@ -3,7 +3,8 @@
 //! Per-method rules come from the generated table in [`crate::api::roles`]. Error texts and the
 //! order of checks match SwarmKit, because clients depend on them. An authorized request carries a
 //! [`Caller`] extension. Control socket requests act as the local node and are always allowed.
-//! Methods missing from the table are unreachable over the network.
+//! Methods missing from the table are unreachable over the network. *Open* methods, which the table
+//! marks `insecure`, also accept callers without a certificate.
 //!
 //! A manager may forward another node's request and describe the original caller in metadata. Only
 //! managers are trusted to do so. Removed nodes are denied whether they call directly or through a
@@ -33,7 +34,7 @@ pub type RemovedNodes = dyn Fn(&str) -> bool + Send + Sync;
 /// The authorization policy of a manager.
 pub struct Authorizer {
     security: Arc<SecurityConfig>,
-    removed: Box<RemovedNodes>,
+    is_removed: Box<RemovedNodes>,
     audit: Audit,
     /// The recovery epoch that the list of removed nodes belongs to.
     epoch: u64,
@@ -43,11 +44,11 @@ impl Authorizer {
     /// Creates an authorizer for the cluster that `security` belongs to.
     pub fn new(
         security: Arc<SecurityConfig>,
-        removed: impl Fn(&str) -> bool + Send + Sync + 'static,
+        is_removed: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Authorizer {
         Authorizer {
             security,
-            removed: Box::new(removed),
+            is_removed: Box::new(is_removed),
             audit: Audit::default(),
             epoch: 0,
         }
@@ -91,7 +92,7 @@ impl Authorizer {
         headers: &HeaderMap,
     ) -> Result<Caller, Status> {
         if connection.local {
-            return Ok(self.this_node());
+            return Ok(self.local_caller());
         }
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         let caller = self.identify(method, connection, headers);
@@ -113,9 +114,12 @@ impl Authorizer {
         let roles = if method.insecure { ANY } else { method.roles };
         match forwarded::read(headers) {
             Some(origin) => self.check_forwarded(origin, roles, connection),
-            None => self
-                .check_direct(roles, connection)
-                .map_err(|inner| denied(format!("unauthorized peer role: {}", wrapped(&inner)))),
+            None => self.check_direct(roles, connection).map_err(|inner| {
+                denied(format!(
+                    "unauthorized peer role: {}",
+                    format_like_grpc_go(&inner)
+                ))
+            }),
         }
     }
 
@@ -127,11 +131,16 @@ impl Authorizer {
     ) -> Result<Caller, Status> {
         let forwarder = self
             .check_direct(&[Role::Manager], connection)
-            .map_err(|inner| denied(format!("unauthorized forwarder role: {}", wrapped(&inner))))?;
+            .map_err(|inner| {
+                denied(format!(
+                    "unauthorized forwarder role: {}",
+                    format_like_grpc_go(&inner)
+                ))
+            })?;
         if origin.node_id.is_empty() || origin.organization.is_empty() || origin.units.is_empty() {
             return Err(denied("missing information in forwarded request"));
         }
-        let Some(role) = role_among(&origin.units, roles) else {
+        let Some(role) = highest_role(&origin.units, roles) else {
             return Err(denied(format!(
                 "unauthorized forwarded role, expecting: {}",
                 role_list(roles)
@@ -143,8 +152,8 @@ impl Authorizer {
                 "organization mismatch, expecting: {cluster_id}"
             )));
         }
-        if (self.removed)(&origin.node_id) {
-            return Err(removed(&origin.node_id));
+        if (self.is_removed)(&origin.node_id) {
+            return Err(removed_error(&origin.node_id));
         }
         Ok(Caller {
             node_id: origin.node_id,
@@ -167,14 +176,14 @@ impl Authorizer {
                 "no verified chains for remote certificate",
             ));
         };
-        let Some(role) = role_among(&subject.units, roles) else {
+        let Some(role) = highest_role(&subject.units, roles) else {
             return Err(denied(format!(
                 "remote certificate not part of OUs: {}",
                 role_list(roles)
             )));
         };
-        if (self.removed)(&subject.node_id) {
-            return Err(removed(&subject.node_id));
+        if (self.is_removed)(&subject.node_id) {
+            return Err(removed_error(&subject.node_id));
         }
         let cluster_id = self.security.current().cluster_id().to_owned();
         if subject.organization != cluster_id {
@@ -211,7 +220,7 @@ impl Authorizer {
     }
 
     /// Returns the identity of control socket callers.
-    fn this_node(&self) -> Caller {
+    fn local_caller(&self) -> Caller {
         let credentials = self.security.current();
         Caller {
             node_id: credentials.node_id().to_owned(),
@@ -225,7 +234,7 @@ impl Authorizer {
 }
 
 /// Returns the most privileged role in `accepted` that one of `units` names.
-fn role_among(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
+fn highest_role(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
     let has = |role: Role| accepted.contains(&role) && units.iter().any(|unit| unit == role.unit());
     if has(Role::Manager) {
         Some(NodeRole::Manager)
@@ -240,17 +249,17 @@ fn denied(text: impl AsRef<str>) -> Status {
     Status::permission_denied(format!("Permission denied: {}", text.as_ref()))
 }
 
-fn removed(node_id: &str) -> Status {
-    denied(format!("node {node_id} {REMOVED}"))
+fn removed_error(node_id: &str) -> Status {
+    denied(format!("node {node_id} {REMOVED_SUFFIX}"))
 }
 
 /// The end of SwarmKit's error text for a removed node.
-const REMOVED: &str = "was removed from swarm";
+const REMOVED_SUFFIX: &str = "was removed from swarm";
 /// The metadata key of the epoch in which a node was removed.
 const METADATA_EPOCH: &str = "swarm-epoch";
 
 fn is_removal(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied && status.message().ends_with(REMOVED)
+    status.code() == Code::PermissionDenied && status.message().ends_with(REMOVED_SUFFIX)
 }
 
 /// Returns the recovery epoch in which the caller was removed, if `status` reports a removal.
@@ -263,7 +272,7 @@ pub fn removal_epoch(status: &Status) -> Option<u64> {
 }
 
 /// Formats a nested status as grpc-go does.
-fn wrapped(inner: &Status) -> String {
+fn format_like_grpc_go(inner: &Status) -> String {
     let code = match inner.code() {
         Code::PermissionDenied => "PermissionDenied",
         _ => "Unknown",
@@ -392,8 +401,8 @@ mod tests {
         fn new() -> Fixture {
             let cluster = TestCluster::new();
             let node = cluster.node("this", Role::Manager);
-            let removed = |node_id: &str| node_id == "removed";
-            let authorizer = Authorizer::new(node.security.clone(), removed);
+            let is_removed = |node_id: &str| node_id == "removed";
+            let authorizer = Authorizer::new(node.security.clone(), is_removed);
             Fixture {
                 cluster,
                 _node: node,
@@ -437,7 +446,12 @@ mod tests {
             forwarded(node_id, &self.cluster.id, unit)
         }
 
-        fn text(&self, path: &str, connection: &Connection, headers: &HeaderMap) -> String {
+        fn denial_message(
+            &self,
+            path: &str,
+            connection: &Connection,
+            headers: &HeaderMap,
+        ) -> String {
             let status = self.authorizer.authorize(path, connection, headers);
             let status = status.unwrap_err();
             assert_eq!(status.code(), Code::PermissionDenied);
@@ -459,12 +473,12 @@ mod tests {
     }
 
     #[test]
-    fn direct_callers() {
+    fn direct_caller_is_checked_against_its_certificate() {
         let fixture = Fixture::new();
-        let none = HeaderMap::new();
+        let no_headers = HeaderMap::new();
         let caller = fixture
             .authorizer
-            .authorize(SESSION, &fixture.worker(), &none)
+            .authorize(SESSION, &fixture.worker(), &no_headers)
             .unwrap();
         assert_eq!(caller.node_id, "worker");
         assert_eq!(caller.role, Some(NodeRole::Worker));
@@ -474,7 +488,7 @@ mod tests {
         assert!(
             fixture
                 .authorizer
-                .authorize(LIST_NODES, &fixture.manager(), &none)
+                .authorize(LIST_NODES, &fixture.manager(), &no_headers)
                 .is_ok()
         );
 
@@ -510,14 +524,14 @@ mod tests {
         ),
     ] {
         assert_eq!(
-            fixture.text(SESSION, &connection, &none),
+            fixture.denial_message(SESSION, &connection, &no_headers),
             format!("{prefix}{inner}")
         );
     }
     }
 
     #[test]
-    fn forwarded_callers() {
+    fn forwarded_caller_is_checked_against_the_metadata() {
         let fixture = Fixture::new();
         let headers = fixture.forwarded("worker", "swarm-worker");
         let caller = fixture
@@ -531,12 +545,12 @@ mod tests {
 
         let manager = fixture.manager();
         assert_eq!(
-            fixture.text(SESSION, &fixture.worker(), &headers),
+            fixture.denial_message(SESSION, &fixture.worker(), &headers),
             "Permission denied: unauthorized forwarder role: rpc error: code = PermissionDenied desc = \
          Permission denied: remote certificate not part of OUs: [swarm-manager]"
         );
         assert_eq!(
-            fixture.text(LIST_NODES, &manager, &headers),
+            fixture.denial_message(LIST_NODES, &manager, &headers),
             "Permission denied: unauthorized forwarded role, expecting: [swarm-manager]"
         );
         for blank in [
@@ -545,12 +559,12 @@ mod tests {
             forwarded("worker", "", "swarm-worker"),
         ] {
             assert_eq!(
-                fixture.text(SESSION, &manager, &blank),
+                fixture.denial_message(SESSION, &manager, &blank),
                 "Permission denied: missing information in forwarded request"
             );
         }
         assert_eq!(
-            fixture.text(
+            fixture.denial_message(
                 SESSION,
                 &manager,
                 &forwarded("worker", "another", "swarm-worker")
@@ -561,7 +575,7 @@ mod tests {
             )
         );
         assert_eq!(
-            fixture.text(
+            fixture.denial_message(
                 SESSION,
                 &manager,
                 &fixture.forwarded("removed", "swarm-worker")
@@ -573,14 +587,14 @@ mod tests {
     #[test]
     fn open_methods_identify_members_and_accept_anonymous_callers() {
         let fixture = Fixture::new();
-        let none = HeaderMap::new();
+        let no_headers = HeaderMap::new();
         let call = |connection: &Connection, headers: &HeaderMap| {
             fixture
                 .authorizer
                 .authorize(ISSUE, connection, headers)
                 .unwrap()
         };
-        assert_eq!(call(&fixture.worker(), &none).node_id, "worker");
+        assert_eq!(call(&fixture.worker(), &no_headers).node_id, "worker");
         let headers = fixture.forwarded("worker", "swarm-worker");
         assert_eq!(call(&fixture.manager(), &headers).node_id, "worker");
 
@@ -592,14 +606,14 @@ mod tests {
         assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
         assert!(anonymous(caller));
         for (connection, headers) in [
-            (fixture.unauthenticated(), &none),
+            (fixture.unauthenticated(), &no_headers),
             (
                 fixture.connection("removed", "swarm-worker", &fixture.cluster.id),
-                &none,
+                &no_headers,
             ),
             (
                 fixture.connection("worker", "swarm-worker", "another"),
-                &none,
+                &no_headers,
             ),
             // Forwarded names and addresses are trusted only from managers.
             (fixture.worker(), &headers),

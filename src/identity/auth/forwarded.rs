@@ -36,8 +36,8 @@ pub struct Forwarded {
 
 /// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded.
 pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
-    let mut marks = headers.get_all(CERT).iter();
-    if marks.next()?.as_bytes() != b"true" || marks.next().is_some() {
+    let mut markers = headers.get_all(CERT).iter();
+    if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
         return None;
     }
     let text = |name| {

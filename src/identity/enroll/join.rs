@@ -8,7 +8,6 @@
 //! Every RPC has a timeout. Polling continues until the CA issues or fails the request, or the
 //! future is dropped.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,16 +39,15 @@ use crate::identity::tls::{self, SecurityConfig, TlsError};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Attempts for each step of a join or renewal.
-const ATTEMPTS: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 /// Delay between the attempts of a joining node.
 pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY: ConstantBuilder = ConstantBuilder::new()
     .with_delay(JOIN_RETRY_DELAY)
-    .with_max_times(ATTEMPTS as usize - 1);
+    .with_max_times(ATTEMPTS_MAX as usize - 1);
 /// Backoff between certificate status polls.
-const POLL: Backoff = Backoff {
+const POLL_BACKOFF: JitteredBackoff = JitteredBackoff {
     base: Duration::from_secs(1),
-    factor: Duration::from_secs(1),
     max: Duration::from_secs(30),
 };
 
@@ -132,28 +130,23 @@ impl Managers for Address {
 }
 
 /// Exponential backoff with full jitter, as in SwarmKit. After `n` failures the delay is uniform
-/// below `min(max, base + factor * 2^(n-1))`.
+/// below `min(max, base + base * 2^(n-1))`. Unlike [`crate::runtime::Backoff`], it keeps many nodes
+/// from retrying at the same time.
 #[derive(Clone, Copy, Debug)]
-pub struct Backoff {
+pub struct JitteredBackoff {
     pub base: Duration,
-    pub factor: Duration,
     pub max: Duration,
 }
 
-impl Backoff {
-    /// Returns the upper bound of the delay after `failures` consecutive failures.
-    pub fn ceiling(&self, failures: u32) -> Duration {
+impl JitteredBackoff {
+    /// Returns a random delay after `failures` consecutive failures.
+    pub fn delay(&self, failures: u32) -> Duration {
         if failures == 0 {
             return Duration::ZERO;
         }
-        let doubled = self.factor.saturating_mul(1 << (failures - 1).min(20));
-        self.base.saturating_add(doubled).min(self.max)
-    }
-
-    /// Returns a random delay below [`Self::ceiling`].
-    pub fn delay(&self, failures: u32) -> Duration {
-        self.ceiling(failures)
-            .mul_f64(rand::rng().random_range(0.0..1.0))
+        let doubled = self.base.saturating_mul(1 << (failures - 1).min(20));
+        let ceiling = self.base.saturating_add(doubled).min(self.max);
+        ceiling.mul_f64(rand::rng().random_range(0.0..1.0))
     }
 }
 
@@ -176,8 +169,8 @@ async fn download_root_once(
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
     let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let protection = TransportSecurity::unverified(clock)?;
-    let channel = connect::connect(&address, protection).await;
+    let transport = TransportSecurity::unverified(clock)?;
+    let channel = connect::connect(&address, transport).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     let roots = request_root(&address, channel).await?;
     let found = sha256(&roots);
@@ -281,37 +274,37 @@ async fn request_certificate(
     csr: &[u8],
     clock: &Clock,
 ) -> Result<Vec<u8>, JoinError> {
-    let is_new = matches!(credential, JoinCredential::Token { .. });
+    let is_new_node = matches!(credential, JoinCredential::Token { .. });
     // Each use of a token creates a node, and the token may be single-use, so keep the node ID.
-    let mut admitted = None;
+    let mut assigned_node_id = None;
     let mut attempt = 1;
     loop {
         // Only the first attempt may go to the local manager.
         let remote_only = attempt > 1;
         let request = CertificateRequest {
             managers,
-            protection: protection_for(root, credential, clock)?,
+            transport: transport_for(root, credential, clock)?,
             csr,
         };
         match request
-            .attempt(credential, remote_only, &mut admitted)
+            .attempt(credential, remote_only, &mut assigned_node_id)
             .await
         {
             Ok(certificate) => return Ok(certificate),
             Err(error @ JoinError::Failed(_)) => return Err(error),
-            Err(error) if attempt >= ATTEMPTS || (is_new && error.is_permanent()) => {
+            Err(error) if attempt >= ATTEMPTS_MAX || (is_new_node && error.is_permanent()) => {
                 return Err(error);
             }
             Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
         }
         attempt += 1;
-        if let JoinCredential::Token { .. } = credential {
+        if is_new_node {
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
     }
 }
 
-fn protection_for(
+fn transport_for(
     root: &RootCa,
     credential: &JoinCredential,
     clock: &Clock,
@@ -328,7 +321,7 @@ fn protection_for(
 /// An in-flight certificate request.
 struct CertificateRequest<'a> {
     managers: &'a dyn Managers,
-    protection: TransportSecurity,
+    transport: TransportSecurity,
     csr: &'a [u8],
 }
 
@@ -338,12 +331,12 @@ impl CertificateRequest<'_> {
             .managers
             .pick(remote_only)
             .ok_or(JoinError::NoManager)?;
-        let protection = match &address {
+        let transport = match &address {
             // The control socket authenticates the local node without TLS.
             Address::Unix(_) => TransportSecurity::Plain,
-            Address::Tcp(_) => self.protection.clone(),
+            Address::Tcp(_) => self.transport.clone(),
         };
-        match connect::connect(&address, protection).await {
+        match connect::connect(&address, transport).await {
             Ok(channel) => Ok((address, channel)),
             Err(error) => {
                 self.managers.observe(&address, false);
@@ -352,15 +345,16 @@ impl CertificateRequest<'_> {
         }
     }
 
-    /// Makes one attempt. Stores a new node's ID in `admitted`, so later attempts only poll.
+    /// Makes one attempt. Stores a new node's ID in `assigned_node_id`, so later attempts only
+    /// poll.
     async fn attempt(
         &self,
         credential: &JoinCredential,
         remote_only: bool,
-        admitted: &mut Option<String>,
+        assigned_node_id: &mut Option<String>,
     ) -> Result<Vec<u8>, JoinError> {
         let (address, channel) = self.connect(remote_only).await?;
-        if let Some(node_id) = admitted {
+        if let Some(node_id) = assigned_node_id {
             return self.wait_until_issued(node_id, address, channel).await;
         }
         let (token, availability) = match credential {
@@ -387,7 +381,7 @@ impl CertificateRequest<'_> {
             .node_id;
         self.managers.observe(&address, true);
         if let JoinCredential::Token { .. } = credential {
-            *admitted = Some(node_id.clone());
+            *assigned_node_id = Some(node_id.clone());
         }
         self.wait_until_issued(&node_id, address, channel).await
     }
@@ -400,7 +394,7 @@ impl CertificateRequest<'_> {
     ) -> Result<Vec<u8>, JoinError> {
         let mut polls = 0;
         loop {
-            tokio::time::sleep(POLL.delay(polls)).await;
+            tokio::time::sleep(POLL_BACKOFF.delay(polls)).await;
             polls += 1;
             let request = with_timeout(NodeCertificateStatusRequest {
                 node_id: node_id.to_owned(),
@@ -470,18 +464,18 @@ async fn fetch_kek_once(
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
     let address = managers.pick(false).ok_or(JoinError::NoManager)?;
-    let protection = match &address {
+    let transport = match &address {
         Address::Unix(_) => TransportSecurity::Plain,
         Address::Tcp(_) => {
             let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
                 .map(|block| CertificateDer::from(block.der.to_vec()))
                 .collect();
             let key = PrivateKeyDer::Pkcs8(pair.key.to_pkcs8()?.der().to_vec().into());
-            let config = tls::client_config_with(root, chain, key, clock)?;
+            let config = tls::fixed_client_config(root, chain, key, clock)?;
             TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
         }
     };
-    let channel = connect::connect(&address, protection).await;
+    let channel = connect::connect(&address, transport).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     match request_kek(channel, RPC_TIMEOUT).await {
         Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
@@ -521,13 +515,16 @@ fn call_error(address: &Address, call: &'static str, status: Status) -> JoinErro
 }
 
 /// The stages of joining as a manager, in order. They appear in progress logs and errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum JoinStage {
     /// Downloading the root certificates.
+    #[strum(serialize = "CA")]
     Ca,
     /// Requesting a certificate with the join token.
     Certificate,
     /// Asking the leader to add the node to the raft group.
+    #[strum(serialize = "raft join")]
     RaftJoin,
     /// Receiving the replicated state.
     Snapshot,
@@ -536,16 +533,6 @@ pub enum JoinStage {
 }
 
 impl JoinStage {
-    const fn name(self) -> &'static str {
-        match self {
-            JoinStage::Ca => "CA",
-            JoinStage::Certificate => "certificate",
-            JoinStage::RaftJoin => "raft join",
-            JoinStage::Snapshot => "snapshot",
-            JoinStage::Promotion => "promotion",
-        }
-    }
-
     /// Logs the start of this stage.
     pub fn begin(self) {
         let waits_for = match self {
@@ -557,11 +544,5 @@ impl JoinStage {
         };
         tracing::info!("joining, stage {self}: waiting for {waits_for}");
         fail::fail_point!(&format!("join::{self:?}"));
-    }
-}
-
-impl fmt::Display for JoinStage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }

@@ -15,7 +15,7 @@ use rand::Rng;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::join::{self, Backoff, IssuedCertificate, JoinCredential, JoinError, Managers};
+use super::join::{self, IssuedCertificate, JitteredBackoff, JoinCredential, JoinError, Managers};
 use crate::api::roles::Role;
 use crate::identity::keys::key_file::KeyFileError;
 use crate::identity::tls::{SecurityConfig, SecurityError};
@@ -24,17 +24,15 @@ use crate::identity::tls::{SecurityConfig, SecurityError};
 const COALESCE_DELAY: Duration = Duration::from_millis(500);
 /// Interval for rereading the wall clock, which jumps when it is set or the host resumes.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-const RETRY: Backoff = Backoff {
+const FAILURE_BACKOFF: JitteredBackoff = JitteredBackoff {
     base: Duration::from_secs(5),
-    factor: Duration::from_secs(5),
     max: Duration::from_secs(3600),
 };
 
 /// Backoff while waiting for a role change. The CA grants a demotion once the node has left the
 /// raft group, usually within seconds.
-const ROLE_RETRY: Backoff = Backoff {
+const ROLE_BACKOFF: JitteredBackoff = JitteredBackoff {
     base: Duration::from_secs(1),
-    factor: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
 
@@ -73,13 +71,13 @@ pub struct Renewer {
 /// A handle that requests early renewal. Pending requests are coalesced.
 #[derive(Clone, Debug, Default)]
 pub struct RenewalTrigger {
-    forced: Arc<Notify>,
+    requested: Arc<Notify>,
     expected: Arc<Mutex<Option<Role>>>,
 }
 
 impl RenewalTrigger {
     pub fn request(&self) {
-        self.forced.notify_one();
+        self.requested.notify_one();
     }
 
     /// Requests renewals until the certificate has `role`. Idempotent.
@@ -130,17 +128,17 @@ impl Renewer {
 
     /// Runs until cancelled.
     pub async fn run(self, cancel: CancellationToken) {
-        let mut due = self.due();
+        let mut due = self.next_attempt_time();
         loop {
             let now = self.security.clock().unix_secs();
             let wait = Duration::from_secs(u64::try_from(due - now).unwrap_or(0));
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = self.trigger.forced.notified() => tokio::time::sleep(COALESCE_DELAY).await,
+                () = self.trigger.requested.notified() => tokio::time::sleep(COALESCE_DELAY).await,
                 () = tokio::time::sleep(wait.min(RECHECK_INTERVAL)) => {
                     if wait > RECHECK_INTERVAL {
-                        if self.is_outdated(wait) {
-                            due = self.due();
+                        if self.schedule_is_outdated(wait) {
+                            due = self.next_attempt_time();
                         }
                         continue;
                     }
@@ -151,35 +149,35 @@ impl Renewer {
                 result = self.renew() => result,
             };
             self.record(result);
-            due = self.due();
+            due = self.next_attempt_time();
         }
     }
 
     /// Returns whether a clock jump has invalidated the schedule.
-    fn is_outdated(&self, wait: Duration) -> bool {
+    fn schedule_is_outdated(&self, wait: Duration) -> bool {
         match self.outcome.borrow().failures {
-            0 => !self.is_valid(),
-            _ => wait > RETRY.max,
+            0 => !self.certificate_is_valid(),
+            _ => wait > FAILURE_BACKOFF.max,
         }
     }
 
-    fn is_valid(&self) -> bool {
+    fn certificate_is_valid(&self) -> bool {
         let (not_before, not_after) = self.security.current().validity();
         (not_before..=not_after).contains(&self.security.clock().unix_secs())
     }
 
     /// Returns the Unix time of the next attempt.
-    fn due(&self) -> i64 {
+    fn next_attempt_time(&self) -> i64 {
         let (not_before, not_after) = self.security.current().validity();
         let now = self.security.clock().unix_secs();
         let outcome = self.outcome.borrow();
         let failures = outcome.failures;
-        if failures > 0 || !self.is_valid() {
-            let retry = match outcome.error.as_deref() {
-                Some(RenewalError::RolePending(_)) => ROLE_RETRY,
-                _ => RETRY,
+        if failures > 0 || !self.certificate_is_valid() {
+            let backoff = match outcome.error.as_deref() {
+                Some(RenewalError::RolePending(_)) => ROLE_BACKOFF,
+                _ => FAILURE_BACKOFF,
             };
-            return now + retry.delay(failures).as_secs() as i64;
+            return now + backoff.delay(failures).as_secs() as i64;
         }
         let jitter = rand::rng().random_range(0.0..1.0);
         renewal_time(not_before, not_after, jitter)
@@ -207,7 +205,7 @@ impl Renewer {
 
     /// Obtains, saves and uses a new certificate.
     async fn renew(&self) -> Result<(), RenewalError> {
-        let obtained = match self.obtain().await {
+        let issued = match self.obtain().await {
             // The root was rotated while this worker was offline. Managers learn it through raft.
             Err(JoinError::UnknownAuthority { role: Role::Worker }) => {
                 let root = join::fetch_current_root(&*self.managers, &self.security).await?;
@@ -215,34 +213,34 @@ impl Renewer {
                 tracing::info!("updated trusted root certificates");
                 self.obtain().await?
             }
-            obtained => obtained?,
+            issued => issued?,
         };
         let expected = self.trigger.expected();
-        let unexpected = expected.filter(|role| *role != obtained.role);
-        if let Some(role) = unexpected
-            && obtained.role != self.security.current().role()
+        let pending_role = expected.filter(|role| *role != issued.role);
+        if let Some(role) = pending_role
+            && issued.role != self.security.current().role()
         {
             return Err(RenewalError::RolePending(role));
         }
-        let mut pair = obtained.pair;
-        if obtained.role == Role::Manager {
+        let mut pair = issued.pair;
+        if issued.role == Role::Manager {
             let current = self.security.current();
             pair.certificate_pem = current.with_intermediates(&pair.certificate_pem);
         }
         self.security
             .key_file()
-            .write(&pair.certificate_pem, &pair.key, Some(obtained.kek))?;
+            .write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
         self.security.replace_certificate(&pair)?;
         let (_, not_after) = self.security.current().validity();
         tracing::info!(
             not_after,
-            role = obtained.role.unit(),
+            role = issued.role.unit(),
             "renewed the node certificate"
         );
-        match unexpected {
+        match pending_role {
             Some(role) => Err(RenewalError::RolePending(role)),
             None => {
-                self.trigger.role_obtained(obtained.role);
+                self.trigger.role_obtained(issued.role);
                 Ok(())
             }
         }
@@ -289,8 +287,8 @@ mod tests {
             let lifetime = lifetime_hours * HOUR;
             for jitter in [0.0, 0.1, 0.5, 0.9, 0.999_999] {
                 let at = renewal_time(not_before, not_before + lifetime, jitter);
-                let part = (at - not_before) as f64 / lifetime as f64;
-                assert!((0.5..0.8).contains(&part), "{part}");
+                let fraction = (at - not_before) as f64 / lifetime as f64;
+                assert!((0.5..0.8).contains(&fraction), "{fraction}");
                 assert_eq!((at - not_before) % 60, 0);
             }
             let early = renewal_time(not_before, not_before + lifetime, 0.0);
@@ -342,7 +340,7 @@ mod tests {
         managers: Arc<NoManagers>,
         outcome: watch::Receiver<RenewalStatus>,
         cancel: CancellationToken,
-        issued: i64,
+        issued_at: i64,
         _node: TestNode,
     }
 
@@ -359,7 +357,7 @@ mod tests {
             managers,
             outcome: renewer.outcome(),
             cancel: cancel.clone(),
-            issued: node.security.current().validity().0 + HOUR,
+            issued_at: node.security.current().validity().0 + HOUR,
             _node: node,
         };
         tokio::spawn(renewer.run(cancel));
@@ -368,7 +366,7 @@ mod tests {
 
     impl Fixture {
         /// Waits for failures; returns the time of the first attempt.
-        async fn failures(&mut self, count: u32) -> i64 {
+        async fn wait_for_failures(&mut self, count: u32) -> i64 {
             self.outcome
                 .wait_for(|outcome| outcome.failures >= count)
                 .await
@@ -380,9 +378,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_attempt_is_within_renewal_window() {
         let mut fixture = fixture(Duration::ZERO);
-        let first = fixture.failures(1).await;
+        let first = fixture.wait_for_failures(1).await;
         // The certificate is backdated by an hour, so half its validity has already passed.
-        let minutes = (first - fixture.issued) / 60;
+        let minutes = (first - fixture.issued_at) / 60;
         assert!((0..=36).contains(&minutes), "{minutes}");
         let error = fixture.outcome.borrow().error.clone().unwrap();
         assert!(error.to_string().contains("no known managers"), "{error}");
@@ -393,9 +391,9 @@ mod tests {
     async fn expired_certificate_is_renewed_immediately_with_retries() {
         let mut fixture = fixture(Duration::from_secs(5 * 3600));
         let started = fixture.clock.unix_secs();
-        assert!(fixture.failures(1).await - started <= 1);
+        assert!(fixture.wait_for_failures(1).await - started <= 1);
         // The backoff is capped at an hour.
-        fixture.failures(12).await;
+        fixture.wait_for_failures(12).await;
         assert!(fixture.clock.unix_secs() - started < 12 * HOUR);
         fixture.cancel.cancel();
     }
@@ -424,10 +422,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requested_renewal_runs_after_short_delay() {
-        let (node, clock) = node(Duration::ZERO);
+        let clock = Clock::following_tokio(SystemTime::now());
         // A long-lived certificate, so no scheduled renewal interferes.
         let cluster = TestCluster::new();
-        drop(node);
         let pair = cluster.pair("node", Role::Worker);
         let node = cluster.node_with(&pair, clock.clone());
         let managers = Arc::new(NoManagers {
@@ -456,10 +453,10 @@ mod tests {
 
     #[test]
     fn backoff_is_capped_at_one_hour() {
-        assert_eq!(RETRY.delay(0), Duration::ZERO);
+        assert_eq!(FAILURE_BACKOFF.delay(0), Duration::ZERO);
         for failures in 1..100 {
             let limit = Duration::from_secs(5 + 5 * (1 << (failures - 1).min(10)));
-            assert!(RETRY.delay(failures) < limit.min(RETRY.max));
+            assert!(FAILURE_BACKOFF.delay(failures) < limit.min(FAILURE_BACKOFF.max));
         }
     }
 }

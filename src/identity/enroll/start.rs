@@ -336,7 +336,7 @@ async fn join_cluster(
 ) -> Result<SecurityConfig, StartError> {
     let dir = certificates_dir(&options.state_dir);
     let managers = Address::tcp(address);
-    let failed = |stage| move |source| StartError::Join { stage, source };
+    let join_error = |stage| move |source| StartError::Join { stage, source };
     // Reject a malformed token before contacting a manager.
     let token = options.join_token.as_deref().map(JoinToken::parse);
     let token = token.transpose()?;
@@ -355,7 +355,7 @@ async fn join_cluster(
             JoinStage::Ca.begin();
             let root = join::download_root(&managers, digest, &options.clock)
                 .await
-                .map_err(failed(JoinStage::Ca))?;
+                .map_err(join_error(JoinStage::Ca))?;
             tls::save_root(&dir, root.roots_pem())?;
             root
         }
@@ -365,11 +365,11 @@ async fn join_cluster(
         availability: options.availability,
     };
     JoinStage::Certificate.begin();
-    let obtained = join::obtain_certificate(&managers, &root, &credential, &options.clock)
+    let issued = join::obtain_certificate(&managers, &root, &credential, &options.clock)
         .await
-        .map_err(failed(JoinStage::Certificate))?;
-    let pair = obtained.pair;
-    key_file.write(&pair.certificate_pem, &pair.key, Some(obtained.kek))?;
+        .map_err(join_error(JoinStage::Certificate))?;
+    let pair = issued.pair;
+    key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
     let clock = options.clock.clone();
     let security = SecurityConfig::new(&dir, key_file, root, &pair, clock, false)?;
     let credentials = security.current();
@@ -408,16 +408,16 @@ mod tests {
 
     /// Lists the files under `dir` recursively.
     fn files(dir: &Path) -> Vec<PathBuf> {
-        let mut found = Vec::new();
+        let mut paths = Vec::new();
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                found.extend(files(&path));
+                paths.extend(files(&path));
             } else {
-                found.push(path);
+                paths.push(path);
             }
         }
-        found
+        paths
     }
 
     #[tokio::test]
@@ -560,12 +560,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let security = start(&dir).await.unwrap();
         let day = 24 * 3600;
-        let at = |days: i64, force_new_cluster| StartOptions {
+        let options_after_days = |days: i64, force_new_cluster| StartOptions {
             clock: Clock::with_offset(days * day),
             force_new_cluster,
             ..StartOptions::new(dir.path())
         };
-        let error = load_or_create(&at(100, false))
+        let error = load_or_create(&options_after_days(100, false))
             .await
             .unwrap_err()
             .to_string();
@@ -575,8 +575,11 @@ mod tests {
         );
         assert!(error.contains("expired"), "{error}");
         assert!(error.contains("--force-new-cluster"), "{error}");
-        assert!(load_or_create(&at(100, true)).await.is_ok());
-        let error = load_or_create(&at(-1, true)).await.unwrap_err().to_string();
+        assert!(load_or_create(&options_after_days(100, true)).await.is_ok());
+        let error = load_or_create(&options_after_days(-1, true))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("not valid before"), "{error}");
 
         let other = TestCluster::new();
@@ -592,10 +595,10 @@ mod tests {
     // An operator-supplied CA key stays on disk after a root rotation.
     #[tokio::test]
     async fn key_of_previous_root_is_ignored() {
-        let (cluster, former) = (TestCluster::new(), TestCluster::new());
+        let (cluster, previous) = (TestCluster::new(), TestCluster::new());
         let node = cluster.node("manager", Role::Manager);
-        for (key_of, can_sign) in [(&cluster, true), (&former, false)] {
-            let (_, key) = key_of.root.signing_pem().unwrap();
+        for (key_owner, can_sign) in [(&cluster, true), (&previous, false)] {
+            let (_, key) = key_owner.root.signing_pem().unwrap();
             fs::write(path(&node.dir, ROOT_KEY_NAME), key).unwrap();
             let security = start(&node.dir).await.unwrap();
             assert_eq!(security.current().node_id(), "manager");
@@ -606,7 +609,7 @@ mod tests {
     #[tokio::test]
     async fn fips_clusters_are_rejected() {
         let cluster = TestCluster::new();
-        let pair = cluster.pair_of("node", Role::Worker, "FIPS.cluster");
+        let pair = cluster.pair_in_organization("node", Role::Worker, "FIPS.cluster");
         let node = cluster.node_with(&pair, Clock::system());
         let error = start(&node.dir).await.unwrap_err();
         assert_eq!(

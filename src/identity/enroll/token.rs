@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison() {
+    fn only_equal_non_empty_tokens_match() {
         assert!(same_token("SWMTKN-1-a-b", "SWMTKN-1-a-b"));
         assert!(!same_token("SWMTKN-1-a-b", "SWMTKN-1-a-c"));
         assert!(!same_token("", ""));

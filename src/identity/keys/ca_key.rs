@@ -81,7 +81,7 @@ impl Protection {
 type Secret = Option<Zeroizing<Vec<u8>>>;
 
 #[derive(Default)]
-struct Pair {
+struct LoadedPassphrases {
     current: Secret,
     previous: Secret,
 }
@@ -97,8 +97,11 @@ enum Source {
 
 impl Source {
     fn from_env(variable: &'static str) -> Result<Source, PassphraseError> {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        match (set(variable), set(&format!("{variable}{FILE_SUFFIX}"))) {
+        let non_empty_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+        match (
+            non_empty_var(variable),
+            non_empty_var(&format!("{variable}{FILE_SUFFIX}")),
+        ) {
             (Some(_), Some(_)) => Err(PassphraseError::BothSet(variable)),
             (None, Some(path)) => Ok(Source::File {
                 variable,
@@ -127,7 +130,7 @@ impl Source {
 pub struct CaPassphrases {
     current: Source,
     previous: Source,
-    loaded: ArcSwap<Pair>,
+    loaded: ArcSwap<LoadedPassphrases>,
 }
 
 impl fmt::Debug for CaPassphrases {
@@ -154,7 +157,7 @@ impl CaPassphrases {
             [] => None,
             bytes => Some(Zeroizing::new(bytes.to_vec())),
         };
-        let pair = Pair {
+        let pair = LoadedPassphrases {
             current: secret(current),
             previous: secret(previous),
         };
@@ -178,7 +181,7 @@ impl CaPassphrases {
 
     /// Rereads the passphrase files. On error, keeps the old values.
     pub(crate) fn reload(&self) -> Result<(), PassphraseError> {
-        let pair = Pair {
+        let pair = LoadedPassphrases {
             current: self.current.read()?,
             previous: self.previous.read()?,
         };
@@ -198,8 +201,8 @@ impl CaPassphrases {
 
     /// Returns the encryption state of a stored key.
     pub fn protection(&self, stored: &[u8]) -> Result<Protection, CaKeyError> {
-        let found = self.loaded.load().find(&key_block(stored)?)?;
-        Ok(found.map_or(Protection::Unknown, |(protection, _)| protection))
+        let decrypted = self.loaded.load().decrypt(&key_block(stored)?)?;
+        Ok(decrypted.map_or(Protection::Unknown, |(protection, _)| protection))
     }
 
     /// Decrypts a stored key to PEM. Anything but an encrypted key is returned unchanged.
@@ -208,11 +211,11 @@ impl CaPassphrases {
         let Some(block) = block else {
             return Ok(Zeroizing::new(stored.to_vec()));
         };
-        let mut found = self.loaded.load().find(&block)?;
-        if found.is_none() && self.reload().is_ok() {
-            found = self.loaded.load().find(&block)?;
+        let mut decrypted = self.loaded.load().decrypt(&block)?;
+        if decrypted.is_none() && self.reload().is_ok() {
+            decrypted = self.loaded.load().decrypt(&block)?;
         }
-        let (_, key) = found.ok_or(CaKeyError::Locked)?;
+        let (_, key) = decrypted.ok_or(CaKeyError::Locked)?;
         Ok(plain_pem(&key))
     }
 
@@ -235,8 +238,8 @@ impl CaPassphrases {
         if loaded.current.is_none() && loaded.previous.is_none() {
             return unchanged();
         }
-        let found = loaded.find(&key_block(key)?)?;
-        let (protection, opened) = found.ok_or(CaKeyError::Locked)?;
+        let decrypted = loaded.decrypt(&key_block(key)?)?;
+        let (protection, opened) = decrypted.ok_or(CaKeyError::Locked)?;
         match (protection, &loaded.current) {
             (Protection::Current, _) | (Protection::Plain, None) => unchanged(),
             (_, None) => Ok(plain_pem(&opened)),
@@ -248,9 +251,9 @@ impl CaPassphrases {
     }
 }
 
-impl Pair {
+impl LoadedPassphrases {
     /// Tries both passphrases. Returns `None` if neither decrypts the key.
-    fn find(&self, block: &Block) -> Result<Option<(Protection, PrivateKey)>, CaKeyError> {
+    fn decrypt(&self, block: &Block) -> Result<Option<(Protection, PrivateKey)>, CaKeyError> {
         if !key_cipher::is_encrypted(block) {
             let key = PrivateKey::from_der(&block.der)?;
             return Ok(Some((Protection::Plain, key)));
@@ -308,7 +311,7 @@ mod tests {
         CaPassphrases::new(current.as_bytes(), previous.as_bytes())
     }
 
-    fn public(pem: &[u8]) -> Vec<u8> {
+    fn public_key_of(pem: &[u8]) -> Vec<u8> {
         let key = PrivateKey::from_pem(pem).unwrap();
         key.public_key_info().unwrap()
     }
@@ -341,43 +344,49 @@ mod tests {
             ("c", "a", &b, Err(CaKeyError::Locked)),
             ("", "a", &b, Err(CaKeyError::Locked)),
         ];
-        for (at, (current, previous, stored, expected)) in rows.into_iter().enumerate() {
+        for (row, (current, previous, stored, expected)) in rows.into_iter().enumerate() {
             let result = with_passphrases(current, previous).protect(stored);
-            let opener = match expected {
-                Ok(opener) => opener,
+            let result_passphrase = match expected {
+                Ok(result_passphrase) => result_passphrase,
                 Err(error) => {
-                    assert_eq!(result, Err(error), "row {at}");
+                    assert_eq!(result, Err(error), "row {row}");
                     continue;
                 }
             };
             let result = result.unwrap();
-            let changes = match (current, previous) {
+            let should_change = match (current, previous) {
                 ("", "") => false,
                 _ => {
-                    with_passphrases(opener, "").protection(stored).unwrap()
-                        != with_passphrases(opener, "").protection(&result).unwrap()
+                    with_passphrases(result_passphrase, "")
+                        .protection(stored)
+                        .unwrap()
+                        != with_passphrases(result_passphrase, "")
+                            .protection(&result)
+                            .unwrap()
                 }
             };
-            assert_eq!(changes, result.as_slice() != stored, "row {at}");
-            if opener == "garbage" {
+            assert_eq!(should_change, result.as_slice() != stored, "row {row}");
+            if result_passphrase == "garbage" {
                 continue;
             }
-            let expected = match opener {
+            let expected = match result_passphrase {
                 "" => Protection::Plain,
                 _ => Protection::Current,
             };
             assert_eq!(
-                with_passphrases(opener, "").protection(&result),
+                with_passphrases(result_passphrase, "").protection(&result),
                 Ok(expected),
-                "row {at}"
+                "row {row}"
             );
-            let opened = with_passphrases(opener, "").open(&result).unwrap();
-            assert_eq!(public(&opened), public(&plain), "row {at}");
-            let nothing_else = with_passphrases("x", "y").protection(&result).unwrap();
+            let opened = with_passphrases(result_passphrase, "")
+                .open(&result)
+                .unwrap();
+            assert_eq!(public_key_of(&opened), public_key_of(&plain), "row {row}");
+            let with_wrong_passphrases = with_passphrases("x", "y").protection(&result).unwrap();
             assert_eq!(
-                nothing_else == Protection::Plain,
-                opener.is_empty(),
-                "row {at}"
+                with_wrong_passphrases == Protection::Plain,
+                result_passphrase.is_empty(),
+                "row {row}"
             );
         }
     }
@@ -387,10 +396,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let rsa = openssl_ok(dir.path(), &["genrsa", "-traditional", "2048"]);
         let rsa = &rsa[rsa.find("-----BEGIN").unwrap()..];
-        let modern = key();
+        let pkcs8 = key();
         for (plain, label) in [
-            (pem_of(&modern), "EC PRIVATE KEY"),
-            (pem_of(&modern.to_traditional().unwrap()), "EC PRIVATE KEY"),
+            (pem_of(&pkcs8), "EC PRIVATE KEY"),
+            (pem_of(&pkcs8.to_traditional().unwrap()), "EC PRIVATE KEY"),
             (rsa.as_bytes().to_vec(), "RSA PRIVATE KEY"),
         ] {
             let stored = with_passphrases("over the key", "")
@@ -409,9 +418,12 @@ mod tests {
                 openssl(dir.path(), &arguments).1
             };
             assert!(read("pass:over the key"));
-            assert_eq!(fs::read(dir.path().join("public")).unwrap(), public(&plain));
+            assert_eq!(
+                fs::read(dir.path().join("public")).unwrap(),
+                public_key_of(&plain)
+            );
             assert!(!read("pass:another"));
-            // The reverse direction.
+            // A key that OpenSSL encrypted opens here.
             fs::write(dir.path().join("plain"), &plain).unwrap();
             let arguments = [
                 "pkey",
@@ -425,10 +437,10 @@ mod tests {
                 "theirs",
             ];
             openssl_ok(dir.path(), &arguments);
-            let theirs = fs::read(dir.path().join("theirs")).unwrap();
+            let openssl_key = fs::read(dir.path().join("theirs")).unwrap();
             assert_eq!(
-                public(&with_passphrases("", "theirs").open(&theirs).unwrap()),
-                public(&plain)
+                public_key_of(&with_passphrases("", "theirs").open(&openssl_key).unwrap()),
+                public_key_of(&plain)
             );
         }
     }
@@ -438,20 +450,23 @@ mod tests {
     #[test]
     fn accidentally_valid_padding_is_not_accepted() {
         let plain = pem_of(&key().to_traditional().unwrap());
-        let mut seen = 0;
-        while seen < 3 {
+        let mut false_positives = 0;
+        while false_positives < 3 {
             let stored = with_passphrases("right", "").protect(&plain).unwrap();
             let block = pem::first(&stored).unwrap();
-            if !key_cipher::known::legacy_unpads(&block, b"wrong") {
+            if !key_cipher::testutil::legacy_unpads(&block, b"wrong") {
                 continue;
             }
-            seen += 1;
+            false_positives += 1;
             let passphrases = with_passphrases("wrong", "right");
             assert_eq!(passphrases.protection(&stored), Ok(Protection::Previous));
-            assert_eq!(public(&passphrases.open(&stored).unwrap()), public(&plain));
-            let moved = passphrases.protect(&stored).unwrap();
             assert_eq!(
-                with_passphrases("wrong", "").protection(&moved),
+                public_key_of(&passphrases.open(&stored).unwrap()),
+                public_key_of(&plain)
+            );
+            let reencrypted = passphrases.protect(&stored).unwrap();
+            assert_eq!(
+                with_passphrases("wrong", "").protection(&reencrypted),
                 Ok(Protection::Current)
             );
             assert_eq!(
@@ -484,7 +499,10 @@ mod tests {
 
         fs::write(&path, "two").unwrap();
         let other = with_passphrases("two", "").protect(&plain).unwrap();
-        assert_eq!(public(&passphrases.open(&other).unwrap()), public(&plain));
+        assert_eq!(
+            public_key_of(&passphrases.open(&other).unwrap()),
+            public_key_of(&plain)
+        );
         fs::remove_file(&path).unwrap();
         let error = passphrases.reload().unwrap_err().to_string();
         assert!(error.contains("SWARM_ROOT_CA_PASSPHRASE_FILE"), "{error}");

@@ -26,9 +26,9 @@ use crate::api::types::maybe_encrypted_record::Algorithm;
 /// Length of a new data key.
 pub(crate) const DEK_BYTES: usize = 32;
 
-const CURRENT: &str = "raft-dek";
-const PENDING: &str = "raft-dek-pending";
-const NEEDS_ROTATION: &str = "raft-dek-needs-rotation";
+const CURRENT_HEADER: &str = "raft-dek";
+const PENDING_HEADER: &str = "raft-dek-pending";
+const NEEDS_ROTATION_HEADER: &str = "raft-dek-needs-rotation";
 
 /// An error reading or writing the DEK headers.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -95,28 +95,33 @@ impl DekHeaders {
             let found = headers.iter().find(|(name, _)| name == header);
             found.map(|(_, value)| open_header(header, value, kek))
         };
-        let read = DekHeaders {
-            current: find(CURRENT).transpose()?,
-            pending: find(PENDING).transpose()?,
-            needs_rotation: headers.iter().any(|(name, _)| name == NEEDS_ROTATION),
+        let deks = DekHeaders {
+            current: find(CURRENT_HEADER).transpose()?,
+            pending: find(PENDING_HEADER).transpose()?,
+            needs_rotation: headers
+                .iter()
+                .any(|(name, _)| name == NEEDS_ROTATION_HEADER),
         };
-        if read.pending.is_some() && read.current.is_none() {
+        if deks.pending.is_some() && deks.current.is_none() {
             return Err(DekError::PendingWithoutCurrent);
         }
-        Ok(read)
+        Ok(deks)
     }
 
     /// Encodes the keys as PEM headers, sealed with `kek` if given.
     pub(crate) fn to_headers(&self, kek: Option<&[u8]>) -> Result<Vec<(String, String)>, DekError> {
         let mut headers = Vec::new();
-        for (name, key) in [(CURRENT, &self.current), (PENDING, &self.pending)] {
+        for (name, key) in [
+            (CURRENT_HEADER, &self.current),
+            (PENDING_HEADER, &self.pending),
+        ] {
             if let Some(key) = key {
                 let sealed = seal(key.as_bytes(), kek).map_err(|_| DekError::Random)?;
                 headers.push((name.to_owned(), BASE64.encode(&sealed)));
             }
         }
         if self.needs_rotation {
-            headers.push((NEEDS_ROTATION.to_owned(), "true".to_owned()));
+            headers.push((NEEDS_ROTATION_HEADER.to_owned(), "true".to_owned()));
         }
         Ok(headers)
     }
@@ -239,26 +244,28 @@ fn open_secretbox(
         .map_err(|_| RecordError::Open)
 }
 
-/// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The first
-/// half of the key signs, the second encrypts. Its age is not checked.
+/// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The
+/// first half of the key signs, the second encrypts. Its age is not checked.
 fn open_fernet(token: &[u8], key: &[u8]) -> Result<Zeroizing<Vec<u8>>, RecordError> {
     const VERSION: u8 = 0x80;
-    const HEAD: usize = 1 + 8;
-    const IV: usize = 16;
-    const MAC: usize = 32;
+    const HEADER_BYTES: usize = 1 + 8;
+    const IV_BYTES: usize = 16;
+    const MAC_BYTES: usize = 32;
     let token = BASE64URL.decode(token).map_err(|_| RecordError::Open)?;
-    if token.len() < HEAD + IV + MAC || token[0] != VERSION {
+    if token.len() < HEADER_BYTES + IV_BYTES + MAC_BYTES || token[0] != VERSION {
         return Err(RecordError::Open);
     }
     let key = padded(key);
-    let (signed, mac) = token.split_at(token.len() - MAC);
+    let (signed, mac) = token.split_at(token.len() - MAC_BYTES);
     let signing = hmac::Key::new(hmac::HMAC_SHA256, &key[..16]);
     hmac::verify(&signing, signed, mac).map_err(|_| RecordError::Open)?;
-    let cipher =
-        cbc::Decryptor::<aes::Aes128>::new_from_slices(&key[16..], &signed[HEAD..HEAD + IV])
-            .map_err(|_| RecordError::Open)?;
+    let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(
+        &key[16..],
+        &signed[HEADER_BYTES..HEADER_BYTES + IV_BYTES],
+    )
+    .map_err(|_| RecordError::Open)?;
     cipher
-        .decrypt_padded_vec_mut::<Pkcs7>(&signed[HEAD + IV..])
+        .decrypt_padded_vec_mut::<Pkcs7>(&signed[HEADER_BYTES + IV_BYTES..])
         .map(Zeroizing::new)
         .map_err(|_| RecordError::Open)
 }
@@ -281,7 +288,7 @@ mod tests {
 
     use super::*;
 
-    fn keys() -> DekHeaders {
+    fn rotating_deks() -> DekHeaders {
         DekHeaders {
             current: Some(Dek::generate().unwrap()),
             pending: Some(Dek::generate().unwrap()),
@@ -292,12 +299,15 @@ mod tests {
     #[test]
     fn round_trip_with_and_without_kek() {
         for kek in [None, Some(b"kek".as_slice())] {
-            let headers = keys().to_headers(kek).unwrap();
+            let headers = rotating_deks().to_headers(kek).unwrap();
             let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
-            assert_eq!(names, [CURRENT, PENDING, NEEDS_ROTATION]);
-            let read = DekHeaders::from_headers(&headers, kek).unwrap();
-            assert_eq!(DekHeaders::from_headers(&headers, kek).unwrap(), read);
-            assert!(read.rotation_due());
+            assert_eq!(
+                names,
+                [CURRENT_HEADER, PENDING_HEADER, NEEDS_ROTATION_HEADER]
+            );
+            let deks = DekHeaders::from_headers(&headers, kek).unwrap();
+            assert_eq!(DekHeaders::from_headers(&headers, kek).unwrap(), deks);
+            assert!(deks.rotation_due());
         }
         assert_eq!(DekHeaders::default().to_headers(None).unwrap(), []);
         assert!(!DekHeaders::from_headers(&[], None).unwrap().rotation_due());
@@ -305,15 +315,15 @@ mod tests {
 
     #[test]
     fn wrong_kek_is_detected() {
-        let sealed = keys().to_headers(Some(b"right")).unwrap();
-        let plain = keys().to_headers(None).unwrap();
+        let sealed = rotating_deks().to_headers(Some(b"right")).unwrap();
+        let plain = rotating_deks().to_headers(None).unwrap();
         for (headers, kek) in [
             (&sealed, Some(b"wrong".as_slice())),
             (&sealed, None),
             (&plain, Some(b"right")),
         ] {
-            let read = DekHeaders::from_headers(headers, kek);
-            assert!(matches!(read, Err(DekError::InvalidKek(_))), "{read:?}");
+            let deks = DekHeaders::from_headers(headers, kek);
+            assert!(matches!(deks, Err(DekError::InvalidKek(_))), "{deks:?}");
         }
     }
 
@@ -321,7 +331,7 @@ mod tests {
     fn rotation_promotes_pending_key() {
         let mut deks = DekHeaders {
             pending: None,
-            ..keys()
+            ..rotating_deks()
         };
         let old = deks.current.clone();
         deks.begin_rotation().unwrap();
@@ -340,16 +350,16 @@ mod tests {
     }
 
     #[test]
-    fn bad_headers() {
-        let pending_only: Vec<_> = keys().to_headers(None).unwrap().split_off(1);
+    fn malformed_headers_are_rejected() {
+        let pending_only: Vec<_> = rotating_deks().to_headers(None).unwrap().split_off(1);
         assert_eq!(
             DekHeaders::from_headers(&pending_only, None),
             Err(DekError::PendingWithoutCurrent)
         );
-        let garbage = [(CURRENT.to_owned(), "***".to_owned())];
+        let garbage = [(CURRENT_HEADER.to_owned(), "***".to_owned())];
         assert_eq!(
             DekHeaders::from_headers(&garbage, None),
-            Err(DekError::NotBase64(CURRENT))
+            Err(DekError::NotBase64(CURRENT_HEADER))
         );
     }
 
@@ -408,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_records() {
+    fn malformed_records_are_rejected() {
         assert_eq!(open(&[0xff], None), Err(RecordError::NotARecord));
         let record = MaybeEncryptedRecord {
             algorithm: Algorithm::SecretboxSalsa20Poly1305 as i32,

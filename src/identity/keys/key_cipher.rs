@@ -154,15 +154,15 @@ fn decrypt_legacy(
         .decode(iv.trim().as_bytes())
         .map_err(|_| KeyError::Malformed)?;
     match cipher.trim() {
-        "AES-256-CBC" => open_cbc::<aes::Aes256>(der, password, &iv, 32),
-        "AES-192-CBC" => open_cbc::<aes::Aes192>(der, password, &iv, 24),
-        "AES-128-CBC" => open_cbc::<aes::Aes128>(der, password, &iv, 16),
-        "DES-EDE3-CBC" => open_cbc::<des::TdesEde3>(der, password, &iv, 24),
+        "AES-256-CBC" => decrypt_cbc::<aes::Aes256>(der, password, &iv, 32),
+        "AES-192-CBC" => decrypt_cbc::<aes::Aes192>(der, password, &iv, 24),
+        "AES-128-CBC" => decrypt_cbc::<aes::Aes128>(der, password, &iv, 16),
+        "DES-EDE3-CBC" => decrypt_cbc::<des::TdesEde3>(der, password, &iv, 24),
         other => Err(KeyError::Unsupported(format!("cipher {other}"))),
     }
 }
 
-fn open_cbc<C>(
+fn decrypt_cbc<C>(
     der: &[u8],
     password: &[u8],
     iv: &[u8],
@@ -186,17 +186,17 @@ where
 fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>> {
     let salt = &iv[..LEGACY_SALT_BYTES.min(iv.len())];
     let mut key = Zeroizing::new(Vec::with_capacity(48));
-    let mut last: Option<[u8; 16]> = None;
+    let mut previous_digest: Option<[u8; 16]> = None;
     while key.len() < key_bytes {
         let mut hash = Md5::new();
-        if let Some(last) = last {
-            hash.update(last);
+        if let Some(previous_digest) = previous_digest {
+            hash.update(previous_digest);
         }
         hash.update(password);
         hash.update(salt);
         let digest: [u8; 16] = hash.finalize().into();
         key.extend_from_slice(&digest);
-        last = Some(digest);
+        previous_digest = Some(digest);
     }
     key.truncate(key_bytes);
     key
@@ -204,7 +204,7 @@ fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>
 
 /// Deterministic variants for test vectors.
 #[cfg(test)]
-pub(crate) mod known {
+pub(crate) mod testutil {
     use super::*;
     use crate::identity::pki::private_key::SEC1_LABEL;
 

@@ -29,9 +29,9 @@ use crate::storage::dek_rotation::{KeyHolder, RotationError};
 const KEY_NAME: &str = "swarm-node.key";
 const CERT_NAME: &str = "swarm-node.crt";
 /// The new certificate while a pair is being replaced.
-const NEXT_CERT_NAME: &str = ".swarm-node.crt";
+const PENDING_CERT_NAME: &str = ".swarm-node.crt";
 /// A temporary key that early SwarmKit releases may have left.
-const OLD_KEY_NAME: &str = ".swarm-node.key";
+const LEGACY_KEY_NAME: &str = ".swarm-node.key";
 
 pub(super) const KEK_VERSION: &str = "kek-version";
 
@@ -186,16 +186,16 @@ impl KeyFile {
     /// Installs a legacy temporary key if it matches the certificate, and removes it otherwise.
     pub fn migrate(&self) -> Result<(), KeyFileError> {
         let _state = self.state.lock();
-        let old = self.dir.join(OLD_KEY_NAME);
+        let old = self.dir.join(LEGACY_KEY_NAME);
         let Some(content) = files::read_if_present(&old)? else {
             return Ok(());
         };
         let certificate = files::read_if_present(&self.certificate_path())?;
-        let pairs = match (PrivateKey::from_pem(&content), certificate) {
-            (Ok(key), Some(certificate)) => is_pair(&certificate, &key),
+        let matches_certificate = match (PrivateKey::from_pem(&content), certificate) {
+            (Ok(key), Some(certificate)) => key_matches_certificate(&certificate, &key),
             _ => false,
         };
-        if pairs {
+        if matches_certificate {
             files::rename(&old, &self.key_path())?;
         } else {
             files::remove(&old)?;
@@ -242,7 +242,7 @@ impl KeyFile {
         let new_kek = new_kek.filter(|new| new.version == 0 || new.version >= state.kek.version);
         let kek = new_kek.unwrap_or_else(|| state.kek.clone());
         files::ensure_dir(&self.dir, files::PUBLIC_DIR)?;
-        let next = self.dir.join(NEXT_CERT_NAME);
+        let next = self.dir.join(PENDING_CERT_NAME);
         let bundle = pem::normalize_bundle(certificate_pem);
         files::write_atomic(&next, &bundle, files::PUBLIC_FILE)?;
         self.write_with_kek(&mut state, key, kek)?;
@@ -287,11 +287,11 @@ impl KeyFile {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
         let deks = std::mem::take(&mut state.deks);
-        let written = self.write_with_kek(&mut state, &key, Kek::default());
-        if written.is_err() {
+        let result = self.write_with_kek(&mut state, &key, Kek::default());
+        if result.is_err() {
             state.deks = deks;
         }
-        written
+        result
     }
 
     /// Writes the key encrypted with `kek`. A DEK that has been on disk in plaintext is marked for
@@ -302,12 +302,12 @@ impl KeyFile {
         key: &PrivateKey,
         kek: Kek,
     ) -> Result<(), KeyFileError> {
-        let changes = kek.key() != state.kek.key();
+        let kek_changed = kek.key() != state.kek.key();
         let mut deks = state.deks.clone();
-        deks.needs_rotation |= state.kek.key().is_none() && changes && deks.current.is_some();
+        deks.needs_rotation |= state.kek.key().is_none() && kek_changed && deks.current.is_some();
         let mut block = self.key_block(key, &kek)?;
         block.headers.extend(headers(&deks, &kek)?);
-        let followers = if changes {
+        let followers = if kek_changed {
             self.followers.lock().clone()
         } else {
             Vec::new()
@@ -343,7 +343,7 @@ impl KeyFile {
 
     /// Rewrites only the headers. `kek` must be the KEK that encrypts the private key.
     fn write_headers(&self, deks: &DekHeaders, kek: &Kek) -> Result<(), KeyFileError> {
-        let mut block = self.block_of(&files::read(&self.key_path())?)?;
+        let mut block = self.parse_block(&files::read(&self.key_path())?)?;
         block
             .headers
             .retain(|(name, _)| key_cipher::is_encryption_header(name));
@@ -386,13 +386,13 @@ impl KeyFile {
         self.state.lock().deks.current.get_or_insert(dek);
     }
 
-    fn block_of(&self, content: &[u8]) -> Result<Block, KeyFileError> {
+    fn parse_block(&self, content: &[u8]) -> Result<Block, KeyFileError> {
         pem::first(content).ok_or_else(|| self.key_error(KeyError::NotPem))
     }
 
     fn read_key(&self, kek: &Kek) -> Result<(Block, PrivateKey), KeyFileError> {
         let content = Zeroizing::new(files::read(&self.key_path())?);
-        let block = self.block_of(&content)?;
+        let block = self.parse_block(&content)?;
         let key = key_cipher::decrypt(&block, kek.key()).map_err(|error| match error {
             KeyError::Encrypted | KeyError::WrongPassword => {
                 KeyFileError::InvalidKek(self.key_path())
@@ -412,13 +412,15 @@ impl KeyFile {
     fn read_certificate(&self, key: &PrivateKey) -> Result<Vec<u8>, KeyFileError> {
         let path = self.certificate_path();
         let error = match files::read(&path) {
-            Ok(certificate) if is_pair(&certificate, key) => return Ok(certificate),
+            Ok(certificate) if key_matches_certificate(&certificate, key) => {
+                return Ok(certificate);
+            }
             Ok(_) => KeyFileError::Mismatch(path.clone()),
             Err(error) => KeyFileError::File(error),
         };
-        let next = self.dir.join(NEXT_CERT_NAME);
+        let next = self.dir.join(PENDING_CERT_NAME);
         match files::read_if_present(&next)? {
-            Some(certificate) if is_pair(&certificate, key) => {
+            Some(certificate) if key_matches_certificate(&certificate, key) => {
                 files::rename(&next, &path)?;
                 Ok(certificate)
             }
@@ -433,12 +435,12 @@ impl KeyFile {
     /// Reads the pair like [`KeyFile::read`], but leaves an interrupted write unfinished.
     pub fn peek(&self) -> Result<NodePair, KeyFileError> {
         let (_, key) = self.read_key(&self.kek())?;
-        let next = files::read_if_present(&self.dir.join(NEXT_CERT_NAME))?;
-        let certificate_pem = match next.filter(|next| is_pair(next, &key)) {
+        let next = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
+        let certificate_pem = match next.filter(|next| key_matches_certificate(next, &key)) {
             Some(next) => next,
             None => files::read(&self.certificate_path())?,
         };
-        if !is_pair(&certificate_pem, &key) {
+        if !key_matches_certificate(&certificate_pem, &key) {
             return Err(KeyFileError::Mismatch(self.certificate_path()));
         }
         Ok(NodePair {
@@ -478,7 +480,7 @@ fn headers(deks: &DekHeaders, kek: &Kek) -> Result<Vec<(String, String)>, KeyFil
 }
 
 /// Returns whether the first certificate of a bundle matches `key`.
-fn is_pair(certificate_pem: &[u8], key: &PrivateKey) -> bool {
+fn key_matches_certificate(certificate_pem: &[u8], key: &PrivateKey) -> bool {
     let Some(block) = pem::first(certificate_pem) else {
         return false;
     };
@@ -522,8 +524,8 @@ impl ParsedKeyFile {
         if !self.is_locked() {
             return Ok(Kek::new(&[], version));
         }
-        let keks = keys.iter().map(|key| Kek::new(key.as_bytes(), version));
-        keks.into_iter()
+        keys.iter()
+            .map(|key| Kek::new(key.as_bytes(), version))
             .find(|kek| {
                 self.deks(kek).is_ok() && key_cipher::decrypt(&self.block, kek.key()).is_ok()
             })
@@ -629,8 +631,8 @@ mod tests {
         }
 
         fn mode(&self, name: &str) -> u32 {
-            let found = fs::metadata(self.certificates().join(name)).unwrap();
-            found.permissions().mode() & 0o7777
+            let metadata = fs::metadata(self.certificates().join(name)).unwrap();
+            metadata.permissions().mode() & 0o7777
         }
     }
 
@@ -658,9 +660,9 @@ mod tests {
         assert_eq!(fixture.mode(CERT_NAME), 0o644);
         assert_eq!(fixture.names(), [CERT_NAME, KEY_NAME]);
 
-        let again = fixture.file(Kek::default());
-        assert_eq!(again.read().unwrap(), pair);
-        assert_eq!(again.dek(), Some(dek));
+        let reopened = fixture.file(Kek::default());
+        assert_eq!(reopened.read().unwrap(), pair);
+        assert_eq!(reopened.dek(), Some(dek));
     }
 
     #[test]
@@ -671,9 +673,9 @@ mod tests {
         let dek = file.ensure_dek().unwrap();
         let next = fixture.pair();
         write(&file, &next, None);
-        let again = fixture.file(Kek::default());
-        assert_eq!(again.read().unwrap(), next);
-        assert_eq!(again.dek(), Some(dek));
+        let reopened = fixture.file(Kek::default());
+        assert_eq!(reopened.read().unwrap(), next);
+        assert_eq!(reopened.dek(), Some(dek));
     }
 
     #[test]
@@ -696,15 +698,15 @@ mod tests {
             &["pkey", "-in", "bare", "-passin", "pass:kek", "-noout"],
         );
 
-        let again = fixture.file(Kek::new(b"kek", 0));
-        assert_eq!(again.read().unwrap(), pair);
-        assert_eq!(again.dek(), Some(dek));
-        assert_eq!(again.kek(), kek);
+        let reopened = fixture.file(Kek::new(b"kek", 0));
+        assert_eq!(reopened.read().unwrap(), pair);
+        assert_eq!(reopened.dek(), Some(dek));
+        assert_eq!(reopened.kek(), kek);
         for wrong in [Kek::default(), Kek::new(b"other", 7)] {
             let error = fixture.file(wrong).read().unwrap_err();
             assert!(matches!(error, KeyFileError::InvalidKek(_)), "{error}");
         }
-        write(&again, &pair, Some(Kek::new(b"", 8)));
+        write(&reopened, &pair, Some(Kek::new(b"", 8)));
         let text = fs::read_to_string(file.key_path()).unwrap();
         assert!(text.starts_with("-----BEGIN PRIVATE KEY-----\nkek-version: 8\n"));
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), pair);
@@ -745,15 +747,15 @@ mod tests {
         .unwrap();
         let after = pem::first(&fs::read(file.key_path()).unwrap()).unwrap();
         assert_eq!((before.label, before.der), (after.label, after.der));
-        let read = fixture.file(Kek::new(b"kek", 0));
-        read.read().unwrap();
-        assert_eq!(read.deks(), file.deks());
-        assert!(read.deks().rotation_due());
+        let reopened = fixture.file(Kek::new(b"kek", 0));
+        reopened.read().unwrap();
+        assert_eq!(reopened.deks(), file.deks());
+        assert!(reopened.deks().rotation_due());
 
         let result: Result<(), _> =
             file.update_deks(|_| Err(KeyFileError::Headers(DekError::PendingWithoutCurrent)));
         assert!(result.is_err());
-        assert_eq!(read.deks(), file.deks());
+        assert_eq!(reopened.deks(), file.deks());
     }
 
     #[test]
@@ -762,7 +764,7 @@ mod tests {
         let file = fixture.file(Kek::default());
         let (old, new) = (fixture.pair(), fixture.pair());
         write(&file, &old, None);
-        let next = fixture.certificates().join(NEXT_CERT_NAME);
+        let next = fixture.certificates().join(PENDING_CERT_NAME);
 
         // Before the key is written, the temporary certificate is ignored.
         fs::write(&next, &new.certificate_pem).unwrap();
@@ -783,7 +785,7 @@ mod tests {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
         write(&file, &fixture.pair(), None);
-        let next = fixture.certificates().join(NEXT_CERT_NAME);
+        let next = fixture.certificates().join(PENDING_CERT_NAME);
 
         fs::write(file.certificate_path(), fixture.pair().certificate_pem).unwrap();
         fs::write(&next, fixture.pair().certificate_pem).unwrap();
@@ -803,7 +805,7 @@ mod tests {
         let file = fixture.file(Kek::default());
         let pair = fixture.pair();
         write(&file, &pair, None);
-        let old = fixture.certificates().join(OLD_KEY_NAME);
+        let old = fixture.certificates().join(LEGACY_KEY_NAME);
         fs::write(&old, fixture.pair().key.to_block().encode().as_bytes()).unwrap();
         file.migrate().unwrap();
         assert!(!old.exists());
@@ -855,6 +857,7 @@ mod tests {
         write(&file, &pair, None);
         let dek = file.ensure_dek().unwrap();
         let text = || fs::read(file.key_path()).unwrap();
+        // Each step builds on the previous ones. `None` expects a version conflict.
         for (key, version, expected) in [
             ("", 3, Some(KekChange::Unchanged)),
             ("one", 5, Some(KekChange::Locked)),
@@ -875,10 +878,10 @@ mod tests {
             // Only a DEK that was stored in plaintext needs rotation.
             let is_due = was_due || change == Some(KekChange::Locked);
             assert_eq!(file.deks().needs_rotation, is_due);
-            let again = fixture.file(file.kek());
-            assert_eq!(again.read().unwrap(), pair);
-            assert_eq!((again.kek(), again.deks()), (file.kek(), file.deks()));
-            assert_eq!(again.dek().as_ref(), Some(&dek));
+            let reopened = fixture.file(file.kek());
+            assert_eq!(reopened.read().unwrap(), pair);
+            assert_eq!((reopened.kek(), reopened.deks()), (file.kek(), file.deks()));
+            assert_eq!(reopened.dek().as_ref(), Some(&dek));
         }
     }
 
@@ -898,9 +901,12 @@ mod tests {
         // A worker is never locked.
         file.ensure_dek().unwrap();
         file.clear_manager_keys().unwrap();
-        let released = fixture.file(Kek::default());
-        assert_eq!(released.read().unwrap(), next);
-        assert_eq!((released.dek(), released.kek()), (None, Kek::default()));
+        let worker_file = fixture.file(Kek::default());
+        assert_eq!(worker_file.read().unwrap(), next);
+        assert_eq!(
+            (worker_file.dek(), worker_file.kek()),
+            (None, Kek::default())
+        );
     }
 
     #[test]
@@ -910,10 +916,10 @@ mod tests {
         let pair = fixture.pair();
         write(&file, &pair, None);
         file.ensure_dek().unwrap();
-        let given = fixture.file(Kek::new(b"given", 0));
-        assert_eq!(given.read().unwrap(), pair);
-        assert_eq!(given.kek().key(), None);
-        let change = given.follow_kek(Kek::new(b"given", 4)).unwrap();
+        let with_unlock_key = fixture.file(Kek::new(b"given", 0));
+        assert_eq!(with_unlock_key.read().unwrap(), pair);
+        assert_eq!(with_unlock_key.kek().key(), None);
+        let change = with_unlock_key.follow_kek(Kek::new(b"given", 4)).unwrap();
         assert_eq!(change, KekChange::Locked);
     }
 }

@@ -10,7 +10,9 @@ use std::time::{Duration, SystemTime};
 use const_oid::ObjectIdentifier;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::EndEntityCert;
-use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate, X509Name};
+use x509_parser::prelude::{
+    AttributeTypeAndValue, FromDer, GeneralName, ParsedExtension, X509Certificate,
+};
 
 use super::pem;
 use super::private_key::{self as algorithms, curve_name};
@@ -148,16 +150,16 @@ impl Certificate {
             return Err(CertError::Undecodable);
         }
         let algorithm = parsed.signature_algorithm.algorithm.as_bytes();
-        let mut found = Certificate {
+        let mut certificate = Certificate {
             der: der.to_vec(),
             subject: parsed.subject().as_raw().to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),
             public_key_info: parsed.public_key().raw.to_vec(),
-            common_name: attribute_values(parsed.subject(), "2.5.4.3")
+            common_name: attribute_values(parsed.subject().iter_common_name())
                 .pop()
                 .unwrap_or_default(),
-            organizations: attribute_values(parsed.subject(), "2.5.4.10"),
-            units: attribute_values(parsed.subject(), "2.5.4.11"),
+            organizations: attribute_values(parsed.subject().iter_organization()),
+            units: attribute_values(parsed.subject().iter_organizational_unit()),
             dns_names: Vec::new(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
@@ -168,41 +170,43 @@ impl Certificate {
         };
         for extension in parsed.extensions() {
             match extension.parsed_extension() {
-                ParsedExtension::BasicConstraints(constraints) => found.is_ca = constraints.ca,
+                ParsedExtension::BasicConstraints(constraints) => {
+                    certificate.is_ca = constraints.ca
+                }
                 ParsedExtension::SubjectKeyIdentifier(id) => {
-                    found.subject_key_id = Some(id.0.to_vec());
+                    certificate.subject_key_id = Some(id.0.to_vec());
                 }
                 ParsedExtension::SubjectAlternativeName(names) => {
                     for name in &names.general_names {
                         if let GeneralName::DNSName(name) = name {
-                            found.dns_names.push((*name).to_owned());
+                            certificate.dns_names.push((*name).to_owned());
                         }
                     }
                 }
                 _ => {}
             }
         }
-        Ok(found)
+        Ok(certificate)
     }
 
     /// Parses a PEM bundle. Corrupt or non-certificate blocks are errors, so that a root bundle is
     /// never partially trusted.
     pub fn parse_bundle(text: &[u8]) -> Result<Vec<Certificate>, CertError> {
-        let mut found = Vec::new();
+        let mut certificates = Vec::new();
         let mut blocks = pem::blocks(text);
         for block in blocks.by_ref() {
             if block.label != pem::CERTIFICATE {
                 return Err(CertError::Undecodable);
             }
-            if found.len() == BUNDLE_MAX {
+            if certificates.len() == BUNDLE_MAX {
                 return Err(CertError::TooMany);
             }
-            found.push(Certificate::from_der(&block.der)?);
+            certificates.push(Certificate::from_der(&block.der)?);
         }
         if !blocks.rest().trim_ascii().is_empty() {
             return Err(CertError::Undecodable);
         }
-        Ok(found)
+        Ok(certificates)
     }
 
     /// Returns the node identity. Fails if CN, O or OU is missing.
@@ -282,7 +286,7 @@ impl Certificate {
         check_ca_key(&self.public_key_info)
     }
 
-    fn to_pki(&self) -> CertificateDer<'_> {
+    fn to_rustls(&self) -> CertificateDer<'_> {
         CertificateDer::from(self.der.as_slice())
     }
 }
@@ -355,7 +359,7 @@ impl Roots {
     pub fn new(certificates: Vec<Certificate>) -> Result<Roots, CertError> {
         let mut anchors = Vec::with_capacity(certificates.len());
         for certificate in &certificates {
-            let der = certificate.to_pki();
+            let der = certificate.to_rustls();
             let anchor =
                 webpki::anchor_from_trusted_cert(&der).map_err(|_| CertError::Undecodable)?;
             anchors.push(anchor.to_owned());
@@ -433,13 +437,14 @@ impl Roots {
         }
     }
 
-    /// Builds a path from the first certificate to a root, through the others.
+    /// Builds a path from the first certificate to a root, through the others. Returns the subject
+    /// and public key of its issuer.
     fn verify_path(
         &self,
         bundle: &[Certificate],
         at_secs: i64,
     ) -> Result<(Vec<u8>, Vec<u8>), CertError> {
-        let ders: Vec<CertificateDer<'_>> = bundle.iter().map(Certificate::to_pki).collect();
+        let ders: Vec<CertificateDer<'_>> = bundle.iter().map(Certificate::to_rustls).collect();
         let (leaf, intermediates) = ders.split_first().ok_or(CertError::NoCertificates)?;
         let end_entity = EndEntityCert::try_from(leaf).map_err(|_| CertError::Undecodable)?;
         let at = Duration::from_secs(u64::try_from(at_secs).unwrap_or(0));
@@ -472,11 +477,11 @@ impl Roots {
     }
 
     /// Returns whether `ca` is a root or chains to one through `intermediates`. Ignores dates.
-    pub(crate) fn reaches(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
-        self.reaches_within(ca, intermediates, CA_DEPTH_MAX)
+    pub(crate) fn trusts_ca(&self, ca: &Certificate, intermediates: &[Certificate]) -> bool {
+        self.trusts_ca_within(ca, intermediates, CA_DEPTH_MAX)
     }
 
-    fn reaches_within(
+    fn trusts_ca_within(
         &self,
         ca: &Certificate,
         intermediates: &[Certificate],
@@ -493,7 +498,7 @@ impl Roots {
                 candidate.der != ca.der && ca.is_signed_by(candidate) && {
                     let mut rest = intermediates.to_vec();
                     rest.remove(at);
-                    self.reaches_within(candidate, &rest, depth - 1)
+                    self.trusts_ca_within(candidate, &rest, depth - 1)
                 }
             })
     }
@@ -522,10 +527,11 @@ fn from_webpki(error: webpki::Error, bundle: &[Certificate]) -> CertError {
     }
 }
 
-/// Returns all values of the attribute `oid`, in order.
-fn attribute_values(name: &X509Name<'_>, oid: &str) -> Vec<String> {
-    name.iter_attributes()
-        .filter(|attribute| attribute.attr_type().to_id_string() == oid)
+/// Returns the text values of name attributes, in order.
+fn attribute_values<'a, 'der: 'a>(
+    attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'der>>,
+) -> Vec<String> {
+    attributes
         .filter_map(|attribute| attribute.as_str().ok())
         .map(str::to_owned)
         .collect()

@@ -15,7 +15,7 @@ use x509_cert::ext::pkix::{AuthorityKeyIdentifier, BasicConstraints};
 
 use super::cert::Certificate;
 use super::issue::{
-    Attribute, CSR_LABEL, IssueError, RequestInfo, Signed, ToBeSigned, extension, reparse, sign,
+    Attribute, CSR_LABEL, IssueError, RequestInfo, Signed, TbsCertificate, extension, reparse, sign,
 };
 use super::pem::Block;
 use super::private_key::SigningKey;
@@ -30,7 +30,7 @@ pub fn cross_signed(
     old_key: &SigningKey,
 ) -> Result<Certificate, IssueError> {
     let raw = tbs_certificate(new_root)?;
-    let mut content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
+    let mut content = TbsCertificate::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
     content.issuer = AnyRef::from_der(&old_root.subject)?;
     content.signature = old_key.algorithm_identifier();
     content.extensions.retain(describes_subject);
@@ -47,16 +47,17 @@ pub fn cross_signed(
 /// The input that an external CA needs to cross-sign a root.
 #[derive(Debug)]
 pub struct CaRequest {
-    /// PEM.
+    /// The certificate signing request, as PEM.
     pub csr: Vec<u8>,
-    /// Whether the basic constraints are critical, and their value in DER.
-    pub constraints: (bool, Vec<u8>),
+    /// The DER value of the basic constraints extension.
+    pub constraints: Vec<u8>,
+    pub constraints_critical: bool,
 }
 
 /// Builds a CSR with the subject, key and extensions of `root`.
 pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, IssueError> {
     let raw = tbs_certificate(root)?;
-    let content = ToBeSigned::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
+    let content = TbsCertificate::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
     let extensions: Vec<Extension> = content
         .extensions
         .into_iter()
@@ -65,16 +66,15 @@ pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, Iss
     let constraints = extensions
         .iter()
         .find(|extension| extension.extn_id == BasicConstraints::OID)
-        .map(|found| (found.critical, found.extn_value.as_bytes().to_vec()))
         .ok_or(IssueError::NotCa)?;
     let mut values = SetOfVec::new();
     values.insert(Any::from_der(&extensions.to_der()?)?)?;
-    let requested = Attribute {
+    let extension_request = Attribute {
         kind: EXTENSION_REQUEST,
         value: Any::from_der(&values.to_der()?)?,
     };
     let mut attributes = SetOfVec::new();
-    attributes.insert(Any::from_der(&requested.to_der()?)?)?;
+    attributes.insert(Any::from_der(&extension_request.to_der()?)?)?;
     let info = RequestInfo {
         version: 0,
         subject: content.subject,
@@ -84,7 +84,8 @@ pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, Iss
     let der = sign(key, &info.to_der()?)?;
     Ok(CaRequest {
         csr: Block::new(CSR_LABEL, der).encode().as_bytes().to_vec(),
-        constraints,
+        constraints: constraints.extn_value.as_bytes().to_vec(),
+        constraints_critical: constraints.critical,
     })
 }
 
@@ -122,7 +123,8 @@ mod tests {
         run(format!(
             "req -x509 -new -key {name}.key -days 500 -subj /C=DE/O=Company/CN={name} -out {name}.crt"
         ));
-        let read = |end: &str| std::fs::read(dir.join(format!("{name}.{end}"))).unwrap();
+        let read =
+            |extension: &str| std::fs::read(dir.join(format!("{name}.{extension}"))).unwrap();
         let (certificate, key) = (read("crt"), read("key"));
         let parts = RootCaParts {
             roots: &certificate,
@@ -137,11 +139,11 @@ mod tests {
     fn openssl_verifies_every_cross_signed_chain() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let own = || RootCa::generate(SystemTime::now()).unwrap();
+        let generate_root = || RootCa::generate(SystemTime::now()).unwrap();
         let roots = [
-            ("own", own()),
-            ("own-next", own()),
-            // SEC1 after a block of parameters, PKCS#8, PKCS#8, PKCS#1.
+            ("own", generate_root()),
+            ("own-next", generate_root()),
+            // The key formats are, in order: SEC1 with parameters, PKCS#8, PKCS#8 and PKCS#1.
             (
                 "p256",
                 openssl_root(dir, "p256", "ecparam -genkey -name prime256v1"),
@@ -181,8 +183,8 @@ mod tests {
                     intermediates: &cross,
                     ..Default::default()
                 };
-                let during = RootCa::new(parts, SystemTime::now()).unwrap();
-                let issued = during.issue(&csr, names, SystemTime::now()).unwrap();
+                let rotating_ca = RootCa::new(parts, SystemTime::now()).unwrap();
+                let issued = rotating_ca.issue(&csr, names, SystemTime::now()).unwrap();
                 write("cross", &cross);
                 write("issued", &issued);
                 for root in [old_name, new_name] {
@@ -197,8 +199,12 @@ mod tests {
                 for verifier in [old, new] {
                     verifier.verify(&issued, SystemTime::now(), false).unwrap();
                 }
-                let alone = ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
-                assert!(!openssl(dir, &alone).1, "{old_name} {new_name}");
+                let without_intermediate =
+                    ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
+                assert!(
+                    !openssl(dir, &without_intermediate).1,
+                    "{old_name} {new_name}"
+                );
             }
             let request = old.ca_request().unwrap();
             write("ca-csr", &request.csr);

@@ -82,7 +82,7 @@ pub(super) struct Validity {
 
 /// The signed part of a certificate, with names and keys as raw values.
 #[derive(Sequence)]
-pub(super) struct ToBeSigned<'a> {
+pub(super) struct TbsCertificate<'a> {
     #[asn1(context_specific = "0", tag_mode = "EXPLICIT")]
     pub(super) version: u8,
     pub(super) serial: UintRef<'a>,
@@ -127,7 +127,7 @@ pub(crate) fn self_signed_root(
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
     let name = encode_name(&[(COMMON_NAME, CA_NAME)])?;
-    let not_before = minute_of(now) - ROOT_BACKDATE.as_secs() as i64;
+    let not_before = floor_to_minute(now) - ROOT_BACKDATE.as_secs() as i64;
     let usage: FlagSet<KeyUsages> = KeyUsages::KeyCertSign | KeyUsages::CRLSign;
     let constraints = BasicConstraints {
         ca: true,
@@ -172,7 +172,7 @@ pub(crate) fn node_certificate(
         (UNIT, names.role.unit()),
         (COMMON_NAME, names.node_id),
     ])?;
-    let start = minute_of(now);
+    let start = floor_to_minute(now);
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX / 4);
     let usage: FlagSet<KeyUsages> = KeyUsages::DigitalSignature | KeyUsages::KeyEncipherment;
     let constraints = BasicConstraints {
@@ -247,7 +247,7 @@ pub(crate) fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
 }
 
 /// Returns Unix seconds rounded down to the minute. Rounding up would shorten the backdating.
-fn minute_of(time: SystemTime) -> i64 {
+fn floor_to_minute(time: SystemTime) -> i64 {
     unix_secs(time).div_euclid(60) * 60
 }
 
@@ -260,8 +260,8 @@ fn sign_certificate(
     extensions: Vec<Extension>,
 ) -> Result<Vec<u8>, IssueError> {
     let serial = random_serial()?;
-    let content = ToBeSigned {
-        version: 2,
+    let content = TbsCertificate {
+        version: 2, // X.509 v3
         serial: UintRef::new(&serial)?,
         signature: signer.algorithm_identifier(),
         issuer: AnyRef::from_der(issuer)?,
@@ -317,11 +317,11 @@ fn encode_name(attributes: &[(ObjectIdentifier, &str)]) -> Result<Vec<u8>, Issue
 }
 
 fn encode_time(secs: i64) -> Result<Time, IssueError> {
-    let since = Duration::from_secs(u64::try_from(secs).unwrap_or(0));
-    match UtcTime::from_unix_duration(since) {
+    let since_epoch = Duration::from_secs(u64::try_from(secs).unwrap_or(0));
+    match UtcTime::from_unix_duration(since_epoch) {
         Ok(time) => Ok(Time::UtcTime(time)),
         Err(_) => Ok(Time::GeneralTime(GeneralizedTime::from_unix_duration(
-            since,
+            since_epoch,
         )?)),
     }
 }

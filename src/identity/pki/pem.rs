@@ -225,11 +225,11 @@ mod tests {
         assert_eq!(lines[8], "-----END PRIVATE KEY-----");
         assert_eq!(lines[9..], [""]);
 
-        let read = first(text.as_bytes()).unwrap();
-        assert_eq!(read.der, block.der);
-        assert_eq!(read.header("kek-version"), Some("0"));
-        assert_eq!(read.header("KEK-version"), None);
-        assert_eq!(read.headers.len(), 4);
+        let parsed = first(text.as_bytes()).unwrap();
+        assert_eq!(parsed.der, block.der);
+        assert_eq!(parsed.header("kek-version"), Some("0"));
+        assert_eq!(parsed.header("KEK-version"), None);
+        assert_eq!(parsed.headers.len(), 4);
     }
 
     #[test]
@@ -246,13 +246,16 @@ mod tests {
         assert!(found.iter().all(|block| block.der.as_slice() == [1, 2, 3]));
         let twice = format!("{}{}", good.as_str(), good.as_str());
         assert_eq!(normalize_bundle(text.as_bytes()), twice.as_bytes());
-        for nothing in [
+        for input_without_blocks in [
             "",
             "garbage",
             "-----BEGIN X-----",
             "-----BEGIN X\n-----END X-----\n",
         ] {
-            assert!(normalize_bundle(nothing.as_bytes()).is_empty(), "{nothing}");
+            assert!(
+                normalize_bundle(input_without_blocks.as_bytes()).is_empty(),
+                "{input_without_blocks}"
+            );
         }
     }
 

@@ -290,7 +290,10 @@ struct Algorithm {
 }
 
 fn curve_algorithm(curve: ObjectIdentifier) -> Algorithm {
-    let mut parameters = vec![0x06, curve.as_bytes().len() as u8];
+    let mut parameters = vec![
+        der::Tag::ObjectIdentifier.octet(),
+        curve.as_bytes().len() as u8,
+    ];
     parameters.extend_from_slice(curve.as_bytes());
     Algorithm {
         oid: EC_PUBLIC_KEY,
@@ -301,7 +304,7 @@ fn curve_algorithm(curve: ObjectIdentifier) -> Algorithm {
 fn rsa_algorithm() -> Algorithm {
     Algorithm {
         oid: RSA_ENCRYPTION,
-        parameters: vec![0x05, 0x00],
+        parameters: vec![der::Tag::Null.octet(), 0],
     }
 }
 
@@ -321,11 +324,11 @@ fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {
 
 /// A key that signs certificates and CSRs, with a digest that matches its strength.
 pub struct SigningKey {
-    pair: Pair,
+    pair: SigningPair,
     algorithm: ObjectIdentifier,
 }
 
-enum Pair {
+enum SigningPair {
     Ec(EcdsaKeyPair),
     Rsa(RsaKeyPair, &'static dyn signature::RsaEncoding),
 }
@@ -347,7 +350,7 @@ impl SigningKey {
             EcdsaKeyPair::from_private_key_and_public_key(ring_algorithm, private, public, &random)
                 .map_err(|_| KeyError::Malformed)?;
         Ok(SigningKey {
-            pair: Pair::Ec(pair),
+            pair: SigningPair::Ec(pair),
             algorithm,
         })
     }
@@ -364,7 +367,7 @@ impl SigningKey {
             (&signature::RSA_PKCS1_SHA256, RSA_SHA256)
         };
         Ok(SigningKey {
-            pair: Pair::Rsa(pair, padding),
+            pair: SigningPair::Rsa(pair, padding),
             algorithm,
         })
     }
@@ -379,8 +382,8 @@ impl SigningKey {
         AlgorithmIdentifierRef {
             oid: self.algorithm,
             parameters: match self.pair {
-                Pair::Ec(_) => None,
-                Pair::Rsa(..) => Some(der::AnyRef::NULL),
+                SigningPair::Ec(_) => None,
+                SigningPair::Rsa(..) => Some(der::AnyRef::NULL),
             },
         }
     }
@@ -389,11 +392,11 @@ impl SigningKey {
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         let random = SystemRandom::new();
         match &self.pair {
-            Pair::Ec(pair) => {
+            SigningPair::Ec(pair) => {
                 let signature = pair.sign(&random, message).map_err(|_| KeyError::Crypto)?;
                 Ok(signature.as_ref().to_vec())
             }
-            Pair::Rsa(pair, padding) => {
+            SigningPair::Rsa(pair, padding) => {
                 let mut signature = vec![0; pair.public().modulus_len()];
                 pair.sign(*padding, &random, message, &mut signature)
                     .map_err(|_| KeyError::Crypto)?;
@@ -481,8 +484,8 @@ mod tests {
             let key = PrivateKey::from_pem(&read(path, name)).unwrap();
             assert_eq!(key.form(), form, "{name}");
             assert_eq!(key.signer().unwrap().algorithm(), algorithm, "{name}");
-            let back = key.to_pkcs8().unwrap().to_traditional().unwrap();
-            assert_eq!(back, key.to_traditional().unwrap(), "{name}");
+            let round_tripped = key.to_pkcs8().unwrap().to_traditional().unwrap();
+            assert_eq!(round_tripped, key.to_traditional().unwrap(), "{name}");
             openssl_ok(
                 path,
                 &[
@@ -497,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_keys() {
+    fn malformed_keys_are_rejected() {
         assert_eq!(PrivateKey::from_pem(b"nothing"), Err(KeyError::NotPem));
         for der in [&b""[..], b"\x30\x03\x02\x01\x01", &[0xff; 64]] {
             assert_eq!(PrivateKey::from_der(der), Err(KeyError::Malformed));
@@ -608,7 +611,7 @@ mod tests {
     #[test]
     fn key_derivation_test_vectors() {
         let iv: [u8; 16] = std::array::from_fn(|at| at as u8);
-        let legacy = key_cipher::known::legacy(b"swarm", KEK.as_bytes(), &iv);
+        let legacy = key_cipher::testutil::legacy(b"swarm", KEK.as_bytes(), &iv);
         assert_eq!(
             (HEXLOWER.encode(&legacy.0), HEXLOWER.encode(&legacy.1)),
             (
@@ -617,7 +620,7 @@ mod tests {
             )
         );
         let salt = std::array::from_fn(|at| at as u8);
-        let pbes2 = key_cipher::known::pbes2(b"swarm", KEK.as_bytes(), &salt, &iv);
+        let pbes2 = key_cipher::testutil::pbes2(b"swarm", KEK.as_bytes(), &salt, &iv);
         assert_eq!(HEXLOWER.encode(&pbes2), "a2621fd21aa78f02d54d374000c8aec0");
     }
 }

@@ -130,12 +130,9 @@ impl RootCa {
     pub fn new(parts: RootCaParts<'_>, now: SystemTime) -> Result<RootCa, RootCaError> {
         let roots = check_roots(parts.roots, now)?;
         let intermediates = check_intermediates(&roots, parts.intermediates, now)?;
-        let signer = match parts.signing {
-            None => None,
-            Some((certificate, key)) => {
-                Some(check_signer(&roots, &intermediates, certificate, key, now)?)
-            }
-        };
+        let check =
+            |(certificate, key)| check_signer(&roots, &intermediates, certificate, key, now);
+        let signer = parts.signing.map(check).transpose()?;
         Ok(RootCa {
             roots_pem: parts.roots.to_vec(),
             roots,
@@ -290,7 +287,7 @@ fn check_intermediates(
         }
     }
     if let Some((first, rest)) = intermediates.split_first()
-        && !roots.reaches(first, rest)
+        && !roots.trusts_ca(first, rest)
     {
         return Err(RootCaError::Intermediates(CertError::UnknownAuthority));
     }
@@ -307,17 +304,15 @@ fn check_signer(
     if certificate_pem.is_empty() || key_pem.is_empty() {
         return Err(RootCaError::IncompleteSigner);
     }
-    let mut certificates = Certificate::parse_bundle(certificate_pem)
-        .map_err(|_| RootCaError::NoSigningCertificate)?;
-    if certificates.is_empty() {
+    let bundle = Certificate::parse_bundle(certificate_pem).unwrap_or_default();
+    let Some(certificate) = bundle.into_iter().next() else {
         return Err(RootCaError::NoSigningCertificate);
-    }
-    let certificate = certificates.swap_remove(0);
+    };
     certificate
         .check_ca_algorithms()
         .and_then(|()| certificate.check_validity(0, now))
         .map_err(RootCaError::SigningCertificate)?;
-    if !roots.reaches(&certificate, intermediates) {
+    if !roots.trusts_ca(&certificate, intermediates) {
         let error = CertError::UnknownAuthority;
         return Err(RootCaError::SigningCertificate(error));
     }
@@ -499,9 +494,9 @@ mod tests {
             ),
         ] {
             let issued = root.issue(&csr, names(role), now()).unwrap();
-            let found = leaf(&issued);
-            assert_eq!(found.dns_names, dns);
-            assert!(!found.is_ca);
+            let issued_leaf = leaf(&issued);
+            assert_eq!(issued_leaf.dns_names, dns);
+            assert!(!issued_leaf.is_ca);
             let text = openssl_text(&issued);
             let subject = format!(
                 "Subject: CN={},OU={},O={}\n",
@@ -546,14 +541,14 @@ mod tests {
         ] {
             let issued =
                 with_lifetime(&root, requested).issue_for_key(&key, names(Role::Worker), now());
-            let found = leaf(&issued.unwrap());
+            let issued_leaf = leaf(&issued.unwrap());
             let now_secs = unix_secs(now());
             assert!(
-                (found.not_after - now_secs - expected).abs() <= 60,
+                (issued_leaf.not_after - now_secs - expected).abs() <= 60,
                 "{requested:?}"
             );
             assert!(
-                (now_secs - HOUR - found.not_before).abs() <= 60,
+                (now_secs - HOUR - issued_leaf.not_before).abs() <= 60,
                 "{requested:?}"
             );
         }
@@ -564,11 +559,11 @@ mod tests {
         let one = RootCa::generate(now()).unwrap();
         let two = RootCa::generate(now()).unwrap();
         let both = [one.roots_pem(), two.roots_pem()].concat();
-        let together = RootCa::from_roots(&both, now()).unwrap();
-        assert_ne!(together.digest(), one.digest());
-        assert_eq!(*together.digest(), sha256(&both));
-        assert_eq!(together.roots().certificates().len(), 2);
-        assert!(together.digest_text().starts_with("sha256:"));
+        let combined = RootCa::from_roots(&both, now()).unwrap();
+        assert_ne!(combined.digest(), one.digest());
+        assert_eq!(*combined.digest(), sha256(&both));
+        assert_eq!(combined.roots().certificates().len(), 2);
+        assert!(combined.digest_text().starts_with("sha256:"));
     }
 
     #[test]
@@ -635,8 +630,8 @@ mod tests {
             };
             let root = RootCa::new(parts, now()).unwrap();
             let issued = root.issue(&csr, names(Role::Manager), now()).unwrap();
-            let found = leaf(&issued);
-            assert_eq!(found.issuer, root.roots().certificates()[0].subject);
+            let issued_leaf = leaf(&issued);
+            assert_eq!(issued_leaf.issuer, root.roots().certificates()[0].subject);
             root.verify(&issued, now(), false).unwrap();
             fs::write(dir.path().join("leaf"), &issued).unwrap();
             openssl_ok(dir.path(), &["verify", "-CAfile", "ca.crt", "leaf"]);
@@ -680,46 +675,46 @@ mod tests {
         let two = RootCa::generate(now()).unwrap();
         let (one_certificate, one_key) = one.signing_pem().unwrap();
         let (two_certificate, two_key) = two.signing_pem().unwrap();
-        let make = |roots, signing, at| {
+        let construction_error = |roots, signing, time| {
             let parts = RootCaParts {
                 roots,
                 signing: Some(signing),
                 ..RootCaParts::default()
             };
-            RootCa::new(parts, at).unwrap_err()
+            RootCa::new(parts, time).unwrap_err()
         };
         let roots = one.roots_pem();
         assert_eq!(
-            make(roots, (one_certificate, two_key), now()),
+            construction_error(roots, (one_certificate, two_key), now()),
             RootCaError::KeyMismatch
         );
         assert_eq!(
-            make(roots, (one_certificate, b"garbage"), now()),
+            construction_error(roots, (one_certificate, b"garbage"), now()),
             RootCaError::MalformedKey
         );
         assert_eq!(
-            make(roots, (b"", one_key), now()),
+            construction_error(roots, (b"", one_key), now()),
             RootCaError::IncompleteSigner
         );
         assert_eq!(
-            make(roots, (b"garbage", one_key), now()),
+            construction_error(roots, (b"garbage", one_key), now()),
             RootCaError::NoSigningCertificate
         );
         assert_eq!(
-            make(roots, (two_certificate, two_key), now()),
+            construction_error(roots, (two_certificate, two_key), now()),
             RootCaError::SigningCertificate(CertError::UnknownAuthority)
         );
         assert_eq!(
-            make(b"", (one_certificate, one_key), now()),
+            construction_error(b"", (one_certificate, one_key), now()),
             RootCaError::NoRoots
         );
-        let garbage = make(b"garbage", (one_certificate, one_key), now());
+        let garbage = construction_error(b"garbage", (one_certificate, one_key), now());
         assert!(garbage.to_string().contains("invalid root certificates"));
-        for (at, text) in [
+        for (time, text) in [
             (now() - Duration::from_secs(3600), "not valid before"),
             (now() + Duration::from_secs(8000 * 24 * 3600), "expired"),
         ] {
-            let error = make(roots, (one_certificate, one_key), at).to_string();
+            let error = construction_error(roots, (one_certificate, one_key), time).to_string();
             assert!(
                 error.starts_with("error while validating Root CA Certificate"),
                 "{error}"
@@ -733,7 +728,7 @@ mod tests {
         let root = RootCa::generate(now() - Duration::from_secs(24 * 3600)).unwrap();
         let root = with_lifetime(&root, Duration::from_secs(3600));
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
-        let issue_at = |at| root.issue_for_key(&key, names(Role::Worker), at).unwrap();
+        let issue_at = |time| root.issue_for_key(&key, names(Role::Worker), time).unwrap();
         let expired = issue_at(now() - Duration::from_secs(5 * 3600));
         let future = issue_at(now() + Duration::from_secs(5 * 3600));
         let error = root.verify(&expired, now(), false).unwrap_err();

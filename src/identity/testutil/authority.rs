@@ -154,7 +154,7 @@ async fn handle(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
     shared.requests.lock().push(request.clone());
     let behavior = shared.behavior.lock().clone();
     match behavior {
-        Behavior::Signs => signed(&shared.root, &request).into_response(),
+        Behavior::Signs => sign_response(&shared.root, &request).into_response(),
         Behavior::Fails(code) => {
             let code = StatusCode::from_u16(code).unwrap();
             (code, "out of order").into_response()
@@ -171,18 +171,18 @@ async fn handle(State(shared): State<Arc<Shared>>, body: Bytes) -> Response {
     }
 }
 
-fn signed(root: &RootCa, request: &Value) -> String {
+fn sign_response(root: &RootCa, request: &Value) -> String {
     let csr = request["certificate_request"].as_str().unwrap();
     let certificate = match request["profile"].as_str().unwrap() {
-        "CA" => signed_ca(root, csr, &request["extensions"][0]),
-        _ => signed_node(root, csr, &request["subject"]),
+        "CA" => sign_ca(root, csr, &request["extensions"][0]),
+        _ => sign_node(root, csr, &request["subject"]),
     };
     let certificate = String::from_utf8(certificate).unwrap();
     json!({"success": true, "result": {"certificate": certificate}, "errors": [], "messages": []})
         .to_string()
 }
 
-fn signed_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
+fn sign_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
     let name = &subject["names"][0];
     let names = NodeNames {
         node_id: subject["CN"].as_str().unwrap(),
@@ -194,7 +194,7 @@ fn signed_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
 }
 
 /// Signs with OpenSSL, which takes everything but the basic constraints from the request.
-fn signed_ca(root: &RootCa, csr: &str, constraints: &Value) -> Vec<u8> {
+fn sign_ca(root: &RootCa, csr: &str, constraints: &Value) -> Vec<u8> {
     assert_eq!(constraints["id"], "2.5.29.19");
     assert_eq!(constraints["critical"], true);
     let dir = tempfile::tempdir().unwrap();

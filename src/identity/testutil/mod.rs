@@ -46,11 +46,11 @@ impl TestCluster {
 
     /// Issues a certificate and key.
     pub fn pair(&self, node_id: &str, role: Role) -> NodePair {
-        self.pair_of(node_id, role, &self.id)
+        self.pair_in_organization(node_id, role, &self.id)
     }
 
     /// Issues a certificate and key for another organization.
-    pub fn pair_of(&self, node_id: &str, role: Role, organization: &str) -> NodePair {
+    pub fn pair_in_organization(&self, node_id: &str, role: Role, organization: &str) -> NodePair {
         let key = PrivateKey::generate().unwrap();
         let names = NodeNames {
             node_id,

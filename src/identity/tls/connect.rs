@@ -145,10 +145,10 @@ impl ConnectError {
 /// Connects to `address`.
 pub async fn connect(
     address: &Address,
-    protection: TransportSecurity,
+    transport: TransportSecurity,
 ) -> Result<Channel, ConnectError> {
-    let dialer = dialer(address.clone(), protection.clone());
-    endpoint(&protection)
+    let dialer = dialer(address.clone(), transport.clone());
+    endpoint(&transport)
         .connect_with_connector(dialer)
         .await
         .map_err(|error| ConnectError::new(address, &error))
@@ -162,22 +162,22 @@ pub(crate) async fn connect_manager(
     connect(&Address::tcp(address), TransportSecurity::node(security)).await
 }
 
-/// Connects like [`connect_manager`] and calls `closed` whenever a connection ends. That is the
+/// Connects like [`connect_manager`] and calls `on_close` whenever a connection ends. That is the
 /// earliest sign that the remote process has died.
 pub(crate) async fn connect_watched(
     security: &SecurityConfig,
     address: &str,
-    closed: OnClose,
+    on_close: OnClose,
 ) -> Result<Channel, ConnectError> {
-    let (address, protection) = (Address::tcp(address), TransportSecurity::node(security));
-    let dialer = dialer(address.clone(), protection.clone());
+    let (address, transport) = (Address::tcp(address), TransportSecurity::node(security));
+    let dialer = dialer(address.clone(), transport.clone());
     let watched = dialer.map_response(move |io: DialedIo| {
         let inner = io.into_inner();
-        let closed = closed.clone();
-        let watched: Box<dyn Io> = Box::new(Watched { inner, closed });
+        let on_close = on_close.clone();
+        let watched: Box<dyn Io> = Box::new(NotifyOnClose { inner, on_close });
         TokioIo::new(watched)
     });
-    endpoint(&protection)
+    endpoint(&transport)
         .connect_with_connector(watched)
         .await
         .map_err(|error| ConnectError::new(&address, &error))
@@ -194,8 +194,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
 /// Builds the endpoint. Servers ignore the authority, and the scheme is `http` because the dialer
 /// adds TLS.
-fn endpoint(protection: &TransportSecurity) -> Endpoint {
-    let origin = match protection {
+fn endpoint(transport: &TransportSecurity) -> Endpoint {
+    let origin = match transport {
         TransportSecurity::Tls(_, PeerName::Ca) => "http://swarm-ca",
         _ => "http://swarm-manager",
     };
@@ -211,18 +211,18 @@ type DialedIo = TokioIo<Box<dyn Io>>;
 pub type OnClose = Arc<dyn Fn() + Send + Sync>;
 
 /// A stream that invokes a callback on drop. hyper drops it as soon as the connection closes.
-struct Watched {
+struct NotifyOnClose {
     inner: Box<dyn Io>,
-    closed: OnClose,
+    on_close: OnClose,
 }
 
-impl Drop for Watched {
+impl Drop for NotifyOnClose {
     fn drop(&mut self) {
-        (self.closed)();
+        (self.on_close)();
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for NotifyOnClose {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -232,7 +232,7 @@ impl AsyncRead for Watched {
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for NotifyOnClose {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -252,7 +252,7 @@ impl AsyncWrite for Watched {
 
 fn dialer(
     address: Address,
-    protection: TransportSecurity,
+    transport: TransportSecurity,
 ) -> impl tower::Service<
     http::Uri,
     Response = DialedIo,
@@ -261,24 +261,24 @@ fn dialer(
 > + Send
 + Clone {
     tower::service_fn(move |_uri| {
-        let dialing = dial(address.clone(), protection.clone());
-        let bounded: futures::future::BoxFuture<'static, _> = Box::pin(async move {
+        let dialing = dial(address.clone(), transport.clone());
+        let with_timeout: futures::future::BoxFuture<'static, _> = Box::pin(async move {
             tokio::time::timeout(DIAL_TIMEOUT, dialing)
                 .await
                 .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s"))?
         });
-        bounded
+        with_timeout
     })
 }
 
-async fn dial(address: Address, protection: TransportSecurity) -> io::Result<DialedIo> {
+async fn dial(address: Address, transport: TransportSecurity) -> io::Result<DialedIo> {
     let stream: Box<dyn Io> = match address {
-        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, protection).await?,
+        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, transport).await?,
         Address::Tcp(address) => {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             keep_alive(&stream)?;
-            wrap_tls(stream, protection).await?
+            wrap_tls(stream, transport).await?
         }
     };
     Ok(TokioIo::new(stream))
@@ -286,9 +286,9 @@ async fn dial(address: Address, protection: TransportSecurity) -> io::Result<Dia
 
 async fn wrap_tls(
     stream: impl Io + 'static,
-    protection: TransportSecurity,
+    transport: TransportSecurity,
 ) -> io::Result<Box<dyn Io>> {
-    match protection {
+    match transport {
         TransportSecurity::Plain => Ok(Box::new(stream)),
         TransportSecurity::Tls(config, name) => {
             let name = ServerName::try_from(name.as_str()).map_err(io::Error::other)?;
@@ -325,7 +325,7 @@ fn is_refused(error: &(dyn Error + 'static)) -> bool {
 /// Describes a TLS error, with readable timestamps for validity errors.
 fn describe_tls_error(tls_failure: &rustls::Error) -> String {
     use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
-    let (time, end, limit) = match tls_failure {
+    let (time, relation, limit) = match tls_failure {
         rustls::Error::InvalidCertificate(ExpiredContext { time, not_after }) => {
             (time, "after", not_after)
         }
@@ -339,7 +339,7 @@ fn describe_tls_error(tls_failure: &rustls::Error) -> String {
         time::rfc3339_secs(seconds)
     };
     format!(
-        "server certificate is not valid {end} {} (local time is {}); check the clocks of \
+        "server certificate is not valid {relation} {} (local time is {}); check the clocks of \
          both machines",
         text(limit),
         text(time)
@@ -431,8 +431,8 @@ mod tests {
         let clock = Clock::system();
         let address = Address::tcp(&address);
         for refused in [false, true] {
-            let protection = TransportSecurity::unverified(&clock).unwrap();
-            let error = connect(&address, protection).await.unwrap_err();
+            let transport = TransportSecurity::unverified(&clock).unwrap();
+            let error = connect(&address, transport).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
             // The first connection was closed during the handshake.
             accepting.abort();

@@ -93,39 +93,43 @@ macro_rules! signature_verification {
 
 /// The certified key and verifiers for one set of credentials.
 #[derive(Clone, Debug)]
-pub struct Handshake {
+pub struct HandshakeConfig {
     key: Arc<CertifiedKey>,
-    clients: Arc<dyn ClientCertVerifier>,
-    servers: Arc<WebPkiServerVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
 }
 
-impl Handshake {
+impl HandshakeConfig {
     pub fn new(
         root: &RootCa,
         verified: &Verified,
         key: PrivateKeyDer<'static>,
-    ) -> Result<Handshake, TlsError> {
+    ) -> Result<HandshakeConfig, TlsError> {
         let chain = verified
             .bundle
             .iter()
             .map(|certificate| CertificateDer::from(certificate.der.clone()))
             .collect();
         let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(config_error)?;
-        let (clients, servers) = verifiers(root, verified)?;
-        Ok(Handshake {
+        let (client_verifier, server_verifier) = verifiers(root, verified)?;
+        Ok(HandshakeConfig {
             key: Arc::new(key),
-            clients,
-            servers,
+            client_verifier,
+            server_verifier,
         })
     }
 
     /// Returns a copy that trusts `root` instead.
-    pub(crate) fn with_root(&self, root: &RootCa, own: &Verified) -> Result<Handshake, TlsError> {
-        let (clients, servers) = verifiers(root, own)?;
-        Ok(Handshake {
+    pub(crate) fn with_root(
+        &self,
+        root: &RootCa,
+        node_chain: &Verified,
+    ) -> Result<HandshakeConfig, TlsError> {
+        let (client_verifier, server_verifier) = verifiers(root, node_chain)?;
+        Ok(HandshakeConfig {
             key: self.key.clone(),
-            clients,
-            servers,
+            client_verifier,
+            server_verifier,
         })
     }
 }
@@ -136,42 +140,43 @@ type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
 ///
 /// The latter is the cross-signed new root during a rotation. A node that missed the end of the
 /// rotation still has only the old root, while its peers no longer send the intermediate.
-fn verifiers(root: &RootCa, own: &Verified) -> Result<Verifiers, TlsError> {
-    let authorities = own.bundle.get(1..).unwrap_or_default();
+fn verifiers(root: &RootCa, node_chain: &Verified) -> Result<Verifiers, TlsError> {
+    let authorities = node_chain.bundle.get(1..).unwrap_or_default();
     let cross_signed = authorities
         .iter()
-        .filter(|authority| authority.is_ca && root.roots().reaches(authority, authorities));
+        .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
     let trusted = root.roots().certificates().iter().chain(cross_signed);
     let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
     let store = Arc::new(trusted.to_store());
-    let clients = WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
-        .allow_unauthenticated()
-        .clear_root_hint_subjects()
+    let client_verifier =
+        WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
+            .allow_unauthenticated()
+            .clear_root_hint_subjects()
+            .build()
+            .map_err(config_error)?;
+    let server_verifier = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
         .build()
         .map_err(config_error)?;
-    let servers = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
-        .build()
-        .map_err(config_error)?;
-    Ok((clients, servers))
+    Ok((client_verifier, server_verifier))
 }
 
 /// A rustls resolver and verifier that delegates to the current credentials.
 #[derive(Clone, Debug)]
-struct Current(Arc<ArcSwap<Credentials>>);
+struct CurrentCredentials(Arc<ArcSwap<Credentials>>);
 
-impl Current {
+impl CurrentCredentials {
     fn key(&self) -> Arc<CertifiedKey> {
         self.0.load().handshake.key.clone()
     }
 }
 
-impl ResolvesServerCert for Current {
+impl ResolvesServerCert for CurrentCredentials {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.key())
     }
 }
 
-impl ResolvesClientCert for Current {
+impl ResolvesClientCert for CurrentCredentials {
     fn resolve(
         &self,
         _root_hint_subjects: &[&[u8]],
@@ -185,7 +190,7 @@ impl ResolvesClientCert for Current {
     }
 }
 
-impl ClientCertVerifier for Current {
+impl ClientCertVerifier for CurrentCredentials {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -200,14 +205,14 @@ impl ClientCertVerifier for Current {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let clients = self.0.load().handshake.clients.clone();
-        clients.verify_client_cert(end_entity, intermediates, now)
+        let client_verifier = self.0.load().handshake.client_verifier.clone();
+        client_verifier.verify_client_cert(end_entity, intermediates, now)
     }
 
     signature_verification!();
 }
 
-impl ServerCertVerifier for Current {
+impl ServerCertVerifier for CurrentCredentials {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -216,8 +221,8 @@ impl ServerCertVerifier for Current {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let servers = self.0.load().handshake.servers.clone();
-        servers.verify_server_cert(end_entity, intermediates, server_name, ocsp, now)
+        let server_verifier = self.0.load().handshake.server_verifier.clone();
+        server_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp, now)
     }
 
     signature_verification!();
@@ -226,9 +231,9 @@ impl ServerCertVerifier for Current {
 /// A verifier that accepts any certificate but checks possession of its key. Used for local sockets
 /// and for the root download, which is verified by digest instead.
 #[derive(Debug)]
-struct AnyServer;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -248,7 +253,7 @@ pub(super) fn server_config(
     credentials: Arc<ArcSwap<Credentials>>,
     clock: &Clock,
 ) -> Result<ServerConfig, TlsError> {
-    let current = Arc::new(Current(credentials));
+    let current = Arc::new(CurrentCredentials(credentials));
     let mut config = ServerConfig::builder_with_details(PROVIDER.clone(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()
         .map_err(config_error)?
@@ -265,12 +270,12 @@ pub(super) fn node_client_config(
     credentials: Arc<ArcSwap<Credentials>>,
     clock: &Clock,
 ) -> Result<ClientConfig, TlsError> {
-    let current = Arc::new(Current(credentials));
+    let current = Arc::new(CurrentCredentials(credentials));
     let config = client_builder(clock)?
         .dangerous()
         .with_custom_certificate_verifier(current.clone())
         .with_client_cert_resolver(current);
-    Ok(finish(config))
+    Ok(with_client_defaults(config))
 }
 
 /// Builds a client configuration that verifies an external CA's host name against `roots`.
@@ -281,8 +286,8 @@ pub(super) fn external_ca_client_config(
 ) -> Result<ClientConfig, TlsError> {
     let config = client_builder(clock)?
         .with_root_certificates(roots.to_store())
-        .with_client_cert_resolver(Arc::new(Current(credentials)));
-    let mut config = finish(config);
+        .with_client_cert_resolver(Arc::new(CurrentCredentials(credentials)));
+    let mut config = with_client_defaults(config);
     config.alpn_protocols = vec![HTTP1.to_vec()];
     Ok(config)
 }
@@ -295,11 +300,11 @@ pub(crate) fn anonymous_client_config(
     let config = client_builder(clock)?
         .with_root_certificates(root.roots().to_store())
         .with_no_client_auth();
-    Ok(finish(config))
+    Ok(with_client_defaults(config))
 }
 
 /// Builds a client configuration with a fixed certificate.
-pub(crate) fn client_config_with(
+pub(crate) fn fixed_client_config(
     root: &RootCa,
     certificates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -309,16 +314,16 @@ pub(crate) fn client_config_with(
         .with_root_certificates(root.roots().to_store())
         .with_client_auth_cert(certificates, key)
         .map_err(config_error)?;
-    Ok(finish(config))
+    Ok(with_client_defaults(config))
 }
 
 /// Builds a client configuration without server verification or a certificate.
 pub(crate) fn unverified_client_config(clock: &Clock) -> Result<ClientConfig, TlsError> {
     let config = client_builder(clock)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
         .with_no_client_auth();
-    Ok(finish(config))
+    Ok(with_client_defaults(config))
 }
 
 fn client_builder(clock: &Clock) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, TlsError> {
@@ -327,7 +332,7 @@ fn client_builder(clock: &Clock) -> Result<ConfigBuilder<ClientConfig, WantsVeri
         .map_err(config_error)
 }
 
-fn finish(mut config: ClientConfig) -> ClientConfig {
+fn with_client_defaults(mut config: ClientConfig) -> ClientConfig {
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config
@@ -359,7 +364,7 @@ pub struct Credentials {
     root: Arc<RootCa>,
     verified: Verified,
     subject: Subject,
-    pub(super) handshake: Handshake,
+    pub(super) handshake: HandshakeConfig,
 }
 
 impl Credentials {
@@ -373,14 +378,14 @@ impl Credentials {
         let verified = root
             .verify(&pair.certificate_pem, clock.now(), allow_expired)
             .map_err(SecurityError::Certificate)?;
-        let handshake = Handshake::new(&root, &verified, private_key(&pair.key)?)?;
+        let handshake = HandshakeConfig::new(&root, &verified, to_rustls_key(&pair.key))?;
         Credentials::assemble(root, verified, handshake)
     }
 
     fn assemble(
         root: Arc<RootCa>,
         verified: Verified,
-        handshake: Handshake,
+        handshake: HandshakeConfig,
     ) -> Result<Credentials, SecurityError> {
         let leaf = verified.leaf().ok_or(CertError::NoCertificates);
         let subject = leaf
@@ -454,13 +459,13 @@ impl Credentials {
     }
 }
 
-fn private_key(key: &PrivateKey) -> Result<PrivateKeyDer<'static>, SecurityError> {
+fn to_rustls_key(key: &PrivateKey) -> PrivateKeyDer<'static> {
     let der = key.der().to_vec();
-    Ok(match key.form() {
+    match key.form() {
         KeyForm::Pkcs8 => PrivateKeyDer::Pkcs8(der.into()),
         KeyForm::Sec1 => PrivateKeyDer::Sec1(der.into()),
         KeyForm::Pkcs1 => PrivateKeyDer::Pkcs1(der.into()),
-    })
+    }
 }
 
 /// The credentials of a running node, and the files they come from.
@@ -496,15 +501,15 @@ impl SecurityConfig {
         clock: Clock,
         allow_expired: bool,
     ) -> Result<SecurityConfig, SecurityError> {
-        let first = Credentials::new(Arc::new(root), pair, &clock, allow_expired)?;
-        let first = Arc::new(first);
-        let current = Arc::new(ArcSwap::new(first.clone()));
+        let initial = Credentials::new(Arc::new(root), pair, &clock, allow_expired)?;
+        let initial = Arc::new(initial);
+        let current = Arc::new(ArcSwap::new(initial.clone()));
         Ok(SecurityConfig {
             server: Arc::new(server_config(current.clone(), &clock)?),
             client: Arc::new(node_client_config(current.clone(), &clock)?),
             current,
             replace_lock: Mutex::new(()),
-            changes: watch::Sender::new(first),
+            changes: watch::Sender::new(initial),
             key_file,
             dir: dir.to_owned(),
             clock,

@@ -21,9 +21,13 @@ async fn subscribers_see_replacements() {
     let both = RootCa::from_roots(&both, node.security.clock().now()).unwrap();
     node.security.replace_root(both.clone()).unwrap();
     changes.changed().await.unwrap();
-    let now = changes.borrow_and_update().clone();
-    assert_eq!(now.role(), Role::Manager, "the renewed certificate is kept");
-    assert_eq!(now.tls_info().trust_root, both.roots_pem());
+    let credentials = changes.borrow_and_update().clone();
+    assert_eq!(
+        credentials.role(),
+        Role::Manager,
+        "the renewed certificate is kept"
+    );
+    assert_eq!(credentials.tls_info().trust_root, both.roots_pem());
     let dir = node.dir.path().join("certificates");
     assert_eq!(std::fs::read(root_path(&dir)).unwrap(), both.roots_pem());
 }
@@ -50,7 +54,7 @@ fn mismatched_root_is_rejected() {
 #[test]
 fn certificate_without_common_name_is_rejected() {
     let cluster = TestCluster::new();
-    let pair = cluster.pair_of("", Role::Worker, &cluster.id);
+    let pair = cluster.pair_in_organization("", Role::Worker, &cluster.id);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();

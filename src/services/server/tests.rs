@@ -222,7 +222,7 @@ async fn foreign_certificates_are_rejected() {
     let trusted_root = server.cluster.root.without_signer();
     let chain = chain_and_key(&foreign);
     let config =
-        tls::client_config_with(&trusted_root, chain.0, chain.1, &Clock::system()).unwrap();
+        tls::fixed_client_config(&trusted_root, chain.0, chain.1, &Clock::system()).unwrap();
     let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
     let address = Address::tcp(&server.address);
     // With TLS 1.3, the rejection arrives after the client finishes the handshake.
@@ -231,7 +231,7 @@ async fn foreign_certificates_are_rejected() {
     }
     assert!(server.received.try_recv().is_err(), "no request was served");
 
-    let pair = server.cluster.pair_of("peer", Role::Worker, "another");
+    let pair = server.cluster.pair_in_organization("peer", Role::Worker, "another");
     let node = server.cluster.node_with(&pair, Clock::system());
     let heartbeat = HeartbeatRequest::default();
     let channel = server.dial(&node).await;
