@@ -12,7 +12,7 @@ use swarm_manager::storage::state_dir::StateDir;
 #[derive(clap::Args)]
 pub struct Unlock {
     #[command(flatten)]
-    given: UnlockArgs,
+    args: UnlockArgs,
 }
 
 /// The data keys of a stopped node.
@@ -25,7 +25,7 @@ pub struct NodeKeys {
 impl Unlock {
     /// Reads the unlock keys. Call only once, since they may come from standard input.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
-        self.given.read()
+        self.args.read()
     }
 
     /// Loads the data keys of a stopped node.
@@ -33,9 +33,15 @@ impl Unlock {
         node_keys(dir, &self.read()?)
     }
 
-    /// Extracts the data keys from a node key file's contents. `name` and `valid` appear in errors.
-    pub fn keys_in(&self, content: &[u8], name: &str, valid: &str) -> anyhow::Result<NodeKeys> {
-        keys_in(content, name, valid, &self.read()?)
+    /// Extracts the data keys from a node key file's contents. Errors mention the file's `name`,
+    /// and `valid_when`, a phrase that says when the required unlock key was valid.
+    pub fn parse_node_keys(
+        &self,
+        content: &[u8],
+        name: &str,
+        valid_when: &str,
+    ) -> anyhow::Result<NodeKeys> {
+        parse_node_keys(content, name, valid_when, &self.read()?)
     }
 }
 
@@ -45,7 +51,7 @@ pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys>
     let content = std::fs::read(&path)
         .map(Zeroizing::new)
         .with_context(|| format!("cannot read the node key {}", path.display()))?;
-    keys_in(
+    parse_node_keys(
         &content,
         &path.display().to_string(),
         "when the node stopped",
@@ -53,13 +59,13 @@ pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys>
     )
 }
 
-fn keys_in(
+fn parse_node_keys(
     content: &[u8],
     name: &str,
-    valid: &str,
+    valid_when: &str,
     keys: &[UnlockKey],
 ) -> anyhow::Result<NodeKeys> {
-    let (kek, deks) = find_kek(content, name, valid, keys)?;
+    let (kek, deks) = find_kek(content, name, valid_when, keys)?;
     if deks.current.is_none() {
         bail!("{name} holds no data key: this node is not a manager");
     }
@@ -73,20 +79,22 @@ fn keys_in(
 pub fn find_kek(
     content: &[u8],
     name: &str,
-    valid: &str,
+    valid_when: &str,
     keys: &[UnlockKey],
 ) -> anyhow::Result<(Kek, DekHeaders)> {
-    let Some(text) = ParsedKeyFile::parse(content) else {
+    let Some(key_file) = ParsedKeyFile::parse(content) else {
         bail!("{name} is not a node key; if this is a sealed backup, restore it first");
     };
-    let kek = text.find_kek(keys).with_context(|| {
+    let kek = key_file.find_kek(keys).with_context(|| {
         let hint = match keys {
             [] => "the node is locked; give the unlock key with --unlock-key-file",
             _ => "the unlock key is wrong",
         };
-        format!("cannot open the data keys in {name}; {hint}; use the key that was valid {valid}")
+        format!(
+            "cannot open the data keys in {name}; {hint}; use the key that was valid {valid_when}"
+        )
     })?;
-    let deks = text
+    let deks = key_file
         .deks(&kek)
         .with_context(|| format!("invalid node key {name}"))?;
     Ok((kek, deks))

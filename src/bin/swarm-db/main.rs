@@ -17,8 +17,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use commands::{
-    backup, check, diff, export, import, inspect, log, objects, rearm, recover, renew_certs,
-    restore, stats, verify,
+    Outcome, backup, check, diff, export, import, inspect, log, objects, rearm, recover,
+    renew_certs, restore, stats, verify,
 };
 use swarm_manager::cli::output::{causes, print_completion};
 
@@ -114,35 +114,26 @@ fn main() -> ExitCode {
         Command::Log(arguments) => log::run(&arguments),
         Command::Backup(arguments) => backup::run(&arguments),
         Command::Restore(arguments) => restore::run(&arguments),
-        Command::ImportDocker(arguments) => import::run(&arguments),
+        Command::ImportDocker(arguments) => import::run(&arguments).map(Outcome::from_intact),
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Rearm(arguments) => rearm::run(&arguments),
         Command::RenewCerts(arguments) => renew_certs::run(&arguments),
         Command::Stats(arguments) => stats::run(&arguments),
-        Command::Diff(arguments) => return exit_code(diff::run(&arguments)),
+        Command::Diff(arguments) => diff::run(&arguments),
         Command::Export(arguments) => export::export(&arguments),
         Command::Decrypt(arguments) => export::decrypt(&arguments),
         Command::ManPages { dir } => clap_mangen::generate_to(Cli::command(), dir)
-            .map(|()| true)
+            .map(|()| Outcome::Success)
             .map_err(anyhow::Error::from),
         Command::Completion { shell } => print_completion::<Cli>(shell, "swarm-db")
-            .map(|()| true)
+            .map(|()| Outcome::Success)
             .map_err(anyhow::Error::from),
     };
-    exit_code(outcome.map(|ok| {
-        if ok {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(2)
-        }
-    }))
-}
-
-fn exit_code(outcome: anyhow::Result<ExitCode>) -> ExitCode {
-    outcome.unwrap_or_else(|error| {
+    let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
+    exit_code.unwrap_or_else(|error| {
         eprintln!("Error: {}", causes(&error));
         if error.is::<docker::Corruption>() {
-            ExitCode::from(2)
+            ExitCode::from(Outcome::Corrupt as u8)
         } else {
             ExitCode::FAILURE
         }

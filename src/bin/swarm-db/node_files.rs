@@ -25,17 +25,18 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
         .find_kek(keys)?;
     let key_file = KeyFile::new(&certificates, kek.clone());
 
-    let invalid = |path: &std::path::Path| {
+    let error_context = |path: &std::path::Path| {
         format!(
             "cannot use {} (`swarm-db renew-certs` replaces it)",
             path.display()
         )
     };
     let root_path = tls::root_path(&certificates);
-    let roots = fs::read(&root_path).with_context(|| invalid(&root_path))?;
-    let root = RootCa::from_roots(&roots, time::system()).with_context(|| invalid(&root_path))?;
+    let roots = fs::read(&root_path).with_context(|| error_context(&root_path))?;
+    let root =
+        RootCa::from_roots(&roots, time::system()).with_context(|| error_context(&root_path))?;
     let path = key_file.certificate_path();
-    let pair = key_file.peek().with_context(|| invalid(&path))?;
+    let pair = key_file.peek().with_context(|| error_context(&path))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
     let chain = root
         .verify(
@@ -43,10 +44,10 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
             time::system(),
             inspection.is_backup(),
         )
-        .with_context(|| invalid(&path))?;
+        .with_context(|| error_context(&path))?;
     let subject = chain
         .leaf()
-        .with_context(|| invalid(&path))?
+        .with_context(|| error_context(&path))?
         .node_subject()?;
     if let Part::Read(LogReport {
         member: Some(owner),

@@ -36,8 +36,8 @@ pub type Out = BufWriter<StdoutLock<'static>>;
 /// Runs `print` on buffered standard output, ignoring a broken pipe.
 pub fn to_stdout(print: impl FnOnce(&mut Out) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
-    let printed = print(&mut out).and_then(|()| Ok(out.flush()?));
-    match printed {
+    let result = print(&mut out).and_then(|()| Ok(out.flush()?));
+    match result {
         Err(error) if is_broken_pipe(&error) => {
             // Discard the buffer; dropping the writer would try to flush it again.
             drop(out.into_parts());
@@ -75,7 +75,7 @@ fn yaml<T: Serialize>(value: &T) -> io::Result<String> {
 pub struct Document<W> {
     out: W,
     yaml: bool,
-    open: Vec<Level>,
+    open_levels: Vec<Level>,
 }
 
 /// An open list or map.
@@ -90,7 +90,7 @@ impl<W: Write> Document<W> {
         let mut document = Document {
             out,
             yaml: format == Format::Yaml,
-            open: Vec::new(),
+            open_levels: Vec::new(),
         };
         document.begin(None, is_list)?;
         Ok(document)
@@ -108,7 +108,7 @@ impl<W: Write> Document<W> {
 
     fn begin(&mut self, key: Option<&str>, is_list: bool) -> io::Result<()> {
         if let Some(key) = key {
-            self.separate()?;
+            self.write_separator()?;
             let quoted = serde_json::to_string(key)?;
             if self.yaml {
                 write!(self.out, "{}{key}:", self.indent())?
@@ -119,7 +119,7 @@ impl<W: Write> Document<W> {
         if !self.yaml {
             write!(self.out, "{}", if is_list { '[' } else { '{' })?;
         }
-        self.open.push(Level {
+        self.open_levels.push(Level {
             is_list,
             is_empty: true,
         });
@@ -128,7 +128,7 @@ impl<W: Write> Document<W> {
 
     /// Adds a value to the current map. `key` must not need quoting in YAML.
     pub fn field<T: Serialize>(&mut self, key: &str, value: &T) -> io::Result<()> {
-        self.separate()?;
+        self.write_separator()?;
         if self.yaml {
             let text = yaml(&BTreeMap::from([(key, value)]))?;
             let indent = self.indent();
@@ -141,7 +141,7 @@ impl<W: Write> Document<W> {
 
     /// Adds a value to the current list.
     pub fn item<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
-        self.separate()?;
+        self.write_separator()?;
         if self.yaml {
             let indent = self.indent();
             let (first, rest) = (format!("{indent}- "), format!("{indent}  "));
@@ -152,10 +152,10 @@ impl<W: Write> Document<W> {
 
     /// Closes the current list or map. Closing the root ends the document.
     pub fn end(&mut self) -> io::Result<()> {
-        let Some(level) = self.open.pop() else {
+        let Some(level) = self.open_levels.pop() else {
             return Ok(());
         };
-        let is_root = self.open.is_empty();
+        let is_root = self.open_levels.is_empty();
         let brackets = if level.is_list { "[]" } else { "{}" };
         match (self.yaml, level.is_empty) {
             (true, true) if is_root => writeln!(self.out, "{brackets}"),
@@ -172,9 +172,9 @@ impl<W: Write> Document<W> {
     }
 
     /// Writes the separator before the next element.
-    fn separate(&mut self) -> io::Result<()> {
-        let is_root = self.open.len() == 1;
-        let Some(level) = self.open.last_mut() else {
+    fn write_separator(&mut self) -> io::Result<()> {
+        let is_root = self.open_levels.len() == 1;
+        let Some(level) = self.open_levels.last_mut() else {
             return Ok(());
         };
         let first = std::mem::replace(&mut level.is_empty, false);
@@ -188,7 +188,7 @@ impl<W: Write> Document<W> {
     }
 
     fn indent(&self) -> String {
-        "  ".repeat(self.open.len().saturating_sub(1))
+        "  ".repeat(self.open_levels.len().saturating_sub(1))
     }
 
     fn lines(&mut self, text: &str, first: &str, rest: &str) -> io::Result<()> {
@@ -303,9 +303,9 @@ mod tests {
 
     #[test]
     fn streamed_documents_are_well_formed() {
-        let found: Value = serde_json::from_str(&render(Format::Json)).unwrap();
+        let parsed: Value = serde_json::from_str(&render(Format::Json)).unwrap();
         assert_eq!(
-            found,
+            parsed,
             json!({
                 "summary": {"text": "a\nb", "count": 1},
                 "tables": {"none": [], "some": [{"id": "1", "name": "yes"}, "text"]},

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use super::Outcome;
 use crate::keys::Unlock;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
@@ -29,7 +30,7 @@ pub struct Arguments {
 }
 
 /// Writes the backup and prints its path.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&arguments.dir)?;
     // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -61,5 +62,5 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         );
     }
     let _ = writeln!(io::stdout(), "{}", result.written.path.display());
-    Ok(true)
+    Ok(Outcome::Success)
 }

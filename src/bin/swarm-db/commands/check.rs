@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
+use super::Outcome;
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
@@ -22,15 +23,15 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints the report. Returns true if the indexes are consistent.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Prints the report. Succeeds if the indexes are consistent.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let report = inspection.check()?;
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => Ok(out.write_all(text(&report).as_bytes())?),
         format => Ok(print::value(out, format, &json(&report))?),
     })?;
-    Ok(report.is_clean())
+    Ok(Outcome::from_intact(report.is_clean()))
 }
 
 pub fn json(report: &Report) -> Value {
@@ -54,10 +55,7 @@ pub fn json(report: &Report) -> Value {
 }
 
 pub fn text(report: &Report) -> String {
-    let objects: u64 = Table::ALL
-        .map(|table| report.objects.of(table))
-        .iter()
-        .sum();
+    let objects: u64 = report.objects.0.iter().sum();
     let entries = report.index_entries;
     let mut text = format!("{objects} objects, {entries} index entries\n");
     for fault in &report.faults {

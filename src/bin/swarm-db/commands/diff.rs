@@ -1,13 +1,12 @@
 //! `swarm-db diff`: compares the objects in two state directories.
 
 use std::io::Write;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use serde::Serialize;
 use serde_json::Value;
 
+use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
@@ -16,13 +15,6 @@ use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock;
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
-
-/// Exit status when both directories hold the same objects.
-const SAME: u8 = 0;
-/// Exit status when an object is unreadable.
-const UNREADABLE: u8 = 2;
-/// Exit status when the directories differ.
-const DIFFERENT: u8 = 3;
 
 const COLUMNS: [&str; 5] = ["CHANGE", "TABLE", "ID", "NAME", "FIELDS"];
 /// Maximum number of changed fields listed per table row.
@@ -79,7 +71,7 @@ struct Field {
     new: Value,
 }
 
-pub fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let first = Directory::open(&arguments.first, &keys)?;
     let second = match &arguments.second_unlock_key_file {
@@ -87,21 +79,21 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         None => Directory::open(&arguments.second, &keys)?,
     };
     // If the pipe closes early, assume a difference: identical directories print very little.
-    let mut code = DIFFERENT;
+    let mut outcome = Outcome::Different;
     print::to_stdout(|out| {
         let format = arguments.format.format;
         let summaries = match format {
             Format::Table => print_table(out, &first, &second, arguments)?,
             _ => print_document(out, format, &first, &second, arguments)?,
         };
-        code = match () {
-            () if summaries.iter().any(|summary| summary.unreadable > 0) => UNREADABLE,
-            () if summaries.iter().all(DiffSummary::is_same) => SAME,
-            () => DIFFERENT,
+        outcome = match () {
+            () if summaries.iter().any(|summary| summary.unreadable > 0) => Outcome::Corrupt,
+            () if summaries.iter().all(DiffSummary::is_same) => Outcome::Success,
+            () => Outcome::Different,
         };
         Ok(())
     })?;
-    Ok(ExitCode::from(code))
+    Ok(outcome)
 }
 
 /// Calls `add` with the output row of each difference.
@@ -114,10 +106,7 @@ fn for_each_difference(
     let mut result: anyhow::Result<()> = Ok(());
     let summaries = diff(first, second, |table, difference| {
         result = to_line(table, &difference, show_secrets).and_then(|line| Ok(add(&line)?));
-        match result {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(_) => ControlFlow::Break(()),
-        }
+        continue_if(result.is_ok())
     })?;
     result?;
     Ok(summaries)
@@ -192,12 +181,12 @@ fn cells(line: &Line) -> Vec<String> {
 
 fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow::Result<Line> {
     let make_line = |what, object: &AnyObject| {
-        let found = line(object);
+        let summary = line(object);
         Line {
             what,
             table: table.name(),
-            id: found.id,
-            name: found.name,
+            id: summary.id,
+            name: summary.name,
             fields: Vec::new(),
             reason: None,
         }
@@ -222,18 +211,24 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
 
 /// Returns the differing fields. Compares unredacted values but reports redacted ones.
 fn fields(old: &AnyObject, new: &AnyObject, show_secrets: bool) -> anyhow::Result<Vec<Field>> {
-    let full = (object_json(old, true)?, object_json(new, true)?);
+    let unredacted = (object_json(old, true)?, object_json(new, true)?);
     let shown = (
         object_json(old, show_secrets)?,
         object_json(new, show_secrets)?,
     );
-    let mut found = Vec::new();
-    compare("", [&full.0, &full.1], [&shown.0, &shown.1], &mut found);
-    Ok(found)
+    let mut differences = Vec::new();
+    compare(
+        "",
+        [&unredacted.0, &unredacted.1],
+        [&shown.0, &shown.1],
+        &mut differences,
+    );
+    Ok(differences)
 }
 
-fn compare(path: &str, full: [&Value; 2], shown: [&Value; 2], found: &mut Vec<Field>) {
-    if full[0] == full[1] {
+/// Collects the differences below `path`. Both arrays hold the old value, then the new one.
+fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences: &mut Vec<Field>) {
+    if unredacted[0] == unredacted[1] {
         return;
     }
     let (
@@ -241,9 +236,9 @@ fn compare(path: &str, full: [&Value; 2], shown: [&Value; 2], found: &mut Vec<Fi
         Value::Object(new),
         Value::Object(old_shown),
         Value::Object(new_shown),
-    ) = (full[0], full[1], shown[0], shown[1])
+    ) = (unredacted[0], unredacted[1], shown[0], shown[1])
     else {
-        found.push(Field {
+        differences.push(Field {
             path: path.to_owned(),
             old: shown[0].clone(),
             new: shown[1].clone(),
@@ -254,15 +249,23 @@ fn compare(path: &str, full: [&Value; 2], shown: [&Value; 2], found: &mut Vec<Fi
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let at = |fields: &'_ serde_json::Map<String, Value>| {
+        let field_value = |fields: &'_ serde_json::Map<String, Value>| {
             fields.get(name).cloned().unwrap_or_default()
         };
         let path = match path {
             "" => name.clone(),
             path => format!("{path}.{name}"),
         };
-        let (full, shown) = ([at(old), at(new)], [at(old_shown), at(new_shown)]);
-        compare(&path, [&full[0], &full[1]], [&shown[0], &shown[1]], found);
+        let (unredacted, shown) = (
+            [field_value(old), field_value(new)],
+            [field_value(old_shown), field_value(new_shown)],
+        );
+        compare(
+            &path,
+            [&unredacted[0], &unredacted[1]],
+            [&shown[0], &shown[1]],
+            differences,
+        );
     }
 }
 
@@ -281,13 +284,16 @@ mod tests {
             value["spec"]["data"] = "<hidden>".into();
             value
         };
-        let mut found = Vec::new();
+        let mut differences = Vec::new();
         let shown = (hide(&old), hide(&new));
-        compare("", [&old, &new], [&shown.0, &shown.1], &mut found);
-        let paths: Vec<&str> = found.iter().map(|field| field.path.as_str()).collect();
+        compare("", [&old, &new], [&shown.0, &shown.1], &mut differences);
+        let paths: Vec<&str> = differences
+            .iter()
+            .map(|field| field.path.as_str())
+            .collect();
         assert_eq!(paths, ["spec.data", "spec.labels.b", "spec.labels.c"]);
-        assert_eq!(found[0].old, "<hidden>");
-        assert_eq!(found[2].new, "3");
-        assert_eq!(found[2].old, Value::Null);
+        assert_eq!(differences[0].old, "<hidden>");
+        assert_eq!(differences[2].new, "3");
+        assert_eq!(differences[2].old, Value::Null);
     }
 }

@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
-use std::ops::ControlFlow;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -13,6 +12,7 @@ use anyhow::{Context as _, bail};
 use prost::Message as _;
 use serde::Serialize;
 
+use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
@@ -97,22 +97,22 @@ struct LogSummary {
 }
 
 /// Writes a snapshot to a file.
-pub fn export(arguments: &Export) -> anyhow::Result<bool> {
+pub fn export(arguments: &Export) -> anyhow::Result<Outcome> {
     validate_output_path(&arguments.dir, &arguments.file)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     eprintln!("{WARNING}");
     let path = &arguments.file;
     let context = || format!("cannot write {}", path.display());
     let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(context)?;
-    let written = write_snapshot(&inspection, file.as_file_mut(), path)?;
+    let summary = write_snapshot(&inspection, file.as_file_mut(), path)?;
     file.persist_noclobber(path).with_context(context)?;
     sync_directory(parent_of(path)).with_context(context)?;
-    report(&written, arguments.format.format)?;
-    Ok(true)
+    report(&summary, arguments.format.format)?;
+    Ok(Outcome::Success)
 }
 
-/// Writes a snapshot and the log to a directory. Returns false if entries were omitted.
-pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<bool> {
+/// Writes a snapshot and the log to a directory. Reports corruption if entries were omitted.
+pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<Outcome> {
     validate_output_path(&arguments.dir, &arguments.out)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     eprintln!("{WARNING}");
@@ -126,9 +126,9 @@ pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<bool> {
         .tempdir_in(parent)
         .with_context(context)?;
     let mut file = create(&staged.path().join(SNAPSHOT)).with_context(context)?;
-    let mut written = write_snapshot(&inspection, &mut file, out)?;
+    let mut summary = write_snapshot(&inspection, &mut file, out)?;
     let file = create(&staged.path().join(ENTRIES)).with_context(context)?;
-    let log = write_entries(&inspection, file, written.applied)?;
+    let log = write_entries(&inspection, file, summary.applied)?;
     sync_directory(staged.path()).with_context(context)?;
     // If the target appeared meanwhile, this fails unless it is an empty directory.
     fs::rename(staged.path(), out).with_context(context)?;
@@ -136,23 +136,23 @@ pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<bool> {
     drop(staged.keep());
     sync_directory(parent).with_context(context)?;
     let complete = log.omitted == 0;
-    written.log = Some(log);
-    report(&written, arguments.format.format)?;
-    Ok(complete)
+    summary.log = Some(log);
+    report(&summary, arguments.format.format)?;
+    Ok(Outcome::from_intact(complete))
 }
 
 /// Rejects an output path that exists or is inside the state directory.
-fn validate_output_path(dir: &Path, to: &Path) -> anyhow::Result<()> {
-    if fs::symlink_metadata(to).is_ok() {
-        bail!("{} already exists; choose another name", to.display());
+fn validate_output_path(dir: &Path, output: &Path) -> anyhow::Result<()> {
+    if fs::symlink_metadata(output).is_ok() {
+        bail!("{} already exists; choose another name", output.display());
     }
-    let parent = parent_of(to);
-    let found = fs::canonicalize(parent)
+    let parent = parent_of(output);
+    let canonical_parent = fs::canonicalize(parent)
         .with_context(|| format!("cannot open directory {}", parent.display()))?;
-    if fs::canonicalize(dir).is_ok_and(|dir| found.starts_with(dir)) {
+    if fs::canonicalize(dir).is_ok_and(|dir| canonical_parent.starts_with(dir)) {
         bail!(
             "{} is inside the state directory; choose another location",
-            to.display()
+            output.display()
         );
     }
     Ok(())
@@ -221,10 +221,7 @@ fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::R
                 eprintln!("skipped: {error}");
             }
         }
-        match result {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(_) => ControlFlow::Break(()),
-        }
+        continue_if(result.is_ok())
     })?;
     result
         .and_then(|()| out.flush())
@@ -237,15 +234,15 @@ fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::R
     Ok(log)
 }
 
-fn report(written: &ExportSummary, format: Format) -> anyhow::Result<()> {
+fn report(summary: &ExportSummary, format: Format) -> anyhow::Result<()> {
     print::to_stdout(|out| match format {
         Format::Table => {
             writeln!(
                 out,
                 "{}: snapshot at index {} (term {}), {} bytes",
-                written.path, written.applied, written.applied_term, written.bytes
+                summary.path, summary.applied, summary.applied_term, summary.bytes
             )?;
-            if let Some(log) = &written.log {
+            if let Some(log) = &summary.log {
                 writeln!(
                     out,
                     "{} log entries ({} to {}), committed at least to index {}",
@@ -254,6 +251,6 @@ fn report(written: &ExportSummary, format: Format) -> anyhow::Result<()> {
             }
             Ok(())
         }
-        format => Ok(print::value(out, format, written)?),
+        format => Ok(print::value(out, format, summary)?),
     })
 }

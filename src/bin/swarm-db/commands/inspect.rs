@@ -1,10 +1,10 @@
 //! `swarm-db inspect`: prints a directory's status, raft state and objects.
 
 use std::io::{self, Write};
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::objects::{COLUMNS, cells};
+use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::docker::Summary;
 use crate::keys::Unlock;
@@ -26,8 +26,8 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints the report. Returns true if a manager can start from the directory.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Prints the report. Succeeds if a manager can start from the directory.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let inspection = Directory::open(&arguments.dir, &keys)?;
     let mut report = inspection.report();
@@ -50,7 +50,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Format::Table => print_text(out, &inspection, &report, limit),
         format => print_document(out, format, &inspection, &report, limit),
     })?;
-    Ok(report.startup.usable)
+    Ok(Outcome::from_intact(report.startup.usable))
 }
 
 /// Replaces or clears the fields that describe the temporary conversion of a Docker directory.
@@ -76,25 +76,25 @@ fn print_text(
     report: &Report,
     limit: usize,
 ) -> anyhow::Result<()> {
-    let mut facts = vec![("State directory", report.state_dir.clone())];
-    facts.push(("Status", report.startup.text.clone()));
+    let mut fields = vec![("State directory", report.state_dir.clone())];
+    fields.push(("Status", report.startup.text.clone()));
     match &report.log {
-        Part::Read(log) => facts.extend(log_summary(log)),
-        Part::Unreadable(reason) => facts.push(("Log", format!("unreadable: {reason}"))),
+        Part::Read(log) => fields.extend(log_summary(log)),
+        Part::Unreadable(reason) => fields.push(("Log", format!("unreadable: {reason}"))),
     }
-    facts.extend(
+    fields.extend(
         inspection
             .epoch()
             .map(|epoch| ("Epoch", format!("{epoch:x}"))),
     );
     match &report.database {
-        Part::Read(db) => facts.extend(db_summary(db)),
-        Part::Unreadable(reason) => facts.push(("Database", format!("unreadable: {reason}"))),
+        Part::Read(db) => fields.extend(db_summary(db)),
+        Part::Unreadable(reason) => fields.push(("Database", format!("unreadable: {reason}"))),
     }
     if let Some(docker) = &inspection.docker {
-        facts.retain(|(name, _)| !matches!(*name, "Epoch" | "Database" | "Member since"));
-        facts.insert(1, ("Format", "Docker Engine".into()));
-        facts.extend(
+        fields.retain(|(name, _)| !matches!(*name, "Epoch" | "Database" | "Member since"));
+        fields.insert(1, ("Format", "Docker Engine".into()));
+        fields.extend(
             docker
                 .summary
                 .unknown_fields
@@ -102,7 +102,7 @@ fn print_text(
                 .map(|field| ("Unknown field", field.clone())),
         );
     }
-    for (name, value) in facts {
+    for (name, value) in fields {
         writeln!(out, "{name:<16} {value}")?;
     }
     let Part::Read(db) = &report.database else {
@@ -133,15 +133,8 @@ fn print_text(
         let columns = ["CHECKPOINT", "TERM", "CREATED", "OBJECTS", "PATH"];
         write!(out, "\n{}", table(&columns, rows))?;
     }
-    let counts: Vec<(Table, Result<u64, String>)> = Table::ALL
-        .into_iter()
-        .map(|kind| {
-            (
-                kind,
-                inspection.count(kind).map_err(|error| error.to_string()),
-            )
-        })
-        .collect();
+    let count_rows = |kind| inspection.count(kind).map_err(|error| error.to_string());
+    let counts = Table::ALL.map(|kind| (kind, count_rows(kind)));
     let rows = counts.iter().map(|(kind, count)| {
         let count = count.as_ref().map_or_else(String::clone, u64::to_string);
         vec![kind.name().to_owned(), count]
@@ -165,16 +158,16 @@ fn print_table(
 ) -> anyhow::Result<()> {
     writeln!(out, "\n{}", kind.name())?;
     let mut list = List::new(out, Format::Table, &COLUMNS)?;
-    let (mut listed, mut printed, mut unreadable) = (0, Ok(()), Unreadable::default());
-    let scan = inspection.each_object(kind, |object| {
+    let (mut listed, mut print_result, mut unreadable) = (0, Ok(()), Unreadable::default());
+    let scan_result = inspection.each_object(kind, |object| {
         listed += 1;
         match object {
-            Ok(object) => printed = list.add(&line(&object), cells),
+            Ok(object) => print_result = list.add(&line(&object), cells),
             Err(error) => unreadable.add(error.to_string()),
         }
-        continue_if(printed.is_ok() && listed < limit)
+        continue_if(print_result.is_ok() && listed < limit)
     });
-    printed?;
+    print_result?;
     list.end()?;
     for reason in &unreadable.errors {
         writeln!(out, "unreadable: {reason}")?;
@@ -182,7 +175,7 @@ fn print_table(
     if unreadable.count > unreadable.errors.len() {
         writeln!(out, "unreadable: {} objects in total", unreadable.count)?;
     }
-    if let Err(error) = scan {
+    if let Err(error) = scan_result {
         writeln!(out, "scan aborted: {error}")?;
     }
     match count.saturating_sub(listed as u64) {
@@ -210,18 +203,10 @@ impl Unreadable {
     }
 }
 
-fn continue_if(more: bool) -> ControlFlow<()> {
-    if more {
-        ControlFlow::Continue(())
-    } else {
-        ControlFlow::Break(())
-    }
-}
-
 fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
-    let mut facts = Vec::new();
+    let mut fields = Vec::new();
     if let Some(member) = &log.member {
-        facts.push((
+        fields.push((
             "Raft member",
             format!(
                 "{} of node {}, {}",
@@ -230,28 +215,28 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
                 member.address,
             ),
         ));
-        facts.push(("Member since", member.created.clone()));
-        facts.push(("Cluster", member.cluster_id.clone()));
+        fields.push(("Member since", member.created.clone()));
+        fields.push(("Cluster", member.cluster_id.clone()));
     }
     let vote = match log.vote {
         0 => "no vote".into(),
         id => format!("vote for {}", raft_id(id)),
     };
-    facts.push(("Term", format!("{}, {vote}", log.term)));
-    facts.push(("Committed", format!("at least {}", log.commit)));
+    fields.push(("Term", format!("{}, {vote}", log.term)));
+    fields.push(("Committed", format!("at least {}", log.commit)));
     let range = if log.last < log.first {
         format!("empty (last index {})", log.last)
     } else {
         format!("entries {} to {}", log.first, log.last)
     };
     let (files, bytes) = (log.files, log.bytes);
-    facts.push(("Log", format!("{range}, {files} files, {bytes} bytes")));
-    facts
+    fields.push(("Log", format!("{range}, {files} files, {bytes} bytes")));
+    fields
 }
 
 fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
     let removed: Vec<String> = db.removed.iter().map(|id| raft_id(*id)).collect();
-    let mut facts = vec![
+    let mut fields = vec![
         (
             "Applied",
             format!("{} (term {})", db.applied, db.applied_term),
@@ -265,9 +250,9 @@ fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
         ),
     ];
     if !removed.is_empty() {
-        facts.push(("Removed members", removed.join(", ")));
+        fields.push(("Removed members", removed.join(", ")));
     }
-    facts
+    fields
 }
 
 /// Formats a raft ID in hexadecimal, as manager logs do.
@@ -290,18 +275,18 @@ fn print_document(
         document.begin_map(kind.name())?;
         document.begin_list("objects")?;
         let (mut listed, mut unreadable) = (0, Unreadable::default());
-        let mut printed: io::Result<()> = Ok(());
-        let scan = inspection.each_object(kind, |object| {
+        let mut print_result: io::Result<()> = Ok(());
+        let scan_result = inspection.each_object(kind, |object| {
             listed += 1;
             match object {
-                Ok(object) => printed = document.item(&line(&object)),
+                Ok(object) => print_result = document.item(&line(&object)),
                 Err(error) => unreadable.add(error.to_string()),
             }
-            continue_if(printed.is_ok() && listed < limit)
+            continue_if(print_result.is_ok() && listed < limit)
         });
-        printed?;
+        print_result?;
         document.end()?;
-        let count = match scan.and_then(|()| inspection.count(kind)) {
+        let count = match scan_result.and_then(|()| inspection.count(kind)) {
             Ok(count) => count,
             Err(error) => {
                 unreadable.add(error.to_string());

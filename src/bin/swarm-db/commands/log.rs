@@ -1,12 +1,12 @@
 //! `swarm-db log`: lists raft log entries and their changes.
 
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
@@ -61,8 +61,8 @@ struct EntryOutput<'a> {
     objects: Option<Vec<Value>>,
 }
 
-/// Prints the entries. Returns true if all were readable.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Prints the entries. Succeeds if all were readable.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let range = inspection
         .entry_range()
@@ -83,11 +83,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
                 Ok(list.add(&entry_output, |entry_output| cells(entry_output.line))?)
             });
             printed += 1;
-            if result.is_ok() && printed != arguments.limit {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+            continue_if(result.is_ok() && printed != arguments.limit)
         })?;
         result?;
         Ok(list.end()?)
@@ -97,7 +93,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         eprintln!("later entries are missing: {corruption}");
         readable = false;
     }
-    Ok(readable)
+    Ok(Outcome::from_intact(readable))
 }
 
 fn entry_output<'a>(line: &'a EntryLine, arguments: &Arguments) -> anyhow::Result<EntryOutput<'a>> {
@@ -141,12 +137,7 @@ fn summarize(line: &EntryLine) -> String {
     let mut words: Vec<String> = listed
         .map(|action| format!("{} {} {}", action.action, action.table, action.id))
         .collect();
-    if let Some(more) = line
-        .actions
-        .len()
-        .checked_sub(LISTED_CHANGES_MAX)
-        .filter(|more| *more > 0)
-    {
+    if let Some(more @ 1..) = line.actions.len().checked_sub(LISTED_CHANGES_MAX) {
         words.push(format!("and {more} more"));
     }
     words.join(", ")

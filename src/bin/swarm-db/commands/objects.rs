@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 
+use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
@@ -132,8 +133,8 @@ fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
     object.id().starts_with(prefix) || name.starts_with(prefix)
 }
 
-/// Prints the list. Returns true if all rows were readable.
-pub fn list(arguments: &ListArgs) -> anyhow::Result<bool> {
+/// Prints the list. Succeeds if all rows were readable.
+pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
     if let Some(index) = &arguments.index {
         let index = index_of_name(index)?;
         check_lookup(arguments.common.table, index, arguments.value.as_deref())?;
@@ -142,34 +143,31 @@ pub fn list(arguments: &ListArgs) -> anyhow::Result<bool> {
     let mut unreadable = 0u64;
     print::to_stdout(|out| {
         let mut list = List::new(out, arguments.common.format.format, &COLUMNS)?;
-        let mut printed: io::Result<()> = Ok(());
-        let scan = arguments.each(&inspection, |object| {
+        let mut print_result: io::Result<()> = Ok(());
+        let scan_result = arguments.each(&inspection, |object| {
             match object {
-                Ok(object) => printed = list.add(&line(&object), cells),
+                Ok(object) => print_result = list.add(&line(&object), cells),
                 Err(error) => {
                     unreadable += 1;
                     eprintln!("unreadable: {error}");
                 }
             }
-            match printed {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(_) => ControlFlow::Break(()),
-            }
+            continue_if(print_result.is_ok())
         });
-        printed?;
+        print_result?;
         list.end()?;
-        scan
+        scan_result
     })?;
-    Ok(unreadable == 0)
+    Ok(Outcome::from_intact(unreadable == 0))
 }
 
 /// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
-pub fn get(arguments: &Get) -> anyhow::Result<bool> {
+pub fn get(arguments: &Get) -> anyhow::Result<Outcome> {
     let inspection = arguments.common.open()?;
     let object = find(&inspection, arguments.common.table, &arguments.object)?;
     let json = object_json(&object, arguments.show_secrets)?;
     print::to_stdout(|out| Ok(print::value(out, arguments.common.format.format, &json)?))?;
-    Ok(true)
+    Ok(Outcome::Success)
 }
 
 fn find(inspection: &Inspection, kind: Table, name_or_id: &str) -> anyhow::Result<AnyObject> {

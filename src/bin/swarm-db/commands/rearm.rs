@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::Outcome;
 use clap::Args;
 use swarm_manager::storage::safety::OneShotFlag;
 use swarm_manager::storage::state_dir::StateDir;
@@ -14,11 +15,11 @@ pub struct Arguments {
     flag: OneShotFlag,
 }
 
-pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<bool> {
+pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(state_dir)?;
     // Opening for writing would create a directory whose name was mistyped.
     drop(StateDir::open_shared(state_dir)?);
     flag.rearm(&StateDir::open(state_dir)?)?;
     println!("{flag} acts at the next start that has it.");
-    Ok(true)
+    Ok(Outcome::Success)
 }

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use super::Outcome;
 use crate::directory::Directory;
 use crate::docker::is_swarm_directory;
 use crate::keys::Unlock;
@@ -41,11 +42,12 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let (mut scratch, mut survivors) = (Vec::new(), Vec::new());
     for path in &arguments.plan {
         let dir = Directory::open(path, &keys)?;
+        // Keep the temporary conversion on disk until the plan is printed.
         scratch.push(dir.docker);
         survivors.push(dir.inspection);
     }
@@ -70,7 +72,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Format::Table => print_text(out, &plan),
         format => Ok(print::value(out, format, &plan)?),
     })?;
-    Ok(true)
+    Ok(Outcome::Success)
 }
 
 fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
+use super::Outcome;
 use swarm_manager::api::time;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{CaPassphrases, Clock};
@@ -24,7 +25,7 @@ pub struct Arguments {
 }
 
 /// Renews the certificate and prints its validity period.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&arguments.dir)?;
     let (keys, clock) = (arguments.unlock.read()?, Clock::system());
     let passphrases = CaPassphrases::from_env()?;
@@ -47,5 +48,5 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         format_time(renewal.after.1),
         format_time(clock.unix_secs()),
     );
-    Ok(true)
+    Ok(Outcome::Success)
 }

@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use super::Outcome;
 use crate::keys::Unlock;
 use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
@@ -35,30 +36,33 @@ pub struct Arguments {
 }
 
 /// Restores the backup and prints the command that starts the manager.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
     let key = backup.small_file(KEY_FILE)?;
     let name = arguments.backup.join(KEY_FILE).display().to_string();
     let created = time::rfc3339_secs(backup.label().created_unix_s);
-    let mut valid = format!("at {created}, when the backup was made");
+    let mut valid_when = format!("at {created}, when the backup was made");
     if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
         let _ = write!(
-            valid,
+            valid_when,
             " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
         );
     }
-    let ring = arguments.unlock.keys_in(&key, &name, &valid)?.ring;
+    let ring = arguments
+        .unlock
+        .parse_node_keys(&key, &name, &valid_when)?
+        .ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     let progress = ByteProgress::start();
-    let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |now| {
-        progress.show(now.step.name(), now.bytes_done, now.bytes_total);
+    let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |update| {
+        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
         ControlFlow::Continue(())
     });
     progress.finish();
     let restored = restored?;
     let _ = io::stdout().write_all(report(&backup, &restored.dir.display().to_string()).as_bytes());
-    Ok(true)
+    Ok(Outcome::Success)
 }
 
 fn report(backup: &Backup, dir: &str) -> String {

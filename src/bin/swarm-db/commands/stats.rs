@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use super::Outcome;
 use crate::directory::Directory;
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
@@ -22,8 +23,8 @@ pub struct Arguments {
     unlock: Unlock,
 }
 
-/// Prints the statistics. Returns true if all rows were readable.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Prints the statistics. Succeeds if all rows were readable.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&arguments.dir)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     if let Err(error) = inspection.database() {
@@ -34,7 +35,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Format::Table => Ok(print_text(out, &stats)?),
         format => Ok(print::value(out, format, &stats)?),
     })?;
-    Ok(stats.unreadable_rows == 0 && inspection.database().is_ok())
+    let is_intact = stats.unreadable_rows == 0 && inspection.database().is_ok();
+    Ok(Outcome::from_intact(is_intact))
 }
 
 fn print_text(out: &mut impl Write, stats: &Stats) -> std::io::Result<()> {

@@ -7,6 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::Outcome;
 use super::check;
 use crate::directory::Directory;
 use crate::docker::{Corruption, Summary};
@@ -52,14 +53,14 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-/// Prints the report. Returns true if no corruption was found.
-pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+/// Prints the report. Succeeds if no corruption was found.
+pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let inspection = match Directory::open(&arguments.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
             eprintln!("Error: {}", causes(&error));
-            return Ok(false);
+            return Ok(Outcome::Corrupt);
         }
         Err(error) if arguments.format.format == Format::Table => return Err(error),
         Err(error) => {
@@ -82,7 +83,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
                 index: None,
             };
             print::to_stdout(|out| Ok(print::value(out, arguments.format.format, &output)?))?;
-            return Ok(false);
+            return Ok(Outcome::Corrupt);
         }
     };
     let bar = Bar::new();
@@ -126,7 +127,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
             Ok(print::value(out, format, &output)?)
         }
     })?;
-    Ok(clean)
+    Ok(Outcome::from_intact(clean))
 }
 
 /// Returns the report for a Docker directory, which opening has verified in full.
