@@ -88,6 +88,14 @@ pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
+/// Returns the total length of the files directly in `dir` whose names end with `suffix`.
+pub(super) fn total_len(dir: &Path, suffix: &str) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let matching = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
+    let metadata = matching.filter_map(|entry| entry.metadata().ok().filter(fs::Metadata::is_file));
+    metadata.map(|metadata| metadata.len()).sum()
+}
+
 /// Returns the allocated size of the files under `dir`, skipping any that vanish or are unreadable.
 pub fn disk_usage(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;

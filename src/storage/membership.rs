@@ -12,3 +12,24 @@ pub struct Membership {
     /// Raft IDs that will never be used again.
     pub removed: Vec<u64>,
 }
+
+/// A member of the raft group, as listed in backup manifests and reports.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct GroupMember {
+    pub raft_id: u64,
+    pub node_id: String,
+    pub address: String,
+    pub voter: bool,
+}
+
+impl GroupMember {
+    pub(super) fn list(membership: &Membership) -> Vec<GroupMember> {
+        let members = membership.members.iter().map(|member| GroupMember {
+            raft_id: member.raft_id,
+            node_id: member.node_id.clone(),
+            address: member.addr.clone(),
+            voter: membership.conf_state.voters.contains(&member.raft_id),
+        });
+        members.collect()
+    }
+}

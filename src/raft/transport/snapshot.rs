@@ -343,7 +343,7 @@ mod tests {
 
     fn snapshot_data(store: &TestStore) -> Vec<u8> {
         let mut data = Vec::new();
-        let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
+        let outgoing = OutgoingSnapshot::from_store(store).unwrap();
         let take = |piece: Vec<u8>| {
             data.extend(piece);
             true

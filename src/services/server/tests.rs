@@ -231,7 +231,9 @@ async fn foreign_certificates_are_rejected() {
     }
     assert!(server.received.try_recv().is_err(), "no request was served");
 
-    let pair = server.cluster.pair_in_organization("peer", Role::Worker, "another");
+    let pair = server
+        .cluster
+        .pair_in_organization("peer", Role::Worker, "another");
     let node = server.cluster.node_with(&pair, Clock::system());
     let heartbeat = HeartbeatRequest::default();
     let channel = server.dial(&node).await;

@@ -11,7 +11,7 @@ use rustix::fs::{Advice, fadvise};
 
 use super::cipher::{CHUNK_BYTES, CHUNK_OVERHEAD_BYTES, ChunkPosition, Cipher};
 use super::manifest::FileEntry;
-use super::{BackupError, Observer, Progress, notify};
+use super::{BackupError, Observer, Progress, Step};
 use crate::storage::state_dir::FILE_MODE;
 
 /// Free space to preserve on a running manager's disk: its threshold for resuming writes after a
@@ -31,10 +31,20 @@ pub struct ProgressMeter<'a> {
     pub progress: Progress,
 }
 
-impl ProgressMeter<'_> {
+impl<'a> ProgressMeter<'a> {
+    pub fn new(observe: Observer<'a>, step: Step, bytes_total: u64) -> Self {
+        let progress = Progress {
+            step,
+            bytes_done: 0,
+            bytes_total,
+        };
+        ProgressMeter { observe, progress }
+    }
+
     pub fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
         self.progress.bytes_done += bytes as u64;
-        notify(self.observe, self.progress)
+        let flow = (self.observe)(self.progress);
+        flow.continue_value().ok_or(BackupError::Cancelled)
     }
 }
 
@@ -194,8 +204,8 @@ fn read_up_to(source: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(chunk)
 }
 
-/// Streams a decrypted file to `sink` and verifies it against the manifest. `file_number` starts at
-/// 1. The data must not be trusted until this returns `Ok`.
+/// Streams a decrypted file to `sink` and verifies it against the manifest. Files are numbered
+/// from 1. The data must not be trusted until this returns `Ok`.
 pub fn read(
     backup: &Path,
     file_number: u32,

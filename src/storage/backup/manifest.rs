@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cipher::{ChunkPosition, Cipher, CipherParams, Passphrase};
 use super::{BACKUP_FILE, BackupError, BackupName};
+use crate::storage::membership::GroupMember;
 
 /// The backup format version. Increment it for changes that older releases cannot read.
 pub const FORMAT_VERSION: u32 = 1;
@@ -55,7 +56,7 @@ pub struct Manifest {
     pub applied_term: u64,
     /// The hard state's term, at least [`Manifest::applied_term`].
     pub term: u64,
-    pub members: Vec<ManifestMember>,
+    pub members: Vec<GroupMember>,
     /// Number of objects by table.
     pub objects: BTreeMap<String, u64>,
     /// True if the node key needs the unlock key from the time of the backup.
@@ -71,15 +72,6 @@ pub struct Manifest {
     pub files: Vec<FileEntry>,
 }
 
-/// A member of the raft group at the applied entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ManifestMember {
-    pub raft_id: u64,
-    pub node_id: String,
-    pub address: String,
-    pub voter: bool,
-}
-
 /// A backed-up file. The size and hash are those of the plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
@@ -92,24 +84,16 @@ pub struct FileEntry {
     pub mode: u32,
 }
 
-/// The JSON of `BACKUP`.
+/// The JSON document in a `BACKUP` file. Its manifest may still be sealed.
 #[derive(Serialize, Deserialize)]
-struct Document {
-    label: Label,
+pub struct ManifestFile {
+    pub label: Label,
     #[serde(skip_serializing_if = "Option::is_none")]
     sealing: Option<CipherParams>,
     #[serde(skip_serializing_if = "Option::is_none")]
     manifest: Option<Manifest>,
     /// The manifest, sealed, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
-    sealed: Option<String>,
-}
-
-/// A parsed `BACKUP` file whose manifest may still be sealed.
-pub struct ManifestFile {
-    pub label: Label,
-    sealing: Option<CipherParams>,
-    manifest: Option<Manifest>,
     sealed: Option<String>,
 }
 
@@ -121,7 +105,7 @@ pub fn encode(
 ) -> Result<Vec<u8>, BackupError> {
     let encode_error = |_| BackupError::Crypto("encode the manifest");
     let document = match seal {
-        None => Document {
+        None => ManifestFile {
             label: label.clone(),
             sealing: None,
             manifest: Some(manifest.clone()),
@@ -133,7 +117,7 @@ pub fn encode(
                 manifest_position(&associated_data(label, sealing)?),
                 &mut bytes,
             )?;
-            Document {
+            ManifestFile {
                 label: label.clone(),
                 sealing: Some(sealing.clone()),
                 manifest: None,
@@ -213,14 +197,7 @@ impl ManifestFile {
         if checksum_line.strip_prefix(DIGEST_TEXT) != Some(&checksum) {
             return Err(corrupt("checksum mismatch"));
         }
-        let document: Document =
-            serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))?;
-        Ok(ManifestFile {
-            label: document.label,
-            sealing: document.sealing,
-            manifest: document.manifest,
-            sealed: document.sealed,
-        })
+        serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
     }
 
     #[cfg(test)]

@@ -201,10 +201,3 @@ pub struct Progress {
 
 /// A callback invoked at least once per step and MiB. It can cancel the operation.
 pub type Observer<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
-
-fn notify(observe: Observer<'_>, progress: Progress) -> Result<(), BackupError> {
-    match observe(progress) {
-        ControlFlow::Continue(()) => Ok(()),
-        ControlFlow::Break(()) => Err(BackupError::Cancelled),
-    }
-}

@@ -9,7 +9,7 @@ use super::cipher::{Cipher, Passphrase};
 use super::files::{self, ProgressMeter};
 use super::manifest::{FileEntry, Label, Manifest, ManifestFile};
 use super::name::BackupName;
-use super::{BackupError, Observer, Progress, Step};
+use super::{BackupError, Observer, Step};
 
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
@@ -65,14 +65,7 @@ impl Backup {
 
     /// Checks every file against the manifest.
     pub fn verify(&self, observe: Observer<'_>) -> Result<(), BackupError> {
-        let mut meter = ProgressMeter {
-            observe,
-            progress: Progress {
-                step: Step::Verifying,
-                bytes_done: 0,
-                bytes_total: self.label.bytes,
-            },
-        };
+        let mut meter = ProgressMeter::new(observe, Step::Verifying, self.label.bytes);
         for number in 0..self.manifest.files.len() {
             self.read(number, &mut meter, |_| Ok(()))?;
         }
@@ -104,14 +97,8 @@ impl Backup {
             ));
         };
         let mut content = Zeroizing::new(Vec::new());
-        let mut meter = ProgressMeter {
-            observe: &mut |_| std::ops::ControlFlow::Continue(()),
-            progress: Progress {
-                step: Step::Verifying,
-                bytes_done: 0,
-                bytes_total: 0,
-            },
-        };
+        let mut ignore_progress = |_| std::ops::ControlFlow::Continue(());
+        let mut meter = ProgressMeter::new(&mut ignore_progress, Step::Verifying, 0);
         self.read(number, &mut meter, |chunk| {
             content.extend_from_slice(chunk);
             Ok(())

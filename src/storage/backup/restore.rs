@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::files::{ProgressMeter, create, free_bytes, no_space, sync};
 use super::write::linked_rocksdb_version;
-use super::{Backup, BackupError, Observer, Progress, Step};
+use super::{Backup, BackupError, Observer, Step};
 use crate::api::admin::Epoch;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
@@ -154,14 +154,7 @@ fn fill_staging(
 }
 
 fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
-    let mut meter = ProgressMeter {
-        observe,
-        progress: Progress {
-            step: Step::Writing,
-            bytes_done: 0,
-            bytes_total: backup.label().bytes,
-        },
-    };
+    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.label().bytes);
     for (number, entry) in backup.manifest().files.iter().enumerate() {
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;

@@ -9,12 +9,13 @@ use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
 use super::files::{Content, ProgressMeter, Writer, free_bytes, no_space, require_reserve};
-use super::manifest::{self, Label, Manifest, ManifestMember};
+use super::manifest::{self, Label, Manifest};
 use super::name::BackupName;
 use super::retention::Claim;
-use super::{BACKUP_FILE, Backup, BackupError, Observer, Progress, Step};
+use super::{BACKUP_FILE, Backup, BackupError, Observer, Step};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
+use crate::storage::membership::GroupMember;
 use crate::storage::state_dir::{self, FILE_MODE};
 use crate::storage::store::summary;
 use crate::storage::tables::object::Table;
@@ -221,14 +222,7 @@ fn write_contents(
         files: Vec::new(),
     };
     require_space(plan, partial, database, total)?;
-    let mut meter = ProgressMeter {
-        observe,
-        progress: Progress {
-            step: Step::Writing,
-            bytes_done: 0,
-            bytes_total: total,
-        },
-    };
+    let mut meter = ProgressMeter::new(observe, Step::Writing, total);
     for file in small_files {
         let content = Content::Bytes(&file.bytes);
         writer.add(&file.path, file.mode, content, &mut meter)?;
@@ -327,7 +321,7 @@ fn is_ca_key_encrypted(db: &Arc<Db>) -> Result<bool, StoreError> {
 pub(in crate::storage) struct CheckpointInfo {
     pub applied: u64,
     pub applied_term: u64,
-    members: Vec<ManifestMember>,
+    members: Vec<GroupMember>,
     ca_key_encrypted: bool,
     /// Number of objects by table.
     pub objects: std::collections::BTreeMap<String, u64>,
@@ -358,17 +352,11 @@ pub(in crate::storage) fn read_checkpoint_info(
     let applied = db.applied()?;
     let membership = rows::read_membership(&db.view())?;
     let counts = summary::Summary::load(&db.view())?;
-    let members = membership.members.iter().map(|member| ManifestMember {
-        raft_id: member.raft_id,
-        node_id: member.node_id.clone(),
-        address: member.addr.clone(),
-        voter: membership.conf_state.voters.contains(&member.raft_id),
-    });
     Ok(CheckpointInfo {
         ca_key_encrypted: is_ca_key_encrypted(&db)?,
         applied: applied.index,
         applied_term: applied.term,
-        members: members.collect(),
+        members: GroupMember::list(&membership),
         objects: Table::ALL
             .into_iter()
             .map(|table| (table.name().to_owned(), counts.count(table)))

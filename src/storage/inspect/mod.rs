@@ -19,7 +19,7 @@ pub mod verify;
 
 use std::fs;
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -38,6 +38,7 @@ use super::{AnyObject, StoreError, Table};
 use crate::api::time::rfc3339_secs;
 use crate::api::types::{NodeRole, TaskState};
 
+pub use super::membership::GroupMember;
 pub use super::tables::diff::{Difference, Side, Summary as DiffSummary};
 pub use diff::diff;
 pub use entries::{EntryLine, MemberChange};
@@ -130,15 +131,6 @@ pub struct DbReport {
     pub members: Vec<GroupMember>,
     /// Raft IDs of removed members.
     pub removed: Vec<u64>,
-}
-
-/// A member of the raft group at the applied index.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GroupMember {
-    pub raft_id: u64,
-    pub node_id: String,
-    pub address: String,
-    pub voter: bool,
 }
 
 /// An object in a listing.
@@ -282,20 +274,14 @@ impl Inspection {
         let text = |error: StoreError| error.to_string();
         let applied = db.applied().map_err(|error| error.to_string())?;
         let membership = rows::read_membership(&db.view()).map_err(text)?;
-        let members = membership.members.iter().map(|member| GroupMember {
-            raft_id: member.raft_id,
-            node_id: member.node_id.clone(),
-            address: member.addr.clone(),
-            voter: membership.conf_state.voters.contains(&member.raft_id),
-        });
         Ok(DbReport {
             path: db.path().display().to_string(),
             layout: db.schema().version,
             created_by: db.schema().created_by.clone(),
             applied: applied.index,
             applied_term: applied.term,
-            bytes: dir_bytes(db.path()),
-            members: members.collect(),
+            bytes: super::files::total_len(db.path(), ""),
+            members: GroupMember::list(&membership),
             removed: membership.removed,
         })
     }
@@ -352,18 +338,17 @@ impl Inspection {
 
     /// Returns an error if the database could not be opened.
     pub fn database(&self) -> Result<(), StoreError> {
-        match &self.stores.db {
-            Ok(_) => Ok(()),
-            Err(error) => Err(StoreError::Disk(error.to_string())),
-        }
+        self.require_database().map(drop)
+    }
+
+    fn require_database(&self) -> Result<&Arc<Db>, StoreError> {
+        let db = self.stores.db.as_ref();
+        db.map_err(|error| StoreError::Disk(error.to_string()))
     }
 
     /// Returns a snapshot for export in SwarmKit's format.
     pub fn snapshot(&self) -> Result<OutgoingSnapshot, StoreError> {
-        match &self.stores.db {
-            Ok(db) => OutgoingSnapshot::from_database(db),
-            Err(error) => Err(StoreError::Disk(error.to_string())),
-        }
+        OutgoingSnapshot::from_database(self.require_database()?)
     }
 
     /// Streams a table's objects, or their read errors, to `f` in ID order. Returns an error if the
@@ -389,10 +374,7 @@ impl Inspection {
 
     /// Checks the indexes against the rows.
     pub fn check(&self) -> Result<check::Report, StoreError> {
-        match &self.stores.db {
-            Ok(db) => check::check(&db.view()),
-            Err(error) => Err(StoreError::Disk(error.to_string())),
-        }
+        check::check(&self.require_database()?.view())
     }
 
     /// Counts a table's rows, including unreadable ones.
@@ -431,7 +413,7 @@ pub fn line(object: &AnyObject) -> ObjectLine {
 fn detail(object: &AnyObject) -> String {
     match object {
         AnyObject::Node(node) => {
-            let role = enum_name(NodeRole::try_from(node.role).map(|role| role.as_str_name()));
+            let role = NodeRole::try_from(node.role).map_or("unknown", |role| role.as_str_name());
             let status = node.status.as_ref();
             let state = status.map_or("unknown", |status| status.state().as_str_name());
             let address = status.map_or("", |status| status.addr.as_str());
@@ -440,7 +422,7 @@ fn detail(object: &AnyObject) -> String {
         AnyObject::Task(task) => {
             let observed = task.status().state;
             let name =
-                |state| enum_name(TaskState::try_from(state).map(|state| state.as_str_name()));
+                |state| TaskState::try_from(state).map_or("unknown", |state| state.as_str_name());
             let node = match task.node_id.as_str() {
                 "" => String::new(),
                 id => format!(" on {id}"),
@@ -455,14 +437,8 @@ fn detail(object: &AnyObject) -> String {
             let mode = service.spec().mode.as_ref();
             mode.map_or_else(String::new, service_mode)
         }
-        AnyObject::Secret(secret) => {
-            let spec = secret.spec.as_ref();
-            format!("{} bytes", spec.map_or(0, |spec| spec.data.len()))
-        }
-        AnyObject::Config(config) => {
-            let spec = config.spec.as_ref();
-            format!("{} bytes", spec.map_or(0, |spec| spec.data.len()))
-        }
+        AnyObject::Secret(secret) => format!("{} bytes", secret.spec().data.len()),
+        AnyObject::Config(config) => format!("{} bytes", config.spec().data.len()),
         AnyObject::Resource(resource) => resource.kind.clone(),
         AnyObject::Network(network) => network.driver_state().name.clone(),
         AnyObject::Cluster(_) | AnyObject::Extension(_) | AnyObject::Volume(_) => String::new(),
@@ -479,10 +455,6 @@ fn service_mode(mode: &crate::api::types::service_spec::Mode) -> String {
     }
 }
 
-fn enum_name<E>(name: Result<&'static str, E>) -> &'static str {
-    name.unwrap_or("unknown")
-}
-
 fn report_part<T, R>(
     opened: &Result<T, OpenError>,
     report: impl FnOnce(&T) -> Result<R, String>,
@@ -495,14 +467,4 @@ fn report_part<T, R>(
         Ok(report) => Part::Read(report),
         Err(reason) => Part::Unreadable(reason),
     }
-}
-
-/// Returns the total size of the files directly in a directory.
-fn dir_bytes(path: &Path) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| entry.metadata().ok())
-        .filter(fs::Metadata::is_file)
-        .map(|metadata| metadata.len())
-        .sum()
 }

@@ -67,11 +67,9 @@ impl FileSystem for Disk {
 }
 
 /// A file with positional reads and writes.
-pub trait RandomAccess {
+pub trait RandomAccess: Handle {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize>;
-    fn truncate_to(&self, size: u64) -> Result<()>;
-    fn size(&self) -> Result<u64>;
     fn reserve(&self, offset: u64, bytes: u64) -> Result<()>;
 }
 
@@ -89,14 +87,6 @@ impl RandomAccess for DiskFile {
             Err(no_space())
         });
         self.0.write_at(bytes, offset)
-    }
-
-    fn truncate_to(&self, size: u64) -> Result<()> {
-        self.0.set_len(size)
-    }
-
-    fn size(&self) -> Result<u64> {
-        self.0.metadata().map(|metadata| metadata.len())
     }
 
     fn reserve(&self, offset: u64, bytes: u64) -> Result<()> {
@@ -120,11 +110,11 @@ impl RandomAccess for DiskFile {
 
 impl Handle for DiskFile {
     fn truncate(&self, size: usize) -> Result<()> {
-        self.truncate_to(size as u64)
+        self.0.set_len(size as u64)
     }
 
     fn file_size(&self) -> Result<usize> {
-        self.size().map(|size| size as usize)
+        Ok(self.0.metadata()?.len() as usize)
     }
 
     fn sync(&self) -> Result<()> {
@@ -169,7 +159,7 @@ impl<H: RandomAccess> Seek for Cursor<H> {
         let target = match to {
             SeekFrom::Start(offset) => Some(offset),
             SeekFrom::Current(delta) => self.offset.checked_add_signed(delta),
-            SeekFrom::End(delta) => self.handle.size()?.checked_add_signed(delta),
+            SeekFrom::End(delta) => (self.handle.file_size()? as u64).checked_add_signed(delta),
         };
         self.offset = target.ok_or_else(|| Error::from(ErrorKind::InvalidInput))?;
         Ok(self.offset)
@@ -178,7 +168,7 @@ impl<H: RandomAccess> Seek for Cursor<H> {
 
 impl<H: RandomAccess> WriteExt for Cursor<H> {
     fn truncate(&mut self, offset: usize) -> Result<()> {
-        self.handle.truncate_to(offset as u64)?;
+        self.handle.truncate(offset)?;
         self.offset = offset as u64;
         Ok(())
     }
@@ -251,7 +241,10 @@ impl RandomAccess for OverlayFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize> {
-        let mut content = self.memory()?.write();
+        let OverlayFile::Memory(content) = self else {
+            return Err(Error::from(ErrorKind::PermissionDenied));
+        };
+        let mut content = content.write();
         let start = offset as usize;
         if content.len() < start + bytes.len() {
             content.resize(start + bytes.len(), 0);
@@ -260,42 +253,25 @@ impl RandomAccess for OverlayFile {
         Ok(bytes.len())
     }
 
-    fn truncate_to(&self, size: u64) -> Result<()> {
-        // raft-engine also truncates read-only files when it finds corruption.
-        if let OverlayFile::Memory(content) = self {
-            content.write().resize(size as usize, 0);
-        }
-        Ok(())
-    }
-
-    fn size(&self) -> Result<u64> {
-        match self {
-            OverlayFile::Disk(file) => file.metadata().map(|metadata| metadata.len()),
-            OverlayFile::Memory(content) => Ok(content.read().len() as u64),
-        }
-    }
-
     fn reserve(&self, _offset: u64, _bytes: u64) -> Result<()> {
         Ok(())
     }
 }
 
-impl OverlayFile {
-    fn memory(&self) -> Result<&RwLock<Vec<u8>>> {
-        match self {
-            OverlayFile::Disk(_) => Err(Error::from(ErrorKind::PermissionDenied)),
-            OverlayFile::Memory(content) => Ok(content),
-        }
-    }
-}
-
 impl Handle for OverlayFile {
     fn truncate(&self, size: usize) -> Result<()> {
-        self.truncate_to(size as u64)
+        // raft-engine also truncates read-only files when it finds corruption.
+        if let OverlayFile::Memory(content) = self {
+            content.write().resize(size, 0);
+        }
+        Ok(())
     }
 
     fn file_size(&self) -> Result<usize> {
-        self.size().map(|size| size as usize)
+        match self {
+            OverlayFile::Disk(file) => Ok(file.metadata()?.len() as usize),
+            OverlayFile::Memory(content) => Ok(content.read().len()),
+        }
     }
 
     fn sync(&self) -> Result<()> {

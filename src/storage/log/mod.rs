@@ -146,11 +146,7 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Returns the total size of the log files.
     pub fn size_bytes(&self) -> u64 {
-        let entries = std::fs::read_dir(&self.dir).into_iter().flatten();
-        entries
-            .filter_map(|entry| entry.ok()?.metadata().ok())
-            .map(|metadata| metadata.len())
-            .sum()
+        super::files::total_len(&self.dir, "")
     }
 
     /// Returns the term of an entry or of the last compacted entry.

@@ -54,6 +54,14 @@ impl WatermarkError {
     }
 }
 
+fn io_error(operation: &'static str, path: &Path, error: io::Error) -> WatermarkError {
+    WatermarkError::Io {
+        operation,
+        path: path.display().to_string(),
+        error,
+    }
+}
+
 /// An open watermark file.
 #[derive(Debug)]
 pub struct WatermarkFile {
@@ -82,11 +90,7 @@ impl WatermarkFile {
             .open(path)
             .map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => WatermarkError::Missing(name()),
-                _ => WatermarkError::Io {
-                    operation: "open",
-                    path: name(),
-                    error,
-                },
+                _ => io_error("open", path, error),
             })?;
         let mut slots = Vec::new();
         for slot in 0..2 {
@@ -96,13 +100,7 @@ impl WatermarkFile {
                 Ok(()) => slots.extend(decode(&bytes)),
                 // A file that is too short lacks the slot.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                Err(error) => {
-                    return Err(WatermarkError::Io {
-                        operation: "read",
-                        path: name(),
-                        error,
-                    });
-                }
+                Err(error) => return Err(io_error("read", path, error)),
             }
         }
         let newest = slots.into_iter().max_by_key(|(sequence, _)| *sequence);
@@ -138,11 +136,7 @@ impl WatermarkFile {
         self.file
             .write_all_at(&encode(sequence, watermark), offset)
             .and_then(|()| self.file.sync_data())
-            .map_err(|error| WatermarkError::Io {
-                operation: "write",
-                path: self.path.display().to_string(),
-                error,
-            })?;
+            .map_err(|error| io_error("write", &self.path, error))?;
         self.sequence = sequence;
         self.watermark = watermark;
         Ok(())

@@ -23,6 +23,7 @@ use raft_engine::env::FileSystem;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
+use super::files::total_len;
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog,
@@ -240,10 +241,7 @@ fn open_log(
 
 /// Checks that there is space to flush the database's WAL and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
-    let unflushed = match active_database(dir)? {
-        Some(path) => wal_bytes(&path),
-        None => 0,
-    };
+    let unflushed = active_database(dir)?.map_or(0, |path| total_len(&path, ".log"));
     let needed = unflushed + snapshot::install_bytes(dir) + OPEN_BYTES_MIN;
     let free = dir.free_bytes()?;
     if free < needed {
@@ -292,14 +290,6 @@ fn rewrite_files(
         tracing::info!("removed log files sealed with the previous data key");
     }
     Ok(log)
-}
-
-/// Returns the size of a database's WAL files, or 0 on error.
-fn wal_bytes(path: &Path) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let logs = entries.filter(|entry| entry.path().extension().is_some_and(|e| e == "log"));
-    let sizes = logs.filter_map(|entry| Some(entry.metadata().ok()?.len()));
-    sizes.sum()
 }
 
 /// Validates the log against the database, repairing it where allowed.

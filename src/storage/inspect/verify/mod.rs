@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::Inspection;
 use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
+use crate::storage::files::total_len;
 use crate::storage::log::{WatermarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::{records, rows};
@@ -186,7 +187,7 @@ impl Inspection {
         on_progress: ProgressFn<'_>,
     ) -> Result<(), OpenError> {
         let dir = self.dir().raft_log();
-        let total_bytes = file_bytes(&dir, |_| true);
+        let total_bytes = total_len(&dir, "");
         let mut progress = |part, done_bytes| {
             on_progress(Progress {
                 part,
@@ -272,7 +273,7 @@ fn verify_database_files(
     verify_wals(path, report, on_progress)?;
     verify_manifest(path, report)?;
     let (mut blocks, mut bytes) = (0, 0);
-    let total_bytes = file_bytes(path, |name| name.ends_with(".sst"));
+    let total_bytes = total_len(path, ".sst");
     for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
             report.notes.push(format!(
@@ -308,7 +309,7 @@ fn verify_wals(
 ) -> io::Result<()> {
     let files = files_with_extension(path, "log")?;
     let (mut records, mut bytes) = (0, 0);
-    let total_bytes = file_bytes(path, |name| name.ends_with(".log"));
+    let total_bytes = total_len(path, ".log");
     for (position, file) in files.iter().enumerate() {
         let walk = record_file::walk(file)?;
         (records, bytes) = (records + walk.records, bytes + walk.bytes);
@@ -592,14 +593,4 @@ fn files_with_extension(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>
     }
     files.sort();
     Ok(files)
-}
-
-/// Returns the total size of the files whose name matches.
-fn file_bytes(path: &Path, matching: impl Fn(&str) -> bool) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let matching = entries.filter(|entry| matching(&entry.file_name().to_string_lossy()));
-    matching
-        .filter_map(|entry| entry.metadata().ok())
-        .map(|metadata| metadata.len())
-        .sum()
 }
