@@ -16,6 +16,9 @@ pub(crate) const METADATA_MERGE: &str = "swarm-merge-pairs";
 /// join token for one that pairs it with its Engine. The response has that token under the same key.
 pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 
+/// The port on which a promoted Engine listens by default.
+pub const ENGINE_PORT: u16 = 2377;
+
 const PREFIX: &str = "swarmmanager.pair.";
 const ENGINE: &str = "swarmmanager.pair.engine";
 const SWARMD: &str = "swarmmanager.pair.swarmd";

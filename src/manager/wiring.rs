@@ -41,7 +41,7 @@ use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
 use crate::services::leader::role_manager::{GroupControl, RoleManager};
 use crate::services::logbroker::LogServices;
-use crate::services::migration::{MigrationService, reject_unknown_fields};
+use crate::services::migration::MigrationService;
 use crate::services::monitor::{Collector, Sources};
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
@@ -230,11 +230,8 @@ impl Services {
             }
         };
         let peer = PeerService::new(capabilities, Some(self.raft.clone()), stop.clone());
-        let mut routes = self.shared_routes(health, stop);
-        if self.migration.allow_engine_managers {
-            routes = reject_unknown_fields(routes);
-        }
-        routes
+        self.migration
+            .intercept(self.shared_routes(health, stop))
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())

@@ -200,12 +200,9 @@ fn csi_volumes_are_imported_with_a_warning() {
         id: "v".into(),
         ..Default::default()
     };
-    volume
-        .spec
-        .get_or_insert_default()
-        .annotations
-        .get_or_insert_default()
-        .name = "data".into();
+    let spec = volume.spec.get_or_insert_default();
+    spec.driver.get_or_insert_default().name = "csi".into();
+    spec.annotations.get_or_insert_default().name = "data".into();
     writer.entry(
         8,
         2,

@@ -5,12 +5,14 @@
 //! after the last has left the raft group, and before the first joins it. If a demotion is
 //! interrupted, the Engines that were removed are still managers and rejoin by themselves.
 
+mod join_order;
 mod requests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::control::{ControlResult, check_engine_promotion};
@@ -31,7 +33,6 @@ use crate::raft::Handle;
 use crate::runtime::blocking;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};
-pub(crate) use requests::reject_unknown_fields;
 
 /// The wait for a removed Engine to stop its manager. After 16 s as a manager outside the group,
 /// an Engine starts to renew its certificate, and after 32 s it rejoins.
@@ -57,6 +58,15 @@ pub(crate) struct MigrationService {
 impl MigrationService {
     pub fn server(&self) -> MigrationServer<MigrationService> {
         MigrationServer::new(self.clone())
+    }
+
+    /// Adds the request checks that a group with Engine managers needs, if it may have any.
+    pub fn intercept(&self, routes: Routes) -> Routes {
+        if !self.allow_engine_managers {
+            return routes;
+        }
+        let routes = requests::reject_unknown_fields(routes);
+        join_order::delay_certificates(routes, self.store.clone(), self.member.clone())
     }
 
     async fn unknown_fields(&self) -> Result<Vec<String>, StoreError> {

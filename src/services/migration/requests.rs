@@ -16,7 +16,7 @@ use crate::services::server::MESSAGE_BYTES_MAX;
 const PREFIX_BYTES: usize = 5;
 
 /// Makes the Control service in `routes` reject creates and updates that have unknown fields.
-pub(crate) fn reject_unknown_fields(routes: Routes) -> Routes {
+pub(super) fn reject_unknown_fields(routes: Routes) -> Routes {
     let layer = middleware::from_fn(serve);
     routes.into_axum_router().layer(layer).into()
 }

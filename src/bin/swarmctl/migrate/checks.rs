@@ -6,7 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use serde::Serialize;
 use swarm_manager::api::naming::{is_host_image, node_name};
-use swarm_manager::api::pair;
+use swarm_manager::api::pair::{self, ENGINE_PORT};
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::port_config::Protocol;
 use swarm_manager::api::types::task_spec::Runtime;
@@ -14,8 +14,6 @@ use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_stat
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
-/// The port on which a promoted Engine listens by default.
-const ENGINE_PORT: u16 = 2377;
 /// The most names listed in one finding.
 const NAMES_MAX: usize = 50;
 
@@ -262,7 +260,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
 }
 
 /// Returns the Engines whose [`pair::join_addr`] would not respond after their promotion, each as
-/// "name (address)". An Engine retries, so another Engine that can join first will do.
+/// "name (address)". The address of another Engine will do if that one can join first.
 fn stranded_engines(state: &State) -> Vec<String> {
     let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
     let mut engines: Vec<_> = state.paired_workers().collect();
