@@ -24,7 +24,7 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         "" => "none yet".to_owned(),
         id => format!("{} ({id})", explanation.node_name),
     };
-    let mut text = pairs(&[
+    let mut text = labeled_lines(&[
         (
             "Task",
             format!("{} ({})", explanation.name, explanation.task_id),
@@ -34,8 +34,8 @@ pub fn task(explanation: &TaskExplanation, now: &Timestamp) -> String {
         ("Stage", explanation.stage.clone()),
         ("Reason", explanation.summary.clone()),
     ]);
-    text.push_str(&rejections(&explanation.rejections));
-    text.push_str(&help(&explanation.help));
+    text.push_str(&rejection_table(&explanation.rejections));
+    text.push_str(&suggestions(&explanation.help));
     text
 }
 
@@ -52,7 +52,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         ),
     ];
     if !response.update_state.is_empty() {
-        // Every other message states how far the update is.
+        // The messages of these two states do not say that a rollback is involved.
         let update = match response.update_state.as_str() {
             "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
             "ROLLBACK_PAUSED" => {
@@ -72,7 +72,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         lines.push(("Missing", missing));
     }
     lines.push(("Reason", response.summary.clone()));
-    let mut text = pairs(&lines);
+    let mut text = labeled_lines(&lines);
     for waiting in &response.waiting {
         let Some(example) = &waiting.example else {
             continue;
@@ -127,12 +127,12 @@ pub fn simulation(response: &SimulateServiceResponse) -> String {
     if response.nodes_left_out > 0 {
         let _ = writeln!(text, "and {} more nodes", response.nodes_left_out);
     }
-    text.push_str(&rejections(&response.rejections));
+    text.push_str(&rejection_table(&response.rejections));
     text
 }
 
 /// Renders aligned `name: value` lines, with control characters removed.
-fn pairs(pairs: &[(&str, String)]) -> String {
+fn labeled_lines(pairs: &[(&str, String)]) -> String {
     let cells = pairs
         .iter()
         .map(|(name, value)| vec![format!("{name}:"), value.clone()]);
@@ -142,7 +142,7 @@ fn pairs(pairs: &[(&str, String)]) -> String {
     rows.to_owned()
 }
 
-fn rejections(rejections: &[RejectionReport]) -> String {
+fn rejection_table(rejections: &[RejectionReport]) -> String {
     if rejections.is_empty() {
         return String::new();
     }
@@ -171,7 +171,7 @@ fn rejected_node(node: &RejectedNode) -> String {
     }
 }
 
-fn help(help: &[String]) -> String {
+fn suggestions(help: &[String]) -> String {
     if help.is_empty() {
         return String::new();
     }

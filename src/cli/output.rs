@@ -64,7 +64,7 @@ pub fn clean(cell: &str) -> String {
 }
 
 /// Formats an error chain on one line, omitting causes that an outer message already includes.
-pub fn causes(error: &anyhow::Error) -> String {
+pub fn error_chain(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain() {
         let cause = cause.to_string().replace(['\n', '\r'], " ");
@@ -84,6 +84,11 @@ pub fn print_json<T: serde::Serialize>(value: &T) -> io::Result<()> {
     let mut text = serde_json::to_string_pretty(value).map_err(io::Error::other)?;
     text.push('\n');
     print_text(&text)
+}
+
+/// Prints a protobuf message as indented JSON; see [`message_json`].
+pub fn print_message(full_name: &str, message: &impl Message) -> anyhow::Result<()> {
+    Ok(print_json(&message_json(full_name, message)?)?)
 }
 
 /// Writes to standard output.
@@ -142,9 +147,9 @@ mod tests {
         #[error("cannot start: {0}")]
         struct Repeating(#[from] io::Error);
         let error = anyhow::Error::from(Repeating(io::Error::other("disk\ngone")));
-        assert_eq!(causes(&error), "cannot start: disk gone");
+        assert_eq!(error_chain(&error), "cannot start: disk gone");
         let error = anyhow::Error::from(io::Error::other("disk gone")).context("cannot start");
-        assert_eq!(causes(&error.context("")), "cannot start: disk gone");
+        assert_eq!(error_chain(&error.context("")), "cannot start: disk gone");
     }
 
     #[test]

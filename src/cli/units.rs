@@ -85,7 +85,7 @@ pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timest
 }
 
 /// Formats a duration such as `1m 30s`. Returns an empty string for `None`.
-pub fn show_duration(duration: Option<&prost_types::Duration>) -> String {
+pub fn format_duration(duration: Option<&prost_types::Duration>) -> String {
     match duration {
         None => String::new(),
         Some(duration) => {
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(parse_duration("0").map(|d| d.seconds), Ok(0));
         assert!(parse_duration("soon").is_err());
         assert_eq!(
-            show_duration(Some(&prost_types::Duration {
+            format_duration(Some(&prost_types::Duration {
                 seconds: 90,
                 nanos: 0
             })),

@@ -27,7 +27,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct UnlockArgs {
     /// Unlock key of a locked node. Visible to other processes; prefer --unlock-key-file (default:
     /// $SWARM_UNLOCK_KEY)
-    #[arg(long, value_parser = secret)]
+    #[arg(long, value_parser = parse_secret)]
     unlock_key: Option<Zeroizing<String>>,
     /// File containing the unlock key, or - for standard input. With several keys, one per line,
     /// the matching one is used
@@ -36,7 +36,7 @@ pub struct UnlockArgs {
 }
 
 /// Accepts any value, because clap would echo a rejected key in its error.
-fn secret(text: &str) -> Result<Zeroizing<String>, Infallible> {
+fn parse_secret(text: &str) -> Result<Zeroizing<String>, Infallible> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 

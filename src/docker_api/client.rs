@@ -99,7 +99,7 @@ macro_rules! readers {
                     found = self.$list(filters).await?;
                 }
             }
-            only(found, stringify!($one), reference)
+            single_match(found, stringify!($one), reference)
         }
     };
 }
@@ -130,7 +130,7 @@ impl Client {
             .control()
             .list_clusters(ListClustersRequest::default())
             .await?;
-        only(response.into_inner().clusters, "swarm", "default")
+        single_match(response.into_inner().clusters, "swarm", "default")
     }
 
     /// Returns all nodes.
@@ -157,7 +157,7 @@ impl Client {
     configs, list_configs(ListConfigsRequest, list_configs_request) }
 }
 
-fn only<T>(mut found: Vec<T>, kind: &str, reference: &str) -> Result<T> {
+fn single_match<T>(mut found: Vec<T>, kind: &str, reference: &str) -> Result<T> {
     let count = found.len();
     if count > 1 {
         return Err(Error::invalid(format!(

@@ -37,13 +37,13 @@ const KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
 const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daemon"];
 
 /// The values whose changes an update event reports.
-type Tracked = BTreeMap<&'static str, String>;
+type TrackedValues = BTreeMap<&'static str, String>;
 
 /// Recent events, and the subscribers to new ones.
 pub struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
     /// Replaced to disconnect all subscribers. Locked after `recent`.
-    live: Mutex<broadcast::Sender<Arc<Event>>>,
+    subscribers: Mutex<broadcast::Sender<Arc<Event>>>,
 }
 
 impl EventLog {
@@ -51,14 +51,14 @@ impl EventLog {
     pub fn new() -> EventLog {
         EventLog {
             recent: Mutex::default(),
-            live: Mutex::new(broadcast::Sender::new(CAPACITY)),
+            subscribers: Mutex::new(broadcast::Sender::new(CAPACITY)),
         }
     }
 
     /// Returns the buffered events and a receiver that continues exactly after them.
     pub fn subscribe(&self) -> (VecDeque<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         let recent = self.recent.lock();
-        (recent.clone(), self.live.lock().subscribe())
+        (recent.clone(), self.subscribers.lock().subscribe())
     }
 
     fn push(&self, event: Arc<Event>) {
@@ -67,7 +67,7 @@ impl EventLog {
             recent.pop_front();
         }
         recent.push_back(event.clone());
-        let _ = self.live.lock().send(event);
+        let _ = self.subscribers.lock().send(event);
     }
 
     /// Records events whenever the node is a manager. An interrupted watch resumes from the last
@@ -100,7 +100,7 @@ struct Recorder {
     /// The time of the latest event.
     time: Timestamp,
     /// The last seen values of each node and service, by ID.
-    tracked: HashMap<String, Tracked>,
+    tracked: HashMap<String, TrackedValues>,
 }
 
 impl Recorder {
@@ -126,12 +126,13 @@ impl Recorder {
             && error.code() == Code::OutOfRange
         {
             tracing::warn!(%error, "cannot resume event watch");
-            *log.live.lock() = broadcast::Sender::new(CAPACITY);
+            *log.subscribers.lock() = broadcast::Sender::new(CAPACITY);
             *self = Recorder::default();
         }
         result
     }
 
+    /// Records the changes after `self.index`. Those up to `history_end` are marked as replayed.
     async fn follow(
         &mut self,
         log: &EventLog,
@@ -146,7 +147,7 @@ impl Recorder {
                 if let Some(Object::Node(node)) = object
                     && pair::engine_id(node).is_some()
                 {
-                    // The node is now hidden, so drop its events from before the pairing too.
+                    // A pair appears as its Engine's node, so drop its earlier events too.
                     log.recent.lock().retain(|event| event.id != node.id);
                     self.tracked.remove(&node.id);
                 } else if let Some(event) = self.convert(change, self.index <= history_end) {
@@ -300,7 +301,7 @@ impl Fields for Event {
 }
 
 /// Returns `KEY.old` and `KEY.new` for each value that has changed.
-fn differences(before: &Tracked, after: &Tracked) -> BTreeMap<String, String> {
+fn differences(before: &TrackedValues, after: &TrackedValues) -> BTreeMap<String, String> {
     let mut attributes = BTreeMap::new();
     for (key, new) in after {
         let old = before.get(key);
@@ -312,7 +313,7 @@ fn differences(before: &Tracked, after: &Tracked) -> BTreeMap<String, String> {
     attributes
 }
 
-fn tracked_attributes(object: &Object) -> Tracked {
+fn tracked_attributes(object: &Object) -> TrackedValues {
     let mut values = BTreeMap::new();
     let mut set = |key, value: Option<&str>| values.extend(value.map(|value| (key, value.into())));
     match object {

@@ -51,10 +51,10 @@ impl Filters {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether the key is unset or has a value that satisfies `test`.
-    pub fn any(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
+    /// Returns whether the key is unset or has a value that satisfies `predicate`.
+    pub fn any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         let values = self.get(key);
-        values.is_empty() || values.iter().any(|value| test(value))
+        values.is_empty() || values.iter().any(|value| predicate(value))
     }
 
     /// Returns whether the key is unset or lists `actual`.

@@ -51,7 +51,7 @@ const ACTIONS: &[&str] = &[
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-static DURATION: LazyLock<Option<HistogramVec>> = LazyLock::new(|| {
+static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::new(|| {
     registered(prometheus::register_histogram_vec!(
         "swarm_docker_api_request_duration_seconds",
         "Time until the response headers of a Docker API request",
@@ -68,8 +68,8 @@ pub(super) async fn observe(router: Router, request: Request) -> Result<Response
     let mut response = router.oneshot(request).instrument(span.clone()).await?;
     response.headers_mut().insert("x-request-id", id.into());
     let (path, status, elapsed) = (uri.path(), response.status(), started.elapsed());
-    if let Some(duration) = &*DURATION {
-        let route = route(method.as_str(), path);
+    if let Some(duration) = &*REQUEST_DURATION {
+        let route = route_label(method.as_str(), path);
         duration
             .with_label_values(&[&route, status.as_str()])
             .observe(elapsed.as_secs_f64());
@@ -80,7 +80,7 @@ pub(super) async fn observe(router: Router, request: Request) -> Result<Response
 }
 
 /// Returns a label such as `POST /services/*/update`.
-fn route(method: &str, path: &str) -> String {
+fn route_label(method: &str, path: &str) -> String {
     let mut segments = ApiVersion::split_path(path).1.split('/');
     let resource = segments.nth(1).unwrap_or_default();
     if !METHODS.contains(&method) || !RESOURCES.contains(&resource) {
@@ -108,7 +108,7 @@ mod tests {
             ("GET", "/unknown", "other"),
             ("UNKNOWN", "/services", "other"),
         ] {
-            assert_eq!(route(method, path), expected);
+            assert_eq!(route_label(method, path), expected);
         }
     }
 }

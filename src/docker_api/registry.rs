@@ -40,7 +40,7 @@ pub async fn inspect(image: &str, auth: &str) -> Result<Value> {
     let reference: Reference = image
         .parse()
         .map_err(|_| Error::invalid(format!("invalid reference format: {image:?}")))?;
-    let auth = credentials(auth).unwrap_or(RegistryAuth::Anonymous);
+    let auth = decode_credentials(auth).unwrap_or(RegistryAuth::Anonymous);
     let lookup = async { describe(&Repository::open(&reference, auth).await?, &reference).await };
     let result = tokio::time::timeout(TIMEOUT, lookup).await;
     result
@@ -70,7 +70,7 @@ impl Repository {
         let builder = Client::builder().https_only(!is_loopback(host));
         // Building a client reads the system's roots from disk.
         let build = blocking(|| builder.user_agent("swarmd").build());
-        let client = build.await.map_err(failure)?;
+        let client = build.await.map_err(internal_error)?;
 
         let mut base = format!("https://{host}/v2/");
         let mut ping = client.get(&base).send().await;
@@ -78,11 +78,11 @@ impl Repository {
             base = format!("http://{host}/v2/");
             ping = client.get(&base).send().await;
         }
-        if let Some(request) = token_request(&client, &ping.map_err(failure)?, name)
+        if let Some(request) = token_request(&client, &ping.map_err(internal_error)?, name)
             && !matches!(auth, RegistryAuth::Bearer(_))
         {
             let grant: Value =
-                serde_json::from_slice(&send(request, &auth).await?).map_err(failure)?;
+                serde_json::from_slice(&send(request, &auth).await?).map_err(internal_error)?;
             let token = grant["token"].as_str().or(grant["access_token"].as_str());
             let token = token.ok_or_else(|| Error::internal("registry granted no token"))?;
             auth = RegistryAuth::Bearer(token.into());
@@ -129,7 +129,7 @@ async fn send(request: RequestBuilder, auth: &RegistryAuth) -> Result<Bytes> {
         RegistryAuth::Basic(user, password) => request.basic_auth(user, Some(password)),
         RegistryAuth::Bearer(token) => request.bearer_auth(token),
     };
-    let response = request.send().await.map_err(failure)?;
+    let response = request.send().await.map_err(internal_error)?;
     let status = response.status();
     let message = format!("registry responded with {status}");
     match status {
@@ -162,7 +162,7 @@ async fn describe(repository: &Repository, reference: &Reference) -> Result<Valu
             "registry returned a manifest with digest {digest}"
         )));
     }
-    let document: Value = serde_json::from_slice(&bytes).map_err(failure)?;
+    let document: Value = serde_json::from_slice(&bytes).map_err(internal_error)?;
     let (default_type, platforms): (_, Vec<Value>) = match document["manifests"].as_array() {
         Some(entries) => (
             manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
@@ -201,7 +201,7 @@ fn platform(source: &Value) -> Option<Value> {
     (!members.is_empty()).then_some(Value::Object(members))
 }
 
-fn credentials(header: &str) -> Option<RegistryAuth> {
+fn decode_credentials(header: &str) -> Option<RegistryAuth> {
     let bytes = BASE64URL_NOPAD
         .decode(header.trim_end_matches('=').as_bytes())
         .ok()?;
@@ -230,6 +230,6 @@ fn is_loopback(registry: &str) -> bool {
 }
 
 /// Returns status 500 with the chain of causes.
-fn failure(error: impl Into<anyhow::Error>) -> Error {
+fn internal_error(error: impl Into<anyhow::Error>) -> Error {
     Error::internal(format!("{:#}", error.into()))
 }

@@ -18,11 +18,11 @@ const CANDIDATES_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     #[error("could not find the system's IP address{FLAG_HINT}")]
-    None,
+    NotFound,
     #[error(
         "could not choose an IP address to advertise since this system has multiple addresses {0}{FLAG_HINT}"
     )]
-    Several(String),
+    Ambiguous(String),
     #[error(
         "cannot advertise {advertise}: the listen address {listen} does not cover it; change \
          --advertise-addr or --listen-addr"
@@ -143,7 +143,7 @@ pub fn advertise(
     bound: SocketAddr,
     usable: &[InterfaceAddress],
 ) -> Result<SocketAddr, AddressError> {
-    let advertise = choose(given, bound, usable)?;
+    let advertise = choose_advertise(given, bound, usable)?;
     if !covers(bound, advertise, usable) {
         return Err(AddressError::NotCovered {
             advertise,
@@ -156,16 +156,16 @@ pub fn advertise(
 /// Returns whether a listener can receive connections to `advertise`. Within an address family,
 /// another port or another host's address is assumed to be forwarded to it.
 fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
-    let (own, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
-    if own.is_unspecified() {
-        return own.is_ipv6() || ip.is_ipv4();
+    let (listen_ip, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
+    if listen_ip.is_unspecified() {
+        return listen_ip.is_ipv6() || ip.is_ipv4();
     }
     let is_local = ip.is_loopback() || local.iter().any(|address| address.ip == ip);
-    let is_forwarded = advertise.port() != listen.port() || !(is_local || own.is_loopback());
-    own == ip || (own.is_ipv4() == ip.is_ipv4() && is_forwarded)
+    let is_forwarded = advertise.port() != listen.port() || !(is_local || listen_ip.is_loopback());
+    listen_ip == ip || (listen_ip.is_ipv4() == ip.is_ipv4() && is_forwarded)
 }
 
-fn choose(
+fn choose_advertise(
     given: Option<&str>,
     bound: SocketAddr,
     usable: &[InterfaceAddress],
@@ -196,23 +196,23 @@ fn choose(
 /// Returns a warning if `address` is not in `all`. That is correct behind NAT, but makes a
 /// renumbered or restored host unreachable.
 pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
-    if address.is_loopback() || all.iter().any(|own| own.ip == address) {
+    if address.is_loopback() || all.iter().any(|local| local.ip == address) {
         return None;
     }
-    let own: Vec<String> = all
+    let candidates: Vec<String> = all
         .iter()
-        .filter(|own| !own.ip.is_loopback())
+        .filter(|local| !local.ip.is_loopback())
         .take(CANDIDATES_MAX)
-        .map(|own| format!("{} on {}", own.ip, own.interface))
+        .map(|local| format!("{} on {}", local.ip, local.interface))
         .collect();
-    let own = if own.is_empty() {
+    let candidates = if candidates.is_empty() {
         "none".to_string()
     } else {
-        own.join(", ")
+        candidates.join(", ")
     };
     Some(format!(
         "no interface of this machine has the advertised address {address}; unless it is \
-         behind NAT, change --advertise-addr. Addresses of this machine: {own}"
+         behind NAT, change --advertise-addr. Addresses of this machine: {candidates}"
     ))
 }
 
@@ -227,11 +227,11 @@ fn only_address(usable: &[InterfaceAddress]) -> Result<IpAddr, AddressError> {
             [] => continue,
             [one] => return Ok(one.ip),
             [first, second, ..] => {
-                return Err(AddressError::Several(describe_ambiguity(first, second)));
+                return Err(AddressError::Ambiguous(describe_ambiguity(first, second)));
             }
         }
     }
-    Err(AddressError::None)
+    Err(AddressError::NotFound)
 }
 
 fn describe_ambiguity(first: &InterfaceAddress, second: &InterfaceAddress) -> String {
@@ -252,7 +252,7 @@ fn describe_ambiguity(first: &InterfaceAddress, second: &InterfaceAddress) -> St
 mod tests {
     use super::*;
 
-    fn on(interface: &str, ip: &str) -> InterfaceAddress {
+    fn iface(interface: &str, ip: &str) -> InterfaceAddress {
         InterfaceAddress {
             interface: interface.to_string(),
             ip: ip.parse().unwrap(),
@@ -261,12 +261,12 @@ mod tests {
 
     #[test]
     fn non_local_address_warning_lists_local_addresses() {
-        let all = [on("lo", "127.0.0.1"), on("eth0", "10.0.0.5")];
-        for here in ["127.0.0.1", "127.0.0.9", "10.0.0.5"] {
+        let all = [iface("lo", "127.0.0.1"), iface("eth0", "10.0.0.5")];
+        for local in ["127.0.0.1", "127.0.0.9", "10.0.0.5"] {
             assert_eq!(
-                non_local_warning(here.parse().unwrap(), &all),
+                non_local_warning(local.parse().unwrap(), &all),
                 None,
-                "{here}"
+                "{local}"
             );
         }
         let hint = non_local_warning("10.0.0.6".parse().unwrap(), &all).unwrap();
@@ -287,28 +287,28 @@ mod tests {
         assert_eq!(parse("lo:99"), Ok("127.0.0.1:99".parse().unwrap()));
         assert_eq!(parse("[::1]:5"), Ok("[::1]:5".parse().unwrap()));
         assert_eq!(parse("[::1]"), Ok("[::1]:2377".parse().unwrap()));
-        for wrong in ["", "nowhere0:1", "127.0.0.1:x", "127.0.0.1:70000"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "nowhere0:1", "127.0.0.1:x", "127.0.0.1:70000"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn default_advertise_address_must_be_unambiguous() {
         let any: SocketAddr = "0.0.0.0:2377".parse().unwrap();
-        let one = [on("eth0", "10.0.0.5"), on("eth0", "fd00::5")];
+        let one = [iface("eth0", "10.0.0.5"), iface("eth0", "fd00::5")];
         assert_eq!(
             advertise(None, any, &one),
             Ok("10.0.0.5:2377".parse().unwrap())
         );
-        assert_eq!(advertise(None, any, &[]), Err(AddressError::None));
-        let two = [on("eth0", "10.0.0.5"), on("eth1", "10.1.0.5")];
+        assert_eq!(advertise(None, any, &[]), Err(AddressError::NotFound));
+        let two = [iface("eth0", "10.0.0.5"), iface("eth1", "10.1.0.5")];
         assert_eq!(
             advertise(None, any, &two).unwrap_err().to_string(),
             "could not choose an IP address to advertise since this system has multiple addresses on \
              different interfaces (10.0.0.5 on eth0 and 10.1.0.5 on eth1) - specify one with \
              --advertise-addr"
         );
-        let same = [on("eth0", "10.0.0.5"), on("eth0", "10.0.0.6")];
+        let same = [iface("eth0", "10.0.0.5"), iface("eth0", "10.0.0.6")];
         assert!(
             advertise(None, any, &same)
                 .unwrap_err()
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn listener_must_cover_the_advertised_address() {
-        let local = [on("eth0", "10.0.0.5"), on("eth1", "10.1.0.5")];
+        let local = [iface("eth0", "10.0.0.5"), iface("eth1", "10.1.0.5")];
         for (listen, given, covered) in [
             ("[::]:1", "10.0.0.5", true),
             ("[::]:1", "fd42::1", true),
@@ -334,7 +334,7 @@ mod tests {
             let result = advertise(Some(given), listen.parse().unwrap(), &local);
             assert_eq!(result.is_ok(), covered, "{listen} {given}: {result:?}");
         }
-        let ipv6_only = [on("eth0", "fd42::1")];
+        let ipv6_only = [iface("eth0", "fd42::1")];
         assert!(advertise(None, "0.0.0.0:1".parse().unwrap(), &ipv6_only).is_err());
     }
 

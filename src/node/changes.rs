@@ -59,6 +59,7 @@ impl ChangeHandler {
         }
     }
 
+    /// Requests renewals while the certificate's role differs from the desired one.
     fn reconcile_role(&self, desired: Option<Role>) {
         let Some(desired) = desired else {
             return;

@@ -53,7 +53,7 @@ pub enum NodeError {
     #[error("the node was interrupted")]
     Interrupted,
     #[error("{0}")]
-    Ended(Arc<NodeError>),
+    Supervisor(Arc<NodeError>),
 }
 
 /// An error that prevents a node from leaving.
@@ -81,10 +81,10 @@ pub enum LeaveError {
 /// None of the given keys unlocks the node.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the unlock key is wrong: this manager needs the one that was valid at {written}, when \
+    "the unlock key is wrong: this manager needs the one that was valid at {written_at}, when \
      it last wrote its key file; `swarmctl unlock-key` on a running manager shows the \
      current one"
 )]
 pub struct WrongKey {
-    pub(super) written: String,
+    pub(super) written_at: String,
 }

@@ -160,6 +160,6 @@ fn is_version_conflict(status: &Status) -> bool {
 }
 
 /// Erases the state of a node that has left; see [`quarantine::erase_node`]. Blocks.
-pub(crate) fn wipe(state_dir: &StateDir) -> Result<(), LeaveError> {
+pub(crate) fn erase_state(state_dir: &StateDir) -> Result<(), LeaveError> {
     quarantine::erase_node(state_dir).map_err(LeaveError::StateDir)
 }

@@ -83,10 +83,10 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
         .ok()
         .and_then(|kek| kek.key().and_then(UnlockKey::from_bytes));
     key.ok_or_else(|| {
-        let written = key_path(dir).metadata().and_then(|file| file.modified());
-        let written = written.map(|time| humantime::format_rfc3339_seconds(time).to_string());
+        let written_at = key_path(dir).metadata().and_then(|file| file.modified());
+        let written_at = written_at.map(|time| humantime::format_rfc3339_seconds(time).to_string());
         WrongKey {
-            written: written.unwrap_or_else(|_| "an unknown time".to_owned()),
+            written_at: written_at.unwrap_or_else(|_| "an unknown time".to_owned()),
         }
     })
 }
@@ -102,7 +102,7 @@ pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError
         })
         .transpose()
         .map_err(LeaveError::StateDir)?;
-    leave::wipe(dir)?;
+    leave::erase_state(dir)?;
     Ok(path)
 }
 
@@ -125,7 +125,7 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
         .ok()
         .and_then(|content| ParsedKeyFile::parse(&content))
     {
-        Some(text) => text.find_kek(keys),
+        Some(key_file) => key_file.find_kek(keys),
         None => Ok(Kek::default()),
     }
 }
@@ -145,7 +145,7 @@ impl LockedServer {
             .map_err(|error| NodeError::Manager(error.into()))?;
         let (sender, keys) = mpsc::channel(1);
         let stop = CancellationToken::new();
-        let collector = Collector::locked(describe(dir.path()));
+        let collector = Collector::locked(static_status(dir.path()));
         let control = tokio::spawn(server::serve(
             Listener::Control(socket),
             security.clone(),
@@ -232,7 +232,7 @@ fn locked_status() -> Status {
 }
 
 /// Returns the part of a locked node's status that does not change.
-fn describe(dir: &Path) -> StatusResponse {
+fn static_status(dir: &Path) -> StatusResponse {
     let (node_id, cluster_id) = subject(dir).map_or_else(Default::default, |subject| {
         (subject.node_id, subject.organization)
     });
@@ -260,7 +260,7 @@ impl Admin for LockedAdmin {
         Ok(Response::new(StatusResponse {
             uptime_seconds: self.started.elapsed().as_secs(),
             data_dir_bytes: disk_usage(&self.dir),
-            ..describe(&self.dir)
+            ..static_status(&self.dir)
         }))
     }
 
@@ -334,7 +334,7 @@ mod tests {
         Certificate,
     }
 
-    struct Disk {
+    struct KeyFiles {
         dir: tempfile::TempDir,
         cluster: TestCluster,
         worker_key: WorkerKey,
@@ -342,8 +342,8 @@ mod tests {
         kek: Kek,
     }
 
-    impl Disk {
-        fn new() -> Disk {
+    impl KeyFiles {
+        fn new() -> KeyFiles {
             let dir = tempfile::tempdir().unwrap();
             let cluster = TestCluster::new();
             let key_file = KeyFile::new(dir.path(), Kek::default());
@@ -353,7 +353,7 @@ mod tests {
                 .unwrap();
             key_file.ensure_dek().unwrap();
             let worker_key = WorkerKey::open_or_create(&dir.path().join("key"), &Kek::default());
-            Disk {
+            KeyFiles {
                 worker_key: worker_key.unwrap(),
                 dir,
                 cluster,
@@ -416,9 +416,9 @@ mod tests {
 
     /// Returns whether the stored DEKs are those from before or after a change. Either set decrypts
     /// the data, because a pending key is stored next to the current one.
-    fn is_one_of(found: &DekHeaders, before: &DekHeaders, after: Option<&DekHeaders>) -> bool {
+    fn is_one_of(stored: &DekHeaders, before: &DekHeaders, after: Option<&DekHeaders>) -> bool {
         let same =
-            |other: &DekHeaders| found.current == other.current && found.pending == other.pending;
+            |other: &DekHeaders| stored.current == other.current && stored.pending == other.pending;
         same(before) || after.is_none_or(same)
     }
 
@@ -428,8 +428,8 @@ mod tests {
         let scenario = fail::FailScenario::setup();
         for seed in 0..SEQUENCES {
             let mut random = StdRng::seed_from_u64(seed);
-            let mut disk = Disk::new();
-            let mut previous = disk.kek.clone();
+            let mut files = KeyFiles::new();
+            let mut previous = files.kek.clone();
             let mut history = Vec::new();
             for step in 1..=CHANGES as u64 {
                 let change = match random.random_range(0..8) {
@@ -439,36 +439,37 @@ mod tests {
                     6 => Change::RequestDataKey,
                     _ => Change::Certificate,
                 };
-                let key_file = disk.start([&previous, &disk.kek]);
+                let key_file = files.start([&previous, &files.kek]);
                 if let Change::UnlockKey = change {
                     // The cluster rotates its key even if this node's last change was interrupted.
                     previous = key_file.kek();
                     let key = format!("key {step}");
                     let key = if random.random_bool(0.3) { "" } else { &key };
-                    disk.kek = Kek::new(key.as_bytes(), step);
+                    files.kek = Kek::new(key.as_bytes(), step);
                 }
-                let kill = [None, Some("kek::before_key"), Some("kek::after_key")];
-                let kill = kill[random.random_range(0..kill.len())];
-                history.push((change, kill));
+                let crash_point = [None, Some("kek::before_key"), Some("kek::after_key")];
+                let crash_point = crash_point[random.random_range(0..crash_point.len())];
+                history.push((change, crash_point));
                 let before = key_file.deks();
-                let pair = disk.cluster.pair("node", Role::Manager);
-                if let Some(point) = kill {
+                let pair = files.cluster.pair("node", Role::Manager);
+                if let Some(point) = crash_point {
                     fail::cfg(point, "panic").unwrap();
                 }
-                let done = catch_unwind(AssertUnwindSafe(|| disk.change(&key_file, change, &pair)));
-                if let Some(point) = kill {
+                let result =
+                    catch_unwind(AssertUnwindSafe(|| files.change(&key_file, change, &pair)));
+                if let Some(point) = crash_point {
                     fail::remove(point);
                 }
-                let after = done.is_ok().then(|| key_file.deks());
+                let after = result.is_ok().then(|| key_file.deks());
                 drop(key_file);
-                let started = disk.start([&previous, &disk.kek]);
-                let found = started.deks();
+                let started = files.start([&previous, &files.kek]);
+                let stored = started.deks();
                 assert!(
-                    is_one_of(&found, &before, after.as_ref()),
+                    is_one_of(&stored, &before, after.as_ref()),
                     "{seed}: {history:?}"
                 );
-                if done.is_ok() && matches!(change, Change::UnlockKey) {
-                    assert_eq!(started.kek().key(), disk.kek.key(), "{seed}: {history:?}");
+                if result.is_ok() && matches!(change, Change::UnlockKey) {
+                    assert_eq!(started.kek().key(), files.kek.key(), "{seed}: {history:?}");
                 }
             }
         }

@@ -21,7 +21,7 @@ use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
-/// The longest that a silent `--join-addr` delays a node that has already joined.
+/// The longest that an unresponsive `--join-addr` delays a node that has already joined.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same limit with `--rejoin`, which cannot proceed without that manager anyway.
@@ -66,7 +66,8 @@ pub enum IdentityState {
     Quarantined,
 }
 
-/// Returns a given flag that has not acted yet.
+/// Returns the first one-shot recovery flag that is given and has not acted yet. Fails if a flag
+/// that has acted was dropped and is now given again.
 pub fn pending_flag(
     dir: &StateDir,
     flags: [(OneShotFlag, bool); 3],
@@ -106,7 +107,7 @@ pub async fn check_token(
         PROBE_TIMEOUT
     };
     // The other side of a split brain cannot remove a manager from this side.
-    let is_binding = |conflict: &Conflict| match conflict {
+    let is_removed_in_own_epoch = |conflict: &Conflict| match conflict {
         Conflict::Removed { epoch } => {
             local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch))
         }
@@ -117,7 +118,9 @@ pub async fn check_token(
             addr: addr.to_owned(),
             cluster_id: credentials.cluster_id().to_owned(),
         }),
-        Ok(Some(conflict)) if is_rejoin || (pending.is_none() && is_binding(&conflict)?) => {
+        Ok(Some(conflict))
+            if is_rejoin || (pending.is_none() && is_removed_in_own_epoch(&conflict)?) =>
+        {
             tracing::warn!(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
@@ -151,6 +154,7 @@ enum Conflict {
     UnknownNode,
 }
 
+/// Asks the manager at `addr` about this node. Returns `None` if it is unreachable or accepts it.
 async fn probe(
     security: &SecurityConfig,
     addr: &str,

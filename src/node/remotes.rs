@@ -16,32 +16,19 @@ use crate::identity::tls::connect::{Address, connect_manager};
 
 /// The managers that can renew this node's certificate. The local one is preferred.
 pub struct NodeManagers {
-    node_id: String,
-    remotes: SharedRemotes,
-    local: watch::Receiver<Option<RunningManager>>,
-    local_socket: PathBuf,
+    pub node_id: String,
+    pub remotes: SharedRemotes,
+    pub local: watch::Receiver<Option<RunningManager>>,
+    pub local_socket: PathBuf,
 }
 
 impl NodeManagers {
     /// Returns the managers for a node that has no ID and no local manager yet.
     pub fn remote_only(remotes: SharedRemotes) -> NodeManagers {
         let (_, no_local_manager) = watch::channel(None);
-        NodeManagers::new(String::new(), remotes, no_local_manager, PathBuf::new())
+        NodeManagers { node_id: String::new(), remotes, local: no_local_manager, local_socket: PathBuf::new() }
     }
 
-    pub fn new(
-        node_id: String,
-        remotes: SharedRemotes,
-        local: watch::Receiver<Option<RunningManager>>,
-        local_socket: PathBuf,
-    ) -> NodeManagers {
-        NodeManagers {
-            node_id,
-            remotes,
-            local,
-            local_socket,
-        }
-    }
 }
 
 impl Managers for NodeManagers {
@@ -55,13 +42,13 @@ impl Managers for NodeManagers {
         Some(Address::tcp(&remote.addr))
     }
 
-    fn observe(&self, address: &Address, good: bool) {
+    fn observe(&self, address: &Address, succeeded: bool) {
         let Address::Tcp(addr) = address else {
             return;
         };
-        let weight = if good { OBSERVATION } else { -OBSERVATION };
-        let known: Vec<Remote> = self.remotes.watch().borrow().clone();
-        for remote in known.iter().filter(|remote| remote.addr == *addr) {
+        let weight = if succeeded { OBSERVATION } else { -OBSERVATION };
+        let remotes: Vec<Remote> = self.remotes.watch().borrow().clone();
+        for remote in remotes.iter().filter(|remote| remote.addr == *addr) {
             self.remotes.observe_if_exists(remote, weight);
         }
     }

@@ -70,9 +70,12 @@ impl Node {
         // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
         let runtime = TaskRuntime::new(config.executor.clone(), &state_dir, worker_key, &security)?;
         let (running, manager_rx) = watch::channel(None);
-        let socket = config.control_socket.clone();
-        let node_id = security.current().node_id().to_owned();
-        let managers = NodeManagers::new(node_id, remotes.clone(), manager_rx.clone(), socket);
+        let managers = NodeManagers {
+            node_id: security.current().node_id().to_owned(),
+            remotes: remotes.clone(),
+            local: manager_rx.clone(),
+            local_socket: config.control_socket.clone(),
+        };
         let renewer = Renewer::new(security.clone(), Arc::new(managers));
         let renew = renewer.trigger();
         let supervisor = Supervisor {
@@ -98,18 +101,9 @@ impl Node {
             dialer,
             local_channel(manager_rx.clone(), cancel.clone()),
         );
-        let agent_settings = AgentSettings {
-            hostname: config.hostname.unwrap_or_default(),
-            // An existing member tries other managers if one belongs to a different cluster.
-            fail_if_untrusted: config.join_addr.is_some() && is_new,
-        };
+
         let agent = start_agent(
-            agent_settings,
-            &state_dir,
-            runtime,
-            &security,
-            broker,
-            &cancel,
+            &config, is_new, &state_dir, runtime, &security, broker, &cancel,
         )
         .await;
         let agent = match agent {
@@ -171,7 +165,7 @@ impl Node {
             }
         };
         tokio::select! {
-            error = manager => error.map_or(NodeError::Interrupted, NodeError::Ended),
+            error = manager => error.map_or(NodeError::Interrupted, NodeError::Supervisor),
             result = self.agent.ended() => match result {
                 Ok(()) => AgentError::Stopped.into(),
                 Err(error) => error.into(),
@@ -209,7 +203,7 @@ impl Node {
         if force {
             blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
         } else {
-            blocking(move || leave::wipe(&state_dir)).await?;
+            blocking(move || leave::erase_state(&state_dir)).await?;
         }
         Ok(tasks_left)
     }
@@ -225,7 +219,7 @@ impl Node {
         self.cancel.cancel();
         self.supervision.await.map_err(|_| NodeError::Interrupted)?;
         if let Some(error) = self.failed.borrow().clone() {
-            return Err(NodeError::Ended(error));
+            return Err(NodeError::Supervisor(error));
         }
         Ok(agent?)
     }
@@ -269,9 +263,9 @@ async fn checked_identity(
             let dir = config.state_dir.clone();
             return Err(PreflightError::NoIdentity { flag, dir }.into());
         }
-        return Ok((identity(config, state_dir).await?, true));
+        return Ok((load_identity(config, state_dir).await?, true));
     }
-    let security = identity(config, state_dir).await?;
+    let security = load_identity(config, state_dir).await?;
     if let Some(flag) = pending
         && security.current().role() == Role::Worker
     {
@@ -284,13 +278,13 @@ async fn checked_identity(
         );
         let state = preflight::check_token(state_dir, &security, &addr, &token, pending);
         if state.await? == IdentityState::Quarantined {
-            return Ok((identity(config, state_dir).await?, true));
+            return Ok((load_identity(config, state_dir).await?, true));
         }
     }
     Ok((security, false))
 }
 
-async fn identity(
+async fn load_identity(
     config: &NodeConfig,
     state_dir: &StateDir,
 ) -> Result<Arc<SecurityConfig>, NodeError> {
@@ -324,15 +318,15 @@ fn known_managers(
         };
         return Ok(SharedRemotes::new(initial));
     };
-    let given = SharedRemotes::new([Remote {
+    let remotes = SharedRemotes::new([Remote {
         node_id: String::new(),
         addr: addresses::with_default_port(addr),
     }]);
     if !is_new {
         // `--join-addr` is also the remedy for an unreadable list.
-        given.add_fallbacks(saved().unwrap_or_default());
+        remotes.add_fallbacks(saved().unwrap_or_default());
     }
-    Ok(given)
+    Ok(remotes)
 }
 
 /// Opens the agent's data key and ties its KEK to the node key's. Must run before any KEK change.
@@ -378,13 +372,9 @@ impl TaskRuntime {
     }
 }
 
-struct AgentSettings {
-    hostname: String,
-    fail_if_untrusted: bool,
-}
-
 async fn start_agent(
-    settings: AgentSettings,
+    config: &NodeConfig,
+    is_new: bool,
     state_dir: &StateDir,
     runtime: TaskRuntime,
     security: &Arc<SecurityConfig>,
@@ -400,7 +390,7 @@ async fn start_agent(
         }
     });
     Ok(Agent::start(AgentConfig {
-        hostname: settings.hostname,
+        hostname: config.hostname.clone().unwrap_or_default(),
         worker_dir: state_dir.worker(),
         worker_key: runtime.worker_key,
         state_file: state_dir.state_json(),
@@ -408,7 +398,8 @@ async fn start_agent(
         executor: runtime.executor,
         dependencies: runtime.dependencies,
         tls_info: tls_info_rx,
-        fail_if_untrusted: settings.fail_if_untrusted,
+        // An existing member tries other managers if one belongs to a different cluster.
+        fail_if_untrusted: config.join_addr.is_some() && is_new,
     })
     .await?)
 }

@@ -45,7 +45,7 @@ const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial backoff after a failed start; doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Keeps the cause of a failing start in the log once a minute.
+/// The maximum backoff, so that the cause of a failing start is logged once a minute.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// A handle to the running manager.
@@ -91,6 +91,7 @@ enum StopReason {
     Demoted,
     /// The member was removed from the raft group.
     Removed,
+    /// The manager must reopen its storage, for example to install a snapshot.
     Restart,
     Failed(ManagerError),
 }
@@ -138,16 +139,17 @@ impl Supervisor {
         }
     }
 
-    /// Starts the manager. Only a node's first start may bootstrap a group.
+    /// Starts the manager. Only a node's first start may bootstrap a group. `successor` is the
+    /// address of a manager whose forced recovery has superseded this member's group.
     async fn start(&self, is_first: bool, successor: Option<String>) -> Result<Manager, NodeError> {
         let config = &self.config;
         // Reject an ambiguous address before binding.
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
-        let flag = config.advertise_remote.as_deref();
-        addresses::advertise(flag, config.listen_remote, &usable)?;
+        let configured = config.advertise_remote.as_deref();
+        addresses::advertise(configured, config.listen_remote, &usable)?;
         let remote = bind_remote(config.listen_remote).await?;
         let bound = remote.local_addr().unwrap_or(config.listen_remote);
-        let advertise = addresses::advertise(flag, bound, &usable)?;
+        let advertise = addresses::advertise(configured, bound, &usable)?;
         let all = addresses::all_addresses().map_err(NodeError::Interfaces)?;
         if let Some(hint) = addresses::non_local_warning(advertise.ip(), &all) {
             tracing::warn!("{hint}");
@@ -211,8 +213,8 @@ impl Supervisor {
     /// Returns the addresses of the other known managers.
     fn other_managers(&self) -> Vec<String> {
         let credentials = self.security.current();
-        let known = self.remotes.watch().borrow().clone();
-        known
+        let remotes = self.remotes.watch().borrow().clone();
+        remotes
             .into_iter()
             .filter(|remote| remote.node_id != credentials.node_id() && !remote.addr.is_empty())
             .map(|remote| remote.addr)
@@ -236,10 +238,10 @@ impl Supervisor {
                         if matches!(&error, NodeError::Manager(error) if error.is_disk_full()) {
                             backoff.reset();
                         }
-                        let retry = backoff.next_delay();
-                        tracing::error!(%error, retry_in = ?retry, "cannot start manager");
+                        let delay = backoff.next_delay();
+                        tracing::error!(%error, retry_in = ?delay, "cannot start manager");
                         tokio::select! {
-                            () = tokio::time::sleep(retry) => {}
+                            () = tokio::time::sleep(delay) => {}
                             () = self.cancel.cancelled() => return Ok(()),
                         }
                         continue;
@@ -247,7 +249,7 @@ impl Supervisor {
                 },
             };
             backoff.reset();
-            let reason = self.watch(&manager).await;
+            let reason = self.wait_for_stop(&manager).await;
             self.running.send_replace(None);
             let stopped = manager.stop().await;
             match reason {
@@ -267,7 +269,7 @@ impl Supervisor {
                 StopReason::Removed => {
                     tracing::warn!("removed from the raft group");
                     self.quarantine_raft_data().await?;
-                    if self.await_worker().await {
+                    if self.wait_for_demotion().await {
                         self.release_raft_data().await?;
                     }
                 }
@@ -281,7 +283,7 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn watch(&self, manager: &Manager) -> StopReason {
+    async fn wait_for_stop(&self, manager: &Manager) -> StopReason {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => StopReason::Shutdown,
@@ -315,7 +317,7 @@ impl Supervisor {
 
     /// Returns whether the node gets a worker certificate after its removal. If two renewals keep
     /// the manager role, it was not demoted or was promoted again.
-    async fn await_worker(&self) -> bool {
+    async fn wait_for_demotion(&self) -> bool {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();
             let before = renewals.borrow_and_update().renewed;

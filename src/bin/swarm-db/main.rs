@@ -20,7 +20,7 @@ use commands::{
     Outcome, backup, check, diff, export, import, inspect, log, objects, rearm, recover,
     renew_certs, restore, stats, verify,
 };
-use swarm_manager::cli::output::{causes, print_completion};
+use swarm_manager::cli::output::{error_chain, print_completion};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -131,7 +131,7 @@ fn main() -> ExitCode {
     };
     let exit_code = outcome.map(|outcome| ExitCode::from(outcome as u8));
     exit_code.unwrap_or_else(|error| {
-        eprintln!("Error: {}", causes(&error));
+        eprintln!("Error: {}", error_chain(&error));
         if error.is::<docker::Corruption>() {
             ExitCode::from(Outcome::Corrupt as u8)
         } else {

@@ -61,7 +61,7 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
     })
 }
 
-fn entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
+fn watch_entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
     let (mut types, mut action) = (Vec::new(), 0);
     for filter in filters {
         match filter {
@@ -85,7 +85,7 @@ fn entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
 
 pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     let request = WatchRequest {
-        entries: entries(args.filter),
+        entries: watch_entries(args.filter),
         resume_from: args.resume_from.map(|index| Version { index }),
         include_old_object: false,
     };
@@ -106,7 +106,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             };
             match writeln!(io::stdout(), "{line}") {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-                printed => printed?,
+                result => result?,
             }
         }
     }
@@ -136,12 +136,9 @@ impl Event {
             Object::Config(config) => Event::of(config, None),
             Object::Network(network) => Event::of(network, None),
             Object::Secret(secret) => Event::of(secret, None),
-            Object::Node(node) => Event::of(
-                node,
-                node.status
-                    .as_ref()
-                    .map(|status| status.state().as_str_name()),
-            ),
+            Object::Node(node) => {
+                Event::of(node, node.status.as_ref().map(|s| s.state().as_str_name()))
+            }
             Object::Service(service) => Event::of(
                 service,
                 service
@@ -149,12 +146,9 @@ impl Event {
                     .as_ref()
                     .map(|status| status.state().as_str_name()),
             ),
-            Object::Task(task) => Event::of(
-                task,
-                task.status
-                    .as_ref()
-                    .map(|status| status.state().as_str_name()),
-            ),
+            Object::Task(task) => {
+                Event::of(task, task.status.as_ref().map(|s| s.state().as_str_name()))
+            }
             Object::Extension(_) | Object::Resource(_) | Object::Volume(_) => return None,
         };
         if kind == WatchActionKind::WatchActionRemove {

@@ -9,7 +9,7 @@ use swarm_manager::api::admin::{
 use swarm_manager::api::time;
 use swarm_manager::api::types::ServiceSpec;
 use swarm_manager::cli::explain;
-use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
+use swarm_manager::cli::output::{Format, print_message, print_text};
 
 pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let task = resolve::task(context, reference).await?;
@@ -54,16 +54,13 @@ pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Resu
 
 fn print<M: prost::Message>(
     context: &Context,
-    message: &str,
+    type_name: &str,
     result: &M,
     text: impl Fn() -> String,
 ) -> anyhow::Result<()> {
     match context.format {
         Format::Table => print_text(&text())?,
-        Format::Json => print_json(&message_json(
-            &format!("swarmmanager.v1.{message}"),
-            result,
-        )?)?,
+        Format::Json => print_message(&format!("swarmmanager.v1.{type_name}"), result)?,
     }
     Ok(())
 }

@@ -19,7 +19,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tonic::transport::Channel;
@@ -29,6 +28,7 @@ use swarm_manager::api::admin::join_tokens_client::JoinTokensClient;
 use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::orchestration_client::OrchestrationClient;
 use swarm_manager::api::admin::root_key_client::RootKeyClient;
+use swarm_manager::api::admin::{StatusRequest, StatusResponse};
 use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
@@ -60,7 +60,7 @@ Exit codes:
   3  the managers have no leader: more than half of them must be online";
 
 /// Exit code of a command that needs a leader when there is none.
-const NO_LEADER_CODE: u8 = 3;
+const EXIT_NO_LEADER: u8 = 3;
 
 #[derive(Parser)]
 #[command(name = "swarmctl", version, about = "Runs a Swarm cluster from the command line", after_help = EXAMPLES)]
@@ -153,6 +153,13 @@ pub struct Context {
     pub no_resolve: bool,
 }
 
+impl Context {
+    /// Returns the status of the manager that swarmctl is connected to.
+    pub async fn status(&mut self) -> anyhow::Result<StatusResponse> {
+        Ok(self.admin.status(StatusRequest {}).await?.into_inner())
+    }
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let cli = parse().unwrap_or_else(|error| error.exit());
@@ -162,7 +169,7 @@ async fn main() -> ExitCode {
             let text = one_line(&error);
             eprintln!("Error: {text}");
             if text.starts_with(NO_LEADER) {
-                ExitCode::from(NO_LEADER_CODE)
+                ExitCode::from(EXIT_NO_LEADER)
             } else {
                 ExitCode::FAILURE
             }
@@ -209,10 +216,10 @@ fn suggest_flag(mut error: clap::Error) -> clap::Error {
     let command = std::env::args_os().fold(&root, |command, word| {
         command.find_subcommand(word).unwrap_or(command)
     });
-    let mut known = command.get_arguments().filter_map(clap::Arg::get_long);
-    let tip = if let Some(known) = known.find(|known| known.trim_end_matches("-add") == long) {
+    let mut flags = command.get_arguments().filter_map(clap::Arg::get_long);
+    let tip = if let Some(name) = flags.find(|name| name.trim_end_matches("-add") == long) {
         error.remove(ContextKind::SuggestedArg);
-        format!("use --{known}")
+        format!("use --{name}")
     } else if matches!(command.get_name(), "create" | "update") {
         "for Docker flags that --help does not list, use the docker CLI".to_owned()
     } else {
@@ -277,7 +284,6 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Backup(command) => cluster::backup::run(&mut context, command).await,
         Command::Completion { .. } | Command::ManPages { .. } | Command::Migrate(_) => Ok(()),
     }
-    .with_context(String::new)
 }
 
 /// Formats an error as one line: the manager's message, or else the chain of causes.
@@ -290,14 +296,14 @@ fn one_line(error: &anyhow::Error) -> String {
             format!("the manager returned {}", status.code())
         }
         Some(status) => status_text(status),
-        None => output::causes(error),
+        None => output::error_chain(error),
     };
     text.replace(['\n', '\r'], " ")
 }
 
 /// Formats a status, adding both versions for a version conflict.
 fn status_text(status: &tonic::Status) -> String {
-    match stale_update(status) {
+    match conflicting_versions(status) {
         Some((given, stored)) => format!(
             "{} (sent version {given}, current version {stored}; retry)",
             status.message()
@@ -308,9 +314,9 @@ fn status_text(status: &tonic::Status) -> String {
 
 /// The number of version conflicts that a read-modify-write loop has met.
 #[derive(Default)]
-struct Conflicts(u64);
+struct ConflictBackoff(u64);
 
-impl Conflicts {
+impl ConflictBackoff {
     /// Each conflict means that another write succeeded, so this many clients can write at once.
     const MAX: u64 = 100;
 
@@ -318,7 +324,7 @@ impl Conflicts {
     /// conflict, or if there were too many.
     async fn back_off(&mut self, status: tonic::Status) -> tonic::Result<()> {
         self.0 += 1;
-        if self.0 > Self::MAX || stale_update(&status).is_none() {
+        if self.0 > Self::MAX || conflicting_versions(&status).is_none() {
             return Err(status);
         }
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..10 * self.0))).await;
@@ -327,7 +333,7 @@ impl Conflicts {
 }
 
 /// Returns the sent and stored versions if the status is a version conflict.
-fn stale_update(status: &tonic::Status) -> Option<(&str, &str)> {
+fn conflicting_versions(status: &tonic::Status) -> Option<(&str, &str)> {
     let version = |key| status.metadata().get(key)?.to_str().ok();
     Some((
         version(METADATA_VERSION_GIVEN)?,

@@ -1,7 +1,7 @@
 //! The `swarmctl network` commands.
 
 use crate::service::flags::pairs;
-use crate::view::{InspectArgs, ListArgs, Listed};
+use crate::view::{InspectArgs, ListArgs, ListRow};
 use crate::{Context, resolve};
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
@@ -20,7 +20,7 @@ pub enum Command {
     #[command(after_help = "Examples:
   swarmctl network create backend
   swarmctl network create --attachable --subnet 10.50.0.0/20 --opt encrypted data")]
-    Create(Box<Create>),
+    Create(Box<CreateArgs>),
     /// List networks with their used and free addresses
     #[command(alias = "list")]
     Ls(ListArgs),
@@ -35,7 +35,7 @@ pub enum Command {
 }
 
 #[derive(Args)]
-pub struct Create {
+pub struct CreateArgs {
     name: String,
     /// Network driver: overlay, bridge, ipvlan or macvlan
     #[arg(short, long, default_value = network::OVERLAY_DRIVER)]
@@ -75,7 +75,7 @@ pub struct Create {
     config_from: Option<String>,
 }
 
-impl Create {
+impl CreateArgs {
     fn into_spec(self) -> anyhow::Result<NetworkSpec> {
         let configs = self.ipam_configs()?;
         Ok(NetworkSpec {
@@ -183,7 +183,7 @@ impl Row for NetworkRow {
     }
 }
 
-impl Listed for NetworkRow {
+impl ListRow for NetworkRow {
     const FILTERS: &'static [(&'static str, &'static str)] = &[
         ("driver", "driver"),
         ("label", "labels"),

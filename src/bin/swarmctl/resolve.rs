@@ -15,7 +15,7 @@ fn not_found(kind: &str, reference: &str) -> anyhow::Error {
     anyhow::anyhow!("{kind} {reference} not found")
 }
 
-fn one<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Result<T> {
+fn single_match<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Result<T> {
     match found.len() {
         1 => Ok(found.remove(0)),
         0 => Err(not_found(kind, reference)),
@@ -24,7 +24,7 @@ fn one<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Result<T> {
 }
 
 /// Maps `NOT_FOUND` to `None`.
-fn absent<T>(response: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Result<Option<T>> {
+fn if_found<T>(response: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Result<Option<T>> {
     match response {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
@@ -32,12 +32,13 @@ fn absent<T>(response: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Res
     }
 }
 
+/// Finds a service by ID, name or ID prefix, in that order.
 pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<Service> {
     let request = GetServiceRequest {
         service_id: reference.to_string(),
         ..Default::default()
     };
-    if let Some(found) = absent(context.control.get_service(request).await)? {
+    if let Some(found) = if_found(context.control.get_service(request).await)? {
         return found.service.ok_or_else(|| not_found("service", reference));
     }
     let request = ListServicesRequest {
@@ -49,18 +50,13 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
     let found = context.control.list_services(request).await?;
     let found = found.into_inner().services;
     if !found.is_empty() {
-        return one("service", reference, found);
+        return single_match("service", reference, found);
     }
-    let all = context
-        .control
-        .list_services(ListServicesRequest::default())
-        .await?
-        .into_inner()
-        .services;
+    let all = services(context).await?;
     let has_prefix =
         |service: &Service| reference.len() >= PREFIX_MIN && service.id.starts_with(reference);
     if all.iter().any(has_prefix) {
-        return one(
+        return single_match(
             "service",
             reference,
             all.into_iter().filter(has_prefix).collect(),
@@ -70,22 +66,19 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
         let name = service_name(service).to_string();
         (vec![name.to_lowercase(), service.id.clone()], name)
     });
-    Err(no_such("service", reference, candidates))
+    Err(not_found_with_suggestions("service", reference, candidates))
 }
 
+/// Finds a node by ID, hostname, name or ID prefix. `self` is the connected manager's node.
 pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node> {
     if reference == "self" {
-        let status = context
-            .admin
-            .status(swarm_manager::api::admin::StatusRequest::default())
-            .await?
-            .into_inner();
+        let status = context.status().await?;
         return Box::pin(node(context, &status.node_id)).await;
     }
     let request = GetNodeRequest {
         node_id: reference.to_string(),
     };
-    if let Some(found) = absent(context.control.get_node(request).await)? {
+    if let Some(found) = if_found(context.control.get_node(request).await)? {
         return found.node.ok_or_else(|| not_found("node", reference));
     }
     let request = ListNodesRequest {
@@ -101,25 +94,24 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
         .into_inner()
         .nodes;
     if !found.is_empty() {
-        return one_node(reference, found);
+        return single_node(reference, found);
     }
-    let all = context.control.list_nodes(ListNodesRequest::default());
-    let all = all.await?.into_inner().nodes;
+    let all = nodes(context).await?;
     // The name filter only matches hostnames, not assigned names.
-    let called = all.iter().filter(|node| node_name(node) == reference);
-    let called: Vec<Node> = called.cloned().collect();
-    if !called.is_empty() {
-        return one_node(reference, called);
+    let by_name = all.iter().filter(|node| node_name(node) == reference);
+    let by_name: Vec<Node> = by_name.cloned().collect();
+    if !by_name.is_empty() {
+        return single_node(reference, by_name);
     }
     let has_prefix = |node: &Node| reference.len() >= PREFIX_MIN && node.id.starts_with(reference);
     if all.iter().any(has_prefix) {
-        return one_node(reference, all.into_iter().filter(has_prefix).collect());
+        return single_node(reference, all.into_iter().filter(has_prefix).collect());
     }
-    Err(no_node(reference, &all))
+    Err(node_not_found(reference, &all))
 }
 
 /// Returns the only match. The live node is not preferred, since `node rm` would then remove it.
-fn one_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
+fn single_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
     if found.len() > 1 {
         let matches: Vec<_> = found.iter().map(describe_node).collect();
         bail!(
@@ -127,7 +119,7 @@ fn one_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
             matches.join(", ")
         );
     }
-    one("node", reference, found)
+    single_match("node", reference, found)
 }
 
 fn describe_node(node: &Node) -> String {
@@ -143,38 +135,38 @@ const SUGGESTIONS_MAX: usize = 3;
 const SIMILARITY_MIN: usize = 3;
 
 /// Returns a "not found" error that suggests similar nodes.
-fn no_node(reference: &str, all: &[Node]) -> anyhow::Error {
+fn node_not_found(reference: &str, all: &[Node]) -> anyhow::Error {
     let candidates = all.iter().map(|node| {
         (
             vec![node_name(node).to_lowercase(), node.id.clone()],
             describe_node(node),
         )
     });
-    no_such("node", reference, candidates)
+    not_found_with_suggestions("node", reference, candidates)
 }
 
 /// Returns a "not found" error with suggestions. Each candidate has its lowercase names and its
 /// display text.
-fn no_such(
+fn not_found_with_suggestions(
     kind: &str,
     reference: &str,
     candidates: impl Iterator<Item = (Vec<String>, String)>,
 ) -> anyhow::Error {
     let lower = reference.to_lowercase();
-    let near = candidates.filter_map(|(texts, shown)| {
+    let similar = candidates.filter_map(|(texts, label)| {
         let similarity = texts.iter().map(|text| similarity(&lower, text)).max()?;
-        (similarity >= SIMILARITY_MIN).then_some((similarity, shown))
+        (similarity >= SIMILARITY_MIN).then_some((similarity, label))
     });
-    let mut near: Vec<(usize, String)> = near.collect();
-    near.sort_by(|(a, name_a), (b, name_b)| (b, name_a).cmp(&(a, name_b)));
-    let near = near.into_iter().take(SUGGESTIONS_MAX);
-    let near: Vec<String> = near.map(|(_, shown)| shown).collect();
-    if near.is_empty() {
+    let mut similar: Vec<(usize, String)> = similar.collect();
+    similar.sort_by(|(a, name_a), (b, name_b)| (b, name_a).cmp(&(a, name_b)));
+    let similar = similar.into_iter().take(SUGGESTIONS_MAX);
+    let similar: Vec<String> = similar.map(|(_, label)| label).collect();
+    if similar.is_empty() {
         not_found(kind, reference)
     } else {
         anyhow::anyhow!(
             "{kind} {reference} not found; did you mean {}?",
-            near.join(" or ")
+            similar.join(" or ")
         )
     }
 }
@@ -186,6 +178,22 @@ fn similarity(one: &str, other: &str) -> usize {
     }
     let pairs = one.chars().zip(other.chars());
     pairs.take_while(|(a, b)| a == b).count()
+}
+
+pub async fn nodes(context: &mut Context) -> anyhow::Result<Vec<Node>> {
+    let request = ListNodesRequest::default();
+    Ok(context
+        .control
+        .list_nodes(request)
+        .await?
+        .into_inner()
+        .nodes)
+}
+
+pub async fn services(context: &mut Context) -> anyhow::Result<Vec<Service>> {
+    let request = ListServicesRequest::default();
+    let response = context.control.list_services(request).await?;
+    Ok(response.into_inner().services)
 }
 
 /// Returns all networks with their allocation status.
@@ -205,7 +213,7 @@ pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Networ
         return Ok(all.swap_remove(index));
     }
     all.retain(|found| name.len() >= PREFIX_MIN && found.id.starts_with(name));
-    one("network", name, all)
+    single_match("network", name, all)
 }
 
 pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<Cluster> {
@@ -220,7 +228,7 @@ pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<C
         .into_iter()
         .filter(|cluster| cluster.id == reference || cluster_name(cluster) == reference)
         .collect();
-    one("cluster", reference, matching)
+    single_match("cluster", reference, matching)
 }
 
 /// Finds a task by ID, ID prefix, or slot such as `web.3` (the newest task there).
@@ -228,7 +236,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
     let request = GetTaskRequest {
         task_id: reference.to_string(),
     };
-    if let Some(found) = absent(context.control.get_task(request).await)? {
+    if let Some(found) = if_found(context.control.get_task(request).await)? {
         return found.task.ok_or_else(|| not_found("task", reference));
     }
     if let Some((name, slot)) = reference.rsplit_once('.')
@@ -255,7 +263,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         id_prefixes: vec![reference.to_string()],
         ..Default::default()
     };
-    one("task", reference, tasks(context, filters).await?)
+    single_match("task", reference, tasks(context, filters).await?)
 }
 
 pub async fn tasks(
@@ -284,19 +292,19 @@ pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Se
         .await?
         .into_inner()
         .secrets;
-    if let Some(at) = found.iter().position(|secret| secret.id == reference) {
-        return Ok(found.remove(at));
+    if let Some(index) = found.iter().position(|secret| secret.id == reference) {
+        return Ok(found.remove(index));
     }
-    let named = context
+    let by_name = context
         .control
         .list_secrets(filters(vec![reference.to_string()], vec![]))
         .await?
         .into_inner()
         .secrets;
-    one(
+    single_match(
         "secret",
         reference,
-        if named.is_empty() { found } else { named },
+        if by_name.is_empty() { found } else { by_name },
     )
 }
 
@@ -315,19 +323,19 @@ pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Co
         .await?
         .into_inner()
         .configs;
-    if let Some(at) = found.iter().position(|config| config.id == reference) {
-        return Ok(found.remove(at));
+    if let Some(index) = found.iter().position(|config| config.id == reference) {
+        return Ok(found.remove(index));
     }
-    let named = context
+    let by_name = context
         .control
         .list_configs(filters(vec![reference.to_string()], vec![]))
         .await?
         .into_inner()
         .configs;
-    one(
+    single_match(
         "config",
         reference,
-        if named.is_empty() { found } else { named },
+        if by_name.is_empty() { found } else { by_name },
     )
 }
 
@@ -346,18 +354,8 @@ impl Names {
         if context.no_resolve {
             return Ok(Names::default());
         }
-        let nodes = context
-            .control
-            .list_nodes(ListNodesRequest::default())
-            .await?
-            .into_inner()
-            .nodes;
-        let services = context
-            .control
-            .list_services(ListServicesRequest::default())
-            .await?
-            .into_inner()
-            .services;
+        let nodes = nodes(context).await?;
+        let services = services(context).await?;
         let down = nodes
             .iter()
             .filter(|node| node.status().state() == node_status::State::Down);
@@ -377,10 +375,7 @@ impl Names {
     }
 
     pub fn node(&self, id: &str) -> String {
-        self.nodes
-            .get(id)
-            .cloned()
-            .unwrap_or_else(|| id.to_string())
+        self.nodes.get(id).map_or(id, String::as_str).to_owned()
     }
 
     /// Returns the last update time of a node that is down.
@@ -389,10 +384,7 @@ impl Names {
     }
 
     pub fn service(&self, id: &str) -> String {
-        self.services
-            .get(id)
-            .cloned()
-            .unwrap_or_else(|| id.to_string())
+        self.services.get(id).map_or(id, String::as_str).to_owned()
     }
 }
 
@@ -430,14 +422,14 @@ mod tests {
             node("dddd4", "worker-4"),
             node("eeee5", "db"),
         ];
-        let text = no_node("Worker-2x", &all).to_string();
+        let text = node_not_found("Worker-2x", &all).to_string();
         assert!(
             text.contains("did you mean worker-2 (bbbb2, UNKNOWN) or "),
             "{text}"
         );
         assert_eq!(text.matches("worker-").count(), SUGGESTIONS_MAX, "{text}");
         assert_eq!(
-            no_node("nothing", &all).to_string(),
+            node_not_found("nothing", &all).to_string(),
             "node nothing not found"
         );
     }

@@ -7,7 +7,7 @@ use clap::Subcommand;
 
 use crate::Context;
 use crate::resolve::{self, Names};
-use crate::view::{self, InspectArgs, ListArgs, Listed, capitalize};
+use crate::view::{self, InspectArgs, ListArgs, ListRow, capitalize};
 use swarm_manager::api::failures::Failures;
 use swarm_manager::api::naming::short_task_name;
 use swarm_manager::api::time;
@@ -103,7 +103,7 @@ impl Row for TaskRow<'_> {
     }
 }
 
-impl Listed for TaskRow<'_> {
+impl ListRow for TaskRow<'_> {
     const FILTERS: &'static [(&'static str, &'static str)] = &[
         ("desired-state", "desired_state"),
         ("label", "labels"),
@@ -189,8 +189,8 @@ pub async fn list(
 
 fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
     let status = task.status.clone().unwrap_or_default();
-    let is_open = status.state() <= TaskState::Running;
-    let stale_since = names.down_since(&task.node_id).filter(|_| is_open);
+    let is_active = status.state() <= TaskState::Running;
+    let stale_since = names.down_since(&task.node_id).filter(|_| is_active);
     TaskRow {
         id: task.id.clone(),
         name: short_task_name(task),

@@ -10,7 +10,7 @@ use swarm_manager::cli::output::{Row, message_json, print_json, print_rows, prin
 use swarm_manager::docker_api::ToJson;
 
 /// A row of a list that takes [`ListArgs`].
-pub trait Listed: Row {
+pub trait ListRow: Row {
     /// Filter keys besides `id` and `name`, each with the serialized field that it tests.
     const FILTERS: &'static [(&'static str, &'static str)];
 
@@ -50,9 +50,9 @@ impl ListArgs {
     }
 
     /// Prints the rows that pass the filters.
-    pub fn print<R: Listed>(&self, context: &Context, mut rows: Vec<R>) -> anyhow::Result<()> {
-        let known = [&[("id", "id"), ("name", "name")], R::FILTERS].concat();
-        let keys: Vec<_> = known.iter().map(|(key, _)| *key).collect();
+    pub fn print<R: ListRow>(&self, context: &Context, mut rows: Vec<R>) -> anyhow::Result<()> {
+        let supported = [&[("id", "id"), ("name", "name")], R::FILTERS].concat();
+        let keys: Vec<_> = supported.iter().map(|(key, _)| *key).collect();
         for (key, _) in &self.filter {
             ensure!(
                 keys.contains(&key.as_str()),
@@ -60,7 +60,7 @@ impl ListArgs {
                 keys.join(", ")
             );
         }
-        for (key, field) in known {
+        for (key, field) in supported {
             let given = self.filter.iter().filter(|(given, _)| given == key);
             let values: Vec<_> = given.map(|(_, value)| value.as_str()).collect();
             rows.retain(|row| values.is_empty() || matches(key, &json!(row)[field], &values));
@@ -96,7 +96,7 @@ fn matches(key: &str, field: &Value, values: &[&str]) -> bool {
 }
 
 /// Expands a template per row. The prefix `table` adds a header and aligns the columns at tabs.
-fn render_rows<R: Listed>(template: &str, rows: &[R]) -> anyhow::Result<String> {
+fn render_rows<R: ListRow>(template: &str, rows: &[R]) -> anyhow::Result<String> {
     let template = template.replace(r"\t", "\t").replace(r"\n", "\n");
     let columns = template.strip_prefix("table ");
     let names = R::COLUMNS.iter().map(|title| match *title {

@@ -349,7 +349,7 @@ pub struct UnsupportedFlags {
 
 impl Cli {
     /// Returns the first unsupported flag or combination.
-    pub fn unavailable(&self) -> Option<&'static str> {
+    pub fn unsupported_flag(&self) -> Option<&'static str> {
         let unsupported = &self.unsupported;
         let given = [
             (!unsupported.external_ca.is_empty(), "--external-ca"),

@@ -32,16 +32,16 @@ pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     else {
         return Ok(args);
     };
-    let (given, is_leave) = match matches.subcommand() {
+    let (flags, is_leave) = match matches.subcommand() {
         None => (&matches, false),
-        Some(("leave", given)) => (given, true),
+        Some(("leave", flags)) => (flags, true),
         Some(_) => return Ok(args),
     };
-    for setting in load(given.get_one::<PathBuf>("config").map(PathBuf::as_path))? {
+    for setting in load(flags.get_one::<PathBuf>("config").map(PathBuf::as_path))? {
         if is_leave && setting.id != "state_dir" {
             continue;
         }
-        if let None | Some(ValueSource::DefaultValue) = given.value_source(setting.id.as_str()) {
+        if let None | Some(ValueSource::DefaultValue) = flags.value_source(setting.id.as_str()) {
             args.extend(setting.args.into_iter().map(OsString::from));
         }
     }
@@ -69,13 +69,13 @@ fn load(explicit: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
     let mut command = Cli::command();
     command.build();
     let settings = table.get_ref().iter().map(|(key, value)| {
-        setting(&command, key.get_ref(), value.get_ref())
+        parse_setting(&command, key.get_ref(), value.get_ref())
             .with_context(|| location(key.span().start))
     });
     settings.collect()
 }
 
-fn setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Setting> {
+fn parse_setting(command: &Command, key: &str, value: &DeValue) -> anyhow::Result<Setting> {
     ensure!(
         !COMMAND_LINE_ONLY.contains(&key),
         "{key} can only be given as a flag"

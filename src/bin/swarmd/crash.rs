@@ -12,12 +12,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arms the failpoints named in the environment.
 pub fn arm() {
-    arm_one(KILL_VARIABLE, |pass: usize| {
-        let passes = AtomicUsize::new(0);
+    arm_one(KILL_VARIABLE, |fatal_hit: usize| {
+        let hits = AtomicUsize::new(0);
         move || {
-            if passes.fetch_add(1, Ordering::SeqCst) + 1 == pass {
-                let own = rustix::process::getpid();
-                let _ = rustix::process::kill_process(own, rustix::process::Signal::KILL);
+            if hits.fetch_add(1, Ordering::SeqCst) + 1 == fatal_hit {
+                let pid = rustix::process::getpid();
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
         }
     });

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use clap::Parser;
 
 use crate::args::{Cli, NodeFlags};
-use crate::{config, shutdown_on_signal};
+use crate::{node_config, shutdown_on_signal};
 use swarm_manager::api::types::ListClustersRequest;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::docker_api::LocalNode;
@@ -37,7 +37,7 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     flags.listen_ui = Some(ui);
     let address = flags.listen_addr.clone();
     let daemon = Daemon::new(
-        config(flags)?,
+        node_config(flags)?,
         DaemonConfig::default(),
         shutdown_on_signal()?,
     )?;

@@ -14,26 +14,26 @@ use swarm_manager::node::{ExecutorFactory, ExecutorParts};
 /// Returns a factory for the executor that the flags select.
 pub fn factory(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     if flags.pair_engine.is_some() {
-        return Ok(none());
+        return Ok(none_factory());
     }
     match flags.executor {
-        ExecutorName::Process => process(flags),
-        ExecutorName::None => Ok(none()),
-        ExecutorName::Sim => sim(&flags.sim),
+        ExecutorName::Process => process_factory(flags),
+        ExecutorName::None => Ok(none_factory()),
+        ExecutorName::Sim => sim_factory(&flags.sim),
     }
 }
 
-fn sim(settings: &[String]) -> anyhow::Result<ExecutorFactory> {
+fn sim_factory(settings: &[String]) -> anyhow::Result<ExecutorFactory> {
     let executor = SimExecutor::new(Plan::with_settings(settings)?, Capacity::default());
     let executor = Arc::new(executor);
     Ok(Arc::new(move |_| Ok(executor.clone())))
 }
 
-fn none() -> ExecutorFactory {
+fn none_factory() -> ExecutorFactory {
     Arc::new(|_| Ok(Arc::new(NoneExecutor)))
 }
 
-fn process(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
+fn process_factory(flags: &NodeFlags) -> anyhow::Result<ExecutorFactory> {
     let hostname = flags.hostname.clone().filter(|name| !name.is_empty());
     let task_tmpfs = flags.task_tmpfs.clone();
     let generic_resources = match &flags.generic_node_resources {

@@ -29,7 +29,7 @@ use tracing_subscriber::EnvFilter;
 use args::{BackupFlags, Cli, Command, KeyFlags, LogLevel, NodeFlags};
 use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
 use swarm_manager::api::types::node_spec::Availability;
-use swarm_manager::cli::output::{causes, print_completion};
+use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_listen};
@@ -45,7 +45,7 @@ const EXIT_USAGE: u8 = 2;
 const TOKEN_HINT: &str = "A join token looks like SWMTKN-1-<digest>-<secret>. To get one, run `swarmctl cluster \
      tokens` or `swarmctl token create` on a manager.";
 
-/// Tokio worker threads. The raft loop and the applier have their own threads.
+/// The minimum number of tokio workers. The raft loop and the applier have their own threads.
 const WORKER_THREADS_MIN: usize = 2;
 
 fn main() -> ExitCode {
@@ -61,14 +61,14 @@ fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    let result = match cli.unavailable() {
-        Some(flag) => Err(anyhow::anyhow!("{flag} is not available yet")),
+    let result = match cli.unsupported_flag() {
+        Some(flag) => Err(anyhow::anyhow!("{flag} is not supported")),
         None => dispatch(cli),
     };
     match result {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("Error: {}", causes(&error));
+            eprintln!("Error: {}", error_chain(&error));
             if let Some(NodeError::Identity(StartError::Token(_))) = error.downcast_ref() {
                 eprintln!("{TOKEN_HINT}");
                 return ExitCode::from(EXIT_USAGE);
@@ -92,7 +92,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
         Some(Command::Leave {
             state_dir, force, ..
         }) => {
-            runtime()?.block_on(leave::run(&state_dir, force))?;
+            build_runtime()?.block_on(leave::run(&state_dir, force))?;
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::Dev {
@@ -101,7 +101,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
             log_level,
         }) => {
             start_logging(log_level, false)?;
-            runtime()?.block_on(dev::run(state_dir, listen_control_api))?;
+            build_runtime()?.block_on(dev::run(state_dir, listen_control_api))?;
             Ok(ExitCode::SUCCESS)
         }
         None => {
@@ -112,19 +112,19 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 return Ok(ExitCode::SUCCESS);
             }
             if let Err(error) = check_values(&cli.node, &cli.backups) {
-                eprintln!("Error: {}", causes(&error));
+                eprintln!("Error: {}", error_chain(&error));
                 return Ok(ExitCode::from(EXIT_USAGE));
             }
             let backups = backup_options(cli.backups)?;
             let daemon = daemon_config(&cli.node)?;
-            runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
+            build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
         }
     }
 }
 
 /// Builds the runtime. Tokio starts its workers first, named `net`; later threads belong to the
 /// blocking pool.
-fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+fn build_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
     let threads = threads.max(WORKER_THREADS_MIN);
     let started = AtomicUsize::new(0);
@@ -173,7 +173,7 @@ async fn run_node(
             unlock_key: None,
             ca_passphrases: Arc::new(CaPassphrases::from_env()?),
         },
-        ..config(flags)?
+        ..node_config(flags)?
     };
     let daemon = Daemon::new(config, daemon, shutdown_on_signal()?)?;
     let status = daemon.status();
@@ -187,7 +187,7 @@ async fn run_node(
     match result {
         // The flag is disarmed now, so a restart by the service manager would only fail again.
         Err(error) if is_forced && !has_started => {
-            eprintln!("Error: {}", causes(&error));
+            eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
         }
         result => result.map(|()| ExitCode::SUCCESS),
@@ -238,13 +238,13 @@ fn check_values(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> 
     if backups.backup_keep == 0 {
         bail!("--backup-keep must be at least 1");
     }
-    availability(&flags.availability)?;
+    parse_availability(&flags.availability)?;
     flags.network.config()?;
     executor::factory(flags).map(drop)
 }
 
 /// Builds the node's configuration.
-fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
+fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     // Keeps hostnames unique where both nodes of a pair are listed.
     let paired_hostname = flags.pair_engine.is_some().then(|| {
         format!(
@@ -260,7 +260,7 @@ fn config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     }
     Ok(NodeConfig {
         listen_remote,
-        availability: availability(&flags.availability)?,
+        availability: parse_availability(&flags.availability)?,
         network: flags.network.config()?,
         executor: executor::factory(&flags)?,
         state_dir: flags.state_dir,
@@ -304,7 +304,7 @@ fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     })
 }
 
-fn availability(text: &str) -> anyhow::Result<Availability> {
+fn parse_availability(text: &str) -> anyhow::Result<Availability> {
     match text {
         "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),

@@ -122,7 +122,7 @@ impl Fixture {
     }
 }
 
-fn three_nodes_and_a_drained_one() -> Vec<Node> {
+fn nodes_with_one_drained() -> Vec<Node> {
     let mut nodes = vec![
         node("worker-1", 1024),
         node("worker-2", 2048),
@@ -144,7 +144,7 @@ async fn explains_unschedulable_task() {
         task(&new, 2, TaskState::Pending, ""),
         task(&new, 3, TaskState::Pending, ""),
     ];
-    let fixture = Fixture::new(three_nodes_and_a_drained_one(), vec![old, new], tasks).await;
+    let fixture = Fixture::new(nodes_with_one_drained(), vec![old, new], tasks).await;
     let explained = "\
 Task:    db.1 (db1)
 State:   PENDING, 12 seconds ago, desired RUNNING
@@ -179,7 +179,7 @@ Reason:   0 of 3 tasks are running; 3 tasks: no suitable node: 3 with less than 
 
 #[tokio::test]
 async fn simulation_reports_placement_without_writing() {
-    let fixture = Fixture::new(three_nodes_and_a_drained_one(), vec![], vec![]).await;
+    let fixture = Fixture::new(nodes_with_one_drained(), vec![], vec![]).await;
     let mut spec = service("db", 5, 1000);
     assert_eq!(
         fixture.simulate(&spec).await,
@@ -196,8 +196,8 @@ NODES  REASON                                  EXAMPLES
 "
     );
     // A global service is placed on every eligible node.
-    let inner = spec.spec.get_or_insert_default();
-    inner.mode = Some(service_spec::Mode::Global(Default::default()));
+    let service_spec = spec.spec.get_or_insert_default();
+    service_spec.mode = Some(service_spec::Mode::Global(Default::default()));
     let output = fixture.simulate(&spec).await;
     assert!(
         output.starts_with("2 of 4 tasks would find a node."),
@@ -209,13 +209,13 @@ NODES  REASON                                  EXAMPLES
         "{output}"
     );
     // Simulation validates the spec as the Control API does.
-    let inner = spec.spec.get_or_insert_default();
-    inner.task.get_or_insert_default().placement = Some(Placement {
+    let service_spec = spec.spec.get_or_insert_default();
+    service_spec.task.get_or_insert_default().placement = Some(Placement {
         constraints: vec!["nonsense".to_owned()],
         ..Placement::default()
     });
     let request = SimulateServiceRequest {
-        spec: inner.encode_to_vec(),
+        spec: service_spec.encode_to_vec(),
     };
     let error = fixture.explainer.simulate(request).await.unwrap_err();
     assert!(

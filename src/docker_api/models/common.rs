@@ -1,4 +1,5 @@
-//! Messages shared by several kinds of objects, and secrets and configs.
+//! The JSON form of secrets, configs and the messages that several kinds of objects share. See
+//! [`super::json`] for the table syntax.
 
 use super::json::*;
 use crate::api::types::*;

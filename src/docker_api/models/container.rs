@@ -1,4 +1,4 @@
-//! Container specs.
+//! The JSON form of container specs. See [`super::json`] for the table syntax.
 
 use super::json::*;
 use crate::api::types::privileges::credential_spec::Source;

@@ -147,7 +147,7 @@ impl<'a> Input<'a> {
         T::from_json(self)
     }
 
-    /// The message names the key but not the value, which may be a secret.
+    /// Returns a type error. It names the key but not the value, which may be a secret.
     fn mismatch(self, expected: &str) -> Error {
         Error::invalid(format!("invalid JSON: {} must be {expected}", self.key))
     }

@@ -1,4 +1,4 @@
-//! Nodes.
+//! The JSON form of nodes. See [`super::json`] for the table syntax.
 
 use super::json::*;
 use crate::api::types::*;

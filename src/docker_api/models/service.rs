@@ -1,4 +1,4 @@
-//! Services and task templates.
+//! The JSON form of services and task templates. See [`super::json`] for the table syntax.
 
 use super::json::*;
 use crate::api::types::list_service_statuses_response::ServiceStatus;

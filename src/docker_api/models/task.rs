@@ -1,4 +1,4 @@
-//! Tasks.
+//! The JSON form of tasks. See [`super::json`] for the table syntax.
 
 use super::json::*;
 use crate::api::types::*;

@@ -78,7 +78,8 @@ fn assert_preserved(sent: &Value, returned: &Value, path: &str) {
     }
 }
 
-/// Also checks that sending the response back changes nothing, as `service update` requires.
+/// Asserts that every field is returned, and that sending the response back changes nothing, as
+/// `service update` requires.
 fn assert_round_trip<T: FromJson + ToJson + PartialEq + std::fmt::Debug>(sent: &Value) {
     let message: T = decode(sent);
     assert_preserved(sent, &encode(&message), "");
@@ -170,12 +171,12 @@ fn fields_newer_than_the_request_version_are_ignored() {
             json!({ "Mounts": [{ "TmpfsOptions": { "Options": [["exec"]] } }] }),
         ),
     ] {
-        let at = |minor| {
+        let decode_as = |minor| {
             Input::new(&body, ApiVersion(1, minor))
                 .decode::<ContainerSpec>()
                 .unwrap()
         };
-        assert_preserved(&body, &encode(&at(minor)), "");
-        assert_ne!(at(minor - 1), at(minor), "{body}");
+        assert_preserved(&body, &encode(&decode_as(minor)), "");
+        assert_ne!(decode_as(minor - 1), decode_as(minor), "{body}");
     }
 }

@@ -80,6 +80,7 @@ fn until_either_ends(first: Events, second: Events) -> Events {
         .boxed()
 }
 
+/// Sorts the events that arrive within [`REPLAY_WINDOW`] and passes later ones through.
 fn sort_replay(events: Events) -> Events {
     let sorted = async move {
         let (mut events, mut replay) = (events.fuse(), Vec::new());

@@ -1,4 +1,5 @@
-//! The complete Docker API of a pair: swarm routes from [`Api`], the rest from the host's Engine.
+//! The complete Docker API of a pair, which is a `swarmd` and the Docker Engine on its host. Swarm
+//! routes are served by [`Api`] and the rest is forwarded to the Engine.
 //!
 //! Routing is per request, because clients reuse connections. Forwarding depends on neither quorum
 //! nor the node's state. System, network and event routes combine both backends.

@@ -17,6 +17,7 @@ use crate::docker_api::request::Call;
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{Error, Result};
 
+/// The length of a network ID that the Engine has generated. Swarm IDs are shorter.
 const LOCAL_ID_LEN: usize = 64;
 
 /// Serves `/networks/{rest}`.

@@ -39,7 +39,7 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
     for parent in ["", "/Components/0/Details"] {
         for key in ["ApiVersion", "MinAPIVersion"] {
             if let Some(Value::String(text)) = version.pointer_mut(&format!("{parent}/{key}"))
-                && let Some(supported) = clamp(text)
+                && let Some(supported) = clamp_version(text)
             {
                 *text = supported;
             }
@@ -73,14 +73,14 @@ pub fn cap_version_header(headers: &mut HeaderMap) {
         && let Some(Ok(supported)) = header
             .to_str()
             .ok()
-            .and_then(clamp)
+            .and_then(clamp_version)
             .map(HeaderValue::try_from)
     {
         *header = supported;
     }
 }
 
-fn clamp(version: &str) -> Option<String> {
+fn clamp_version(version: &str) -> Option<String> {
     Some(
         ApiVersion::parse(version)?
             .clamp(ApiVersion::MIN, ApiVersion::MAX)

@@ -125,12 +125,8 @@ pub async fn create(client: Result<Client>, call: &Call) -> Result<Response> {
     check_swarm_scope(&spec, input)?;
     let client = client.map_err(|error| Error::forbidden(error.message))?;
     let request = CreateNetworkRequest { spec: Some(spec) };
-    let network = client
-        .control()
-        .create_network(request)
-        .await?
-        .into_inner()
-        .network;
+    let response = client.control().create_network(request).await?;
+    let network = response.into_inner().network;
     Ok(created(
         &json!({ "Id": network.unwrap_or_default().id, "Warning": "" }),
     ))

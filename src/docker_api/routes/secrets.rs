@@ -26,12 +26,8 @@ pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
     let spec: SecretSpec = Input::new(&call.json()?, call.version).decode()?;
     check_templating(call, "secret", spec.templating.as_ref())?;
     let request = CreateSecretRequest { spec: Some(spec) };
-    let secret = client
-        .control()
-        .create_secret(request)
-        .await?
-        .into_inner()
-        .secret;
+    let response = client.control().create_secret(request).await?;
+    let secret = response.into_inner().secret;
     Ok(created(&json!({ "ID": secret.unwrap_or_default().id })))
 }
 
@@ -69,12 +65,8 @@ pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
     let spec: ConfigSpec = Input::new(&call.json()?, call.version).decode()?;
     check_templating(call, "config", spec.templating.as_ref())?;
     let request = CreateConfigRequest { spec: Some(spec) };
-    let config = client
-        .control()
-        .create_config(request)
-        .await?
-        .into_inner()
-        .config;
+    let response = client.control().create_config(request).await?;
+    let config = response.into_inner().config;
     Ok(created(&json!({ "ID": config.unwrap_or_default().id })))
 }
 

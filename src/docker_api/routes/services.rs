@@ -66,13 +66,8 @@ pub async fn create(client: Client, call: &Call) -> Result<Response> {
     set_default_name(&mut spec, format!("service_{:.8}", ids::new_id()));
     let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
     let request = CreateServiceRequest { spec: Some(spec) };
-    let service = client
-        .control()
-        .create_service(request)
-        .await?
-        .into_inner()
-        .service;
-    let id = service.unwrap_or_default().id;
+    let response = client.control().create_service(request).await?;
+    let id = response.into_inner().service.unwrap_or_default().id;
     Ok(created(
         &json!({ "ID": id, "Warnings": warning.map(|text| [text]) }),
     ))
@@ -200,8 +195,8 @@ async fn prepare_image(spec: &mut ServiceSpec, call: &Call, auth: &str) -> Optio
     if call.version.at_least(30) || image.contains('@') {
         return None;
     }
-    let found = registry::inspect(image, auth).await.unwrap_or_default();
-    let Some(digest) = found["Descriptor"]["digest"].as_str() else {
+    let manifest = registry::inspect(image, auth).await.unwrap_or_default();
+    let Some(digest) = manifest["Descriptor"]["digest"].as_str() else {
         return Some(format!(
             "image {image} could not be accessed on a registry to record\nits digest. Each node \
              will access {image} independently,\npossibly leading to different nodes running \

@@ -41,6 +41,7 @@ impl Launch {
         self
     }
 
+    /// Applies the options of `docker swarm init`.
     pub fn init(mut self, node: NodeOptions, cluster: ClusterOptions) -> Result<Launch> {
         self.set_node_options(node)?;
         self.check_advertise_addr()?;
@@ -72,19 +73,21 @@ impl Launch {
         Ok(self)
     }
 
+    /// Applies the options of `docker swarm init --force-new-cluster`.
     pub fn force_new_cluster(self, node: NodeOptions, dir: &StateDir) -> Result<Launch> {
         let mut launch = self.without_one_shot_options();
         launch.set_node_options(node)?;
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;
         launch.config.force_new_cluster = true;
-        // Unlike a flag, every request is a new decision.
+        // The flag acts only once because it may stay in a unit file. A request always acts.
         OneShotFlag::ForceNewCluster
             .rearm(dir)
             .map_err(|error| Error::internal(error.to_string()))?;
         Ok(launch)
     }
 
+    /// Applies the options of `docker swarm join` and selects a reachable manager.
     pub async fn join(
         mut self,
         node: NodeOptions,

@@ -73,21 +73,23 @@ pub struct ApiSocket {
     pub inherited: Option<UnixListener>,
 }
 
+/// A state of the main loop; see the module's diagram.
 enum Phase {
     Inactive,
     Locked(Box<Launch>),
-    Starting(Box<Start>),
+    Starting(Box<StartRequest>),
     Failed(Box<Launch>, String),
     Exit,
 }
 
-struct Start {
+struct StartRequest {
     launch: Launch,
     /// The client that requested this start.
     reply: Option<Reply>,
     on_failure: OnFailure,
 }
 
+/// The action to take if a start fails.
 enum OnFailure {
     /// Keep the state; exit or retry.
     Keep,
@@ -99,7 +101,7 @@ enum OnFailure {
 
 impl Phase {
     fn start(launch: Launch, reply: Option<Reply>, on_failure: OnFailure) -> Phase {
-        Phase::Starting(Box::new(Start {
+        Phase::Starting(Box::new(StartRequest {
             launch,
             reply,
             on_failure,
@@ -108,7 +110,7 @@ impl Phase {
 }
 
 /// The reason for stopping a running node.
-enum Stop {
+enum StopReason {
     Shutdown,
     Failure(anyhow::Error),
     Leave { force: bool, reply: Reply },
@@ -143,9 +145,9 @@ impl Daemon {
         }
         let (lifecycle, commands) = Lifecycle::channel();
         let engine = daemon.engine_socket.map(Engine::new);
-        let (mut api_server, mut rebound) = (None, None);
+        let (mut api_server, mut created_socket) = (None, None);
         if let Some(socket) = daemon.api_socket {
-            rebound = socket.inherited.is_none().then(|| socket.path.clone());
+            created_socket = socket.inherited.is_none().then(|| socket.path.clone());
             let listener =
                 listen(socket, engine.as_ref()).context("cannot serve the Docker API")?;
             let api = Api::new(status.subscribe(), lifecycle.clone());
@@ -158,7 +160,7 @@ impl Daemon {
         Ok(Daemon {
             config,
             wait_for_init: daemon.wait_for_init,
-            pairing: engine.map(|engine| Pairing::new(engine, state_dir.clone(), rebound)),
+            pairing: engine.map(|engine| Pairing::new(engine, state_dir.clone(), created_socket)),
             state_dir,
             status,
             lifecycle,
@@ -192,11 +194,11 @@ impl Daemon {
         let mut phase = self.first_phase()?;
         while !self.shutdown.is_cancelled() {
             phase = match phase {
-                Phase::Inactive if self.api_server.is_some() => self.inactive().await,
+                Phase::Inactive if self.api_server.is_some() => self.while_inactive().await,
                 Phase::Inactive | Phase::Exit => break,
-                Phase::Locked(launch) => self.locked(*launch).await?,
-                Phase::Starting(start) => self.starting(*start).await?,
-                Phase::Failed(launch, error) => self.failed(*launch, error).await?,
+                Phase::Locked(launch) => self.while_locked(*launch).await?,
+                Phase::Starting(start) => self.while_starting(*start).await?,
+                Phase::Failed(launch, error) => self.while_failed(*launch, error).await?,
             };
         }
         Ok(())
@@ -225,12 +227,12 @@ impl Daemon {
         Ok(Phase::start(launch, None, OnFailure::Keep))
     }
 
-    async fn inactive(&self) -> Phase {
+    async fn while_inactive(&self) -> Phase {
         tracing::info!("waiting for `docker swarm init` or `docker swarm join`");
         while let Some((command, reply)) = self.next_command().await {
             match self.new_node(command).await {
                 Ok(launch) => return Phase::start(launch, Some(reply), OnFailure::Erase),
-                Err(error) => fail(reply, error),
+                Err(error) => send_error(reply, error),
             }
         }
         Phase::Exit
@@ -268,7 +270,7 @@ impl Daemon {
         }
     }
 
-    async fn locked(&self, mut launch: Launch) -> anyhow::Result<Phase> {
+    async fn while_locked(&self, mut launch: Launch) -> anyhow::Result<Phase> {
         self.set_state(NodeState::Locked);
         let mut server = LockedServer::start(&launch.config, &self.state_dir)?;
         let unlocked = move |key, reply| {
@@ -285,13 +287,13 @@ impl Daemon {
                 None => break Phase::Exit,
                 Some((Command::Unlock(text), reply)) => match self.verify_key(&text) {
                     Ok(key) => break unlocked(key, Some(reply)),
-                    Err(error) => fail(reply, error),
+                    Err(error) => send_error(reply, error),
                 },
                 Some((Command::Leave { force: true }, reply)) => {
                     server.stop().await;
                     return self.leave_stopped(reply).await;
                 }
-                Some((command, reply)) => fail(reply, self.rejection(&command)),
+                Some((command, reply)) => send_error(reply, self.rejection(&command)),
             }
         };
         server.stop().await;
@@ -310,8 +312,8 @@ impl Daemon {
         })
     }
 
-    async fn starting(&self, start: Start) -> anyhow::Result<Phase> {
-        let Start {
+    async fn while_starting(&self, start: StartRequest) -> anyhow::Result<Phase> {
+        let StartRequest {
             mut launch,
             mut reply,
             on_failure,
@@ -340,7 +342,7 @@ impl Daemon {
             });
             tokio::select! {
                 started = &mut starting => started,
-                leave = self.interruption() => {
+                leave = self.wait_for_forced_leave() => {
                     cancel.cancel();
                     let aborted = tokio::time::timeout(STOP_TIMEOUT, starting).await;
                     if let Ok(node) = aborted.context("timed out cancelling startup")? {
@@ -357,7 +359,9 @@ impl Daemon {
             Ok(node) => {
                 // Unlocking must not wait for a quorum: the other managers may still be locked.
                 let unlock = reply.take_if(|_| matches!(on_failure, OnFailure::Keep));
-                return self.running(node, launch, is_new, reply, unlock).await;
+                return self
+                    .while_running(node, launch, is_new, reply, unlock)
+                    .await;
             }
             Err(error) => error,
         };
@@ -387,14 +391,14 @@ impl Daemon {
                 Phase::Failed(launch.into(), message.clone())
             }
             OnFailure::Erase => {
-                leave::wipe(&self.state_dir)?;
+                leave::erase_state(&self.state_dir)?;
                 self.status.send_replace(LocalNode::default());
                 Phase::Inactive
             }
         };
         tracing::error!(%error, "cannot start node");
         if let Some(reply) = reply {
-            fail(reply, Error::internal(message));
+            send_error(reply, Error::internal(message));
         }
         Ok(next)
     }
@@ -433,16 +437,16 @@ impl Daemon {
     }
 
     /// Rejects commands until a forced leave, whose reply it returns, or shutdown.
-    async fn interruption(&self) -> Option<Reply> {
+    async fn wait_for_forced_leave(&self) -> Option<Reply> {
         loop {
             match self.next_command().await? {
                 (Command::Leave { force: true }, reply) => return Some(reply),
-                (command, reply) => fail(reply, self.rejection(&command)),
+                (command, reply) => send_error(reply, self.rejection(&command)),
             }
         }
     }
 
-    async fn failed(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
+    async fn while_failed(&self, launch: Launch, error: String) -> anyhow::Result<Phase> {
         self.set_state(NodeState::Failed(error));
         let retry_at = tokio::time::Instant::now() + START_RETRY_DELAY;
         while let Ok(command) = tokio::time::timeout_at(retry_at, self.next_command()).await {
@@ -457,16 +461,18 @@ impl Daemon {
                             let resume = OnFailure::Resume(launch.into());
                             return Ok(Phase::start(forced, Some(reply), resume));
                         }
-                        Err(error) => fail(reply, error),
+                        Err(error) => send_error(reply, error),
                     }
                 }
-                Some((command, reply)) => fail(reply, self.rejection(&command)),
+                Some((command, reply)) => send_error(reply, self.rejection(&command)),
             }
         }
         Ok(Phase::start(launch, None, OnFailure::Keep))
     }
 
-    async fn running(
+    /// Serves commands until the node must stop. `on_started` is answered at once, and `on_ready`
+    /// when the node has registered and is paired.
+    async fn while_running(
         &self,
         node: Node,
         launch: Launch,
@@ -494,33 +500,33 @@ impl Daemon {
         };
         let reason = tokio::select! {
             biased;
-            () = self.shutdown.cancelled() => Stop::Shutdown,
-            error = node.failed() => Stop::Failure(error.into()),
+            () = self.shutdown.cancelled() => StopReason::Shutdown,
+            error = node.failed() => StopReason::Failure(error.into()),
             never = monitor.run(on_ready) => match never {},
             reason = commands => reason,
         };
         self.set_state(NodeState::Pending);
         match reason {
-            Stop::Shutdown => {
+            StopReason::Shutdown => {
                 tracing::info!("stopping; tasks keep running");
                 stop(node).await.map(|()| Phase::Exit)
             }
-            Stop::Failure(error) => {
+            StopReason::Failure(error) => {
                 tracing::error!(%error, "stopping after a failure");
                 let relaunch = self.relaunch(&node, &launch);
                 match (
                     tokio::time::timeout(STOP_TIMEOUT, node.stop()).await,
                     relaunch,
                 ) {
-                    // Exiting would also cut the clients of the paired Engine.
+                    // Exiting would also disconnect the clients of the paired Engine.
                     (Ok(_), Ok(launch)) if self.wait_for_init => {
                         Ok(Phase::Failed(launch.into(), error.to_string()))
                     }
                     _ => Err(error),
                 }
             }
-            Stop::Restart(next) => stop(node).await.map(|()| next),
-            Stop::Leave { force, reply } => {
+            StopReason::Restart(next) => stop(node).await.map(|()| next),
+            StopReason::Leave { force, reply } => {
                 self.leave_engine().await;
                 self.finish_leave(reply, node.leave(force).await.map_err(Into::into))
             }
@@ -528,13 +534,13 @@ impl Daemon {
     }
 
     /// Handles commands until one requires the node to stop.
-    async fn serve_commands(&self, node: &Node, launch: &Launch) -> Stop {
+    async fn serve_commands(&self, node: &Node, launch: &Launch) -> StopReason {
         while let Some((command, reply)) = self.next_command().await {
             let is_manager = node.security().current().role() == Role::Manager;
             let error = match command {
-                Command::Leave { force: true } => return Stop::Leave { force: true, reply },
+                Command::Leave { force: true } => return StopReason::Leave { force: true, reply },
                 Command::Leave { force } => match self.prepare_leave(node).await {
-                    Ok(()) => return Stop::Leave { force, reply },
+                    Ok(()) => return StopReason::Leave { force, reply },
                     Err(error) => unavailable(error),
                 },
                 Command::ForceNewCluster(options) if is_manager => {
@@ -549,16 +555,16 @@ impl Daemon {
                     match launches {
                         Ok((forced, current)) => {
                             let resume = OnFailure::Resume(current.into());
-                            return Stop::Restart(Phase::start(forced, Some(reply), resume));
+                            return StopReason::Restart(Phase::start(forced, Some(reply), resume));
                         }
                         Err(error) => error,
                     }
                 }
                 command => self.rejection(&command),
             };
-            fail(reply, error);
+            send_error(reply, error);
         }
-        Stop::Shutdown
+        StopReason::Shutdown
     }
 
     /// Returns the parameters for restarting `node`, whose unlock key may have been rotated.
@@ -685,6 +691,6 @@ fn unavailable(error: impl std::fmt::Display) -> Error {
     Error::unavailable(format!("{error:#}"))
 }
 
-fn fail(reply: Reply, error: Error) {
+fn send_error(reply: Reply, error: Error) {
     let _ = reply.send(Err(error));
 }

@@ -23,6 +23,7 @@ const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Pairing failures after which a waiting client gets the error. Retries continue.
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
+/// The background task of one run of the node.
 pub struct Monitor<'a> {
     pub node: &'a Node,
     pub config: &'a NodeConfig,
@@ -50,14 +51,17 @@ impl Monitor<'_> {
         loop {
             let role = credentials.borrow_and_update().role();
             let (state, addr) = match (manager.borrow_and_update().as_ref(), role) {
-                (Some(own), _) => (
-                    NodeState::Manager(own.channel.clone()),
-                    Some(own.advertise()),
+                (Some(running), _) => (
+                    NodeState::Manager(running.channel.clone()),
+                    Some(running.advertise()),
                 ),
                 (None, Role::Manager) => (NodeState::Pending, advertise),
                 (None, Role::Worker) => (NodeState::Worker, advertise),
             };
-            let reader = manager.borrow().as_ref().map(|own| own.reader.clone());
+            let reader = manager
+                .borrow()
+                .as_ref()
+                .map(|running| running.reader.clone());
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
                 status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
@@ -68,7 +72,7 @@ impl Monitor<'_> {
                         addr: r.addr,
                     })
                     .collect();
-                // Subscribers restart their streams when notified.
+                // Notify only on a state change, because subscribers then restart their streams.
                 std::mem::replace(&mut status.state, state).header() != status.state.header()
             });
             tokio::select! {
@@ -80,6 +84,7 @@ impl Monitor<'_> {
         }
     }
 
+    /// Waits for the node to register, sends `reply`, and then keeps the Engine paired.
     async fn become_ready(&self, mut reply: Option<Reply>) -> Infallible {
         // On failure, `Node::failed` reports the same error.
         if self.node.ready().await.is_err() {
@@ -126,12 +131,13 @@ impl Monitor<'_> {
         }
     }
 
+    /// Makes one pairing attempt, according to the node's role.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
         // A `RunningManager` keeps the database open, which would block a manager restart.
         let manager = self
             .node
             .manager()
-            .map(|own| (own.channel.clone(), own.advertise()));
+            .map(|running| (running.channel.clone(), running.advertise()));
         let engine_id = match manager {
             Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
             None if self.has_worker_token => {

@@ -44,7 +44,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 /// The `Swarm` object of the Engine's `/info`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Membership {
+struct SwarmInfo {
     #[serde(rename = "NodeID")]
     node_id: String,
     local_node_state: String,
@@ -52,41 +52,46 @@ struct Membership {
     remote_managers: Option<Vec<Value>>,
 }
 
-impl Membership {
+impl SwarmInfo {
     fn is_inactive(&self) -> bool {
         self.local_node_state == "inactive"
     }
 }
 
+/// The pairing operations on this host's Engine.
 pub struct Pairing {
     engine: Engine,
     state_dir: Arc<StateDir>,
     /// The API socket and the time at which it was bound, until stale mounts have been handled.
-    rebound: Mutex<Option<(PathBuf, SystemTime)>>,
+    created_socket: Mutex<Option<(PathBuf, SystemTime)>>,
     migrating: AtomicBool,
 }
 
 impl Pairing {
-    /// `rebound` is the path of the API socket if this process has just created it.
-    pub fn new(engine: Engine, state_dir: Arc<StateDir>, rebound: Option<PathBuf>) -> Pairing {
-        let rebound = Mutex::new(rebound.map(|path| (path, SystemTime::now())));
+    /// `created_socket` is the path of the API socket if this process has just created it.
+    pub fn new(
+        engine: Engine,
+        state_dir: Arc<StateDir>,
+        created_socket: Option<PathBuf>,
+    ) -> Pairing {
+        let created_socket = Mutex::new(created_socket.map(|path| (path, SystemTime::now())));
         Pairing {
             engine,
             state_dir,
-            rebound,
+            created_socket,
             migrating: AtomicBool::new(false),
         }
     }
 
     /// Fails unless the Engine responds.
     pub async fn check_reachable(&self) -> anyhow::Result<()> {
-        self.membership().await.map(drop)
+        self.swarm_info().await.map(drop)
     }
 
     /// Fails if the Engine is in no swarm, which a worker cannot fix: tokens are not saved.
     pub async fn check_joined(&self) -> anyhow::Result<()> {
         ensure!(
-            !self.membership().await?.is_inactive(),
+            !self.swarm_info().await?.is_inactive(),
             "it has not joined, and a worker has no token for it; promote this node, or leave and \
              join again"
         );
@@ -95,9 +100,9 @@ impl Pairing {
 
     /// Returns whether the Engine is itself a manager.
     pub async fn is_manager(&self) -> bool {
-        self.membership()
+        self.swarm_info()
             .await
-            .is_ok_and(|membership| membership.control_available)
+            .is_ok_and(|swarm| swarm.control_available)
     }
 
     /// Returns whether the last pairing found Engine managers. An Engine leader cannot record the
@@ -109,8 +114,8 @@ impl Pairing {
     /// Fails unless the Engine can join a new cluster.
     pub async fn check_inactive(&self) -> anyhow::Result<()> {
         ensure!(
-            self.membership().await?.is_inactive(),
-            self.foreign_engine()
+            self.swarm_info().await?.is_inactive(),
+            self.other_swarm_message()
         );
         Ok(())
     }
@@ -122,38 +127,38 @@ impl Pairing {
         advertise: SocketAddr,
         config: &NodeConfig,
     ) -> anyhow::Result<String> {
-        let mut membership = self.membership().await?;
-        if membership.is_inactive() {
+        let mut swarm = self.swarm_info().await?;
+        if swarm.is_inactive() {
             let token = tokio::time::timeout(RPC_TIMEOUT, worker_token(manager.clone())).await??;
             // Through loopback, the node's address would be recorded as 127.0.0.1.
             let (addr, ip) = (advertise.to_string(), advertise.ip().to_string());
-            membership = self.join(config, &addr, &ip, &token, "pause").await?;
-        } else if membership.local_node_state == "locked" && config.allow_engine_managers {
-            membership = self.unlock(manager.clone()).await?;
+            swarm = self.join(config, &addr, &ip, &token, "pause").await?;
+        } else if swarm.local_node_state == "locked" && config.allow_engine_managers {
+            swarm = self.unlock(manager.clone()).await?;
         }
 
         ensure!(
-            !membership.node_id.is_empty(),
+            !swarm.node_id.is_empty(),
             "its state is {}",
-            membership.local_node_state
+            swarm.local_node_state
         );
         let join_addr = self.join_addr().await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             None
         });
         let mut request = tonic::Request::new(PairEngineRequest {
-            engine_id: membership.node_id.clone(),
+            engine_id: swarm.node_id.clone(),
             activate: Settings::load(&self.state_dir)?.engine_joining,
             join_addr: join_addr.unwrap_or_default(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
-            .store(membership.control_available, Ordering::Relaxed);
+            .store(swarm.control_available, Ordering::Relaxed);
         let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
             // An Engine leads, so only check that this one belongs to the cluster.
-            Err(status) if status.code() == Code::Unimplemented && membership.control_available => {
+            Err(status) if status.code() == Code::Unimplemented && swarm.control_available => {
                 let mut request = tonic::Request::new(GetNodeRequest {
-                    node_id: membership.node_id.clone(),
+                    node_id: swarm.node_id.clone(),
                 });
                 request.set_timeout(RPC_TIMEOUT);
                 ControlClient::new(manager)
@@ -165,11 +170,11 @@ impl Pairing {
         };
         match paired {
             Ok(()) => {
-                let engine_id = self.remember(membership.node_id.clone())?;
-                self.check_managers(&membership, advertise).await?;
+                let engine_id = self.save_engine_id(swarm.node_id.clone())?;
+                self.check_managers(&swarm, advertise).await?;
                 Ok(engine_id)
             }
-            Err(status) if status.code() == Code::NotFound => bail!(self.foreign_engine()),
+            Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
             Err(status) => bail!("{}", status.message()),
         }
     }
@@ -184,25 +189,25 @@ impl Pairing {
         let (Some(manager), Some(token)) = (&config.join_addr, &config.join_token) else {
             return Ok(None);
         };
-        if !self.membership().await?.is_inactive() {
+        if !self.swarm_info().await?.is_inactive() {
             return Ok(None);
         }
         let token =
             tokio::time::timeout(RPC_TIMEOUT, engine_token(security, manager, token)).await??;
         let advertise = config.advertise_remote.as_deref().unwrap_or_default();
         let availability = config.availability.as_str_name().to_lowercase();
-        let membership = self
+        let swarm = self
             .join(config, manager, advertise, &token, &availability)
             .await?;
-        self.remember(membership.node_id).map(Some)
+        self.save_engine_id(swarm.node_id).map(Some)
     }
 
     /// Makes the Engine leave if it is a worker of this node's cluster.
     pub async fn leave(&self) -> anyhow::Result<()> {
-        let (settings, membership) = (Settings::load(&self.state_dir)?, self.membership().await?);
+        let (settings, swarm) = (Settings::load(&self.state_dir)?, self.swarm_info().await?);
         let is_ours =
-            settings.engine_joining || settings.engine_id.as_ref() == Some(&membership.node_id);
-        if is_ours && !membership.is_inactive() && !membership.control_available {
+            settings.engine_joining || settings.engine_id.as_ref() == Some(&swarm.node_id);
+        if is_ours && !swarm.is_inactive() && !swarm.control_available {
             self.engine.post("/swarm/leave", None).await?;
         }
         Ok(())
@@ -220,7 +225,7 @@ impl Pairing {
     /// inode, so they can never connect again. A graceful stop could exit with status 0, which the
     /// `on-failure` restart policy would not replace.
     pub async fn replace_stale_mounts(&self) -> anyhow::Result<()> {
-        let Some((socket, bound_at)) = self.rebound.lock().clone() else {
+        let Some((socket, bound_at)) = self.created_socket.lock().clone() else {
             return Ok(());
         };
         let socket = socket.canonicalize()?;
@@ -248,7 +253,7 @@ impl Pairing {
                 tracing::warn!(name, "container mounts a stale Docker socket; restart it");
             }
         }
-        *self.rebound.lock() = None;
+        *self.created_socket.lock() = None;
         Ok(())
     }
 
@@ -259,7 +264,7 @@ impl Pairing {
         advertise: &str,
         token: &str,
         availability: &str,
-    ) -> anyhow::Result<Membership> {
+    ) -> anyhow::Result<SwarmInfo> {
         let mut settings = Settings {
             engine_joining: true,
             ..Settings::load(&self.state_dir)?
@@ -282,30 +287,30 @@ impl Pairing {
         });
         if let Err(error) = self.engine.post("/swarm/join", Some(request)).await {
             // After a timeout, the Engine continues to join in the background.
-            settings.engine_joining = !self.membership().await?.is_inactive();
+            settings.engine_joining = !self.swarm_info().await?.is_inactive();
             settings.save(&self.state_dir)?;
             return Err(error.into());
         }
         fail::fail_point!("pair::joined");
-        self.membership().await
+        self.swarm_info().await
     }
 
     /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
     /// ones only through a session, and making it join again would stop its tasks and change its ID.
     async fn check_managers(
         &self,
-        engine: &Membership,
+        engine: &SwarmInfo,
         advertise: SocketAddr,
     ) -> anyhow::Result<()> {
-        let known = engine.remote_managers.iter().flatten();
-        let known: Vec<String> = known.map(|peer| text(&peer["Addr"]).into()).collect();
+        let addrs = engine.remote_managers.iter().flatten();
+        let addrs: Vec<String> = addrs.map(|peer| text(&peer["Addr"]).into()).collect();
         ensure!(
-            known.is_empty()
-                || known.contains(&advertise.to_string())
-                || first_reachable(&known).await.is_ok(),
+            addrs.is_empty()
+                || addrs.contains(&advertise.to_string())
+                || first_reachable(&addrs).await.is_ok(),
             "the Engine knows only the former manager address {}; to have it join {advertise} as a \
              new node, run `docker -H unix://{} swarm leave`",
-            known.join(", "),
+            addrs.join(", "),
             self.engine.socket().display()
         );
         Ok(())
@@ -313,7 +318,7 @@ impl Pairing {
 
     /// Unlocks an Engine that was paired before. A promoted Engine first dials the address that it
     /// once joined through. If no manager is there, it restarts its node and forgets the unlock key.
-    async fn unlock(&self, manager: Channel) -> anyhow::Result<Membership> {
+    async fn unlock(&self, manager: Channel) -> anyhow::Result<SwarmInfo> {
         let kek = request_kek(manager, RPC_TIMEOUT).await?;
         if Settings::load(&self.state_dir)?.engine_id.is_some()
             && let Some(key) = kek.key().and_then(UnlockKey::from_bytes)
@@ -322,10 +327,10 @@ impl Pairing {
             self.engine.post("/swarm/unlock", Some(request)).await?;
             tracing::info!("unlocked the Docker Engine");
         }
-        self.membership().await
+        self.swarm_info().await
     }
 
-    fn remember(&self, engine_id: String) -> anyhow::Result<String> {
+    fn save_engine_id(&self, engine_id: String) -> anyhow::Result<String> {
         let mut settings = Settings::load(&self.state_dir)?;
         (settings.engine_id, settings.engine_joining) = (Some(engine_id.clone()), false);
         settings.save(&self.state_dir)?;
@@ -352,12 +357,12 @@ impl Pairing {
         Ok(state["RemoteAddr"].as_str().map(str::to_owned))
     }
 
-    async fn membership(&self) -> anyhow::Result<Membership> {
+    async fn swarm_info(&self) -> anyhow::Result<SwarmInfo> {
         let info = self.engine.get("/info").await?;
-        Membership::deserialize(&info["Swarm"]).context("cannot decode the Engine's swarm state")
+        SwarmInfo::deserialize(&info["Swarm"]).context("cannot decode the Engine's swarm state")
     }
 
-    fn foreign_engine(&self) -> String {
+    fn other_swarm_message(&self) -> String {
         format!(
             "the Docker Engine on this host is part of another swarm; to pair it, run `docker -H \
              unix://{} swarm leave`",
@@ -401,7 +406,7 @@ async fn engine_token(
                 .to_str()?
                 .into())
         }
-        // Other managers take this for a certificate request without a CSR.
+        // SwarmKit managers take this for a certificate request without a CSR.
         Err(status) if status.code() == Code::InvalidArgument => Ok(token.into()),
         Err(status) => bail!("{}", status.message()),
     }

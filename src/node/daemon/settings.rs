@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::node::NodeConfig;
 use crate::storage::state_dir::{FILE_MODE, StateDir, write_atomic};
 
+/// The contents of `node.json`.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {

@@ -9,7 +9,7 @@ use crate::directory::Directory;
 use crate::docker::Summary;
 use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
-use swarm_manager::cli::output::{causes, table};
+use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, Part, Report, line};
 
@@ -37,7 +37,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
         report.startup.usable = false;
-        report.startup.text = causes(&error);
+        report.startup.text = error_chain(&error);
     }
     for warning in inspection.warnings() {
         report.startup.text += &format!("; warning: {warning}");

@@ -13,7 +13,7 @@ use crate::directory::Directory;
 use crate::docker::{Corruption, Summary};
 use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
-use swarm_manager::cli::output::{causes, table};
+use swarm_manager::cli::output::{error_chain, table};
 use swarm_manager::storage::OpenError;
 use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Progress, Verification};
 
@@ -59,7 +59,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = match Directory::open(&arguments.dir, &keys) {
         Ok(inspection) => inspection,
         Err(error) if matches!(error.downcast_ref(), Some(OpenError::Refused { .. })) => {
-            eprintln!("Error: {}", causes(&error));
+            eprintln!("Error: {}", error_chain(&error));
             return Ok(Outcome::Corrupt);
         }
         Err(error) if arguments.format.format == Format::Table => return Err(error),
@@ -100,7 +100,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
             part: Part::NodeFiles,
             file: arguments.dir.display().to_string(),
             offset: None,
-            reason: causes(&error),
+            reason: error_chain(&error),
         });
     }
     let index = if arguments.index {

@@ -2,7 +2,6 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
@@ -15,7 +14,8 @@ use swarm_manager::api::admin::{
     BackupInfo, BackupSchedule, CreateBackupRequest, ListBackupsRequest, ListBackupsResponse,
     StatusRequest,
 };
-use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::api::time;
+use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
@@ -29,7 +29,7 @@ pub enum Command {
     /// The backup contains the cluster state, the node's identity and its data keys. It is written
     /// on the manager's host.
     #[command(
-        after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. Of a locked manager, keep the unlock key that is valid now: the backup\nneeds it."
+        after_help = "Examples:\n  swarmctl backup create --dir /var/backups/swarmd\n  swarmctl backup create --dir /mnt/offsite --passphrase-file /root/backup.pass\n\nRestore it with `swarm-db restore`. With autolock, keep the current unlock key: the backup needs it."
     )]
     Create {
         /// Directory of backups (default: the manager's --backup-dir)
@@ -40,7 +40,7 @@ pub enum Command {
     },
     /// List backups and the manager's schedule
     #[command(
-        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir no manager is asked."
+        after_help = "Examples:\n  swarmctl backup ls\n  swarmctl backup ls --dir /mnt/offsite --format json\n\nWith --dir, no manager is contacted."
     )]
     Ls {
         /// Directory of backups (default: the manager's --backup-dir)
@@ -104,18 +104,20 @@ pub async fn create(
     };
     let status = admin.status(StatusRequest {}).await?.into_inner();
     if status.leader_raft_id == 0 && !status.locked {
-        let since = now_unix_s().saturating_sub_unsigned(status.leaderless_seconds);
+        let since = time::now()
+            .seconds
+            .saturating_sub_unsigned(status.leaderless_seconds);
         eprintln!(
             "Warning: this manager has had no leader since {}; the backup may lack later writes.",
-            swarm_manager::api::time::rfc3339_secs(since)
+            time::rfc3339_secs(since)
         );
     }
-    let mut event = admin.create_backup(request).await?.into_inner();
+    let mut stream = admin.create_backup(request).await?.into_inner();
     let progress = ByteProgress::start();
     let finished = loop {
-        match event.message().await?.and_then(|message| message.event) {
-            Some(Event::Progress(now)) => {
-                progress.show(&now.step, now.bytes_done, now.bytes_total);
+        match stream.message().await?.and_then(|message| message.event) {
+            Some(Event::Progress(update)) => {
+                progress.show(&update.step, update.bytes_done, update.bytes_total);
             }
             Some(Event::Finished(info)) => break info,
             None => bail!("the manager stopped before the backup finished"),
@@ -123,7 +125,7 @@ pub async fn create(
     };
     progress.finish();
     match format {
-        Format::Json => print_json(&message_json("swarmmanager.v1.BackupInfo", &finished)?)?,
+        Format::Json => print_message("swarmmanager.v1.BackupInfo", &finished)?,
         Format::Table => print_text(&format!("{}\n", finished.path))?,
     }
     if finished.locked {
@@ -178,17 +180,17 @@ fn row(info: &BackupInfo) -> BackupRow {
 
 async fn list(context: &mut Context) -> anyhow::Result<()> {
     let request = ListBackupsRequest::default();
-    let found = context.admin.list_backups(request).await?.into_inner();
-    if context.format == Format::Json {
-        print_json(&message_json(
-            "swarmmanager.v1.ListBackupsResponse",
-            &found,
-        )?)?;
-        return Ok(());
+    let response = context.admin.list_backups(request).await?.into_inner();
+    print_list(context.format, &response)
+}
+
+fn print_list(format: Format, response: &ListBackupsResponse) -> anyhow::Result<()> {
+    if format == Format::Json {
+        return print_message("swarmmanager.v1.ListBackupsResponse", response);
     }
-    let rows: Vec<BackupRow> = found.backups.iter().map(row).collect();
-    print_rows(context.format, &rows)?;
-    if let Some(schedule) = &found.schedule {
+    let rows: Vec<BackupRow> = response.backups.iter().map(row).collect();
+    print_rows(format, &rows)?;
+    if let Some(schedule) = &response.schedule {
         print_text(&format!("\n{}\n", schedule_text(schedule)))?;
     }
     Ok(())
@@ -200,27 +202,19 @@ fn list_locally(dir: &Path, format: Format) -> anyhow::Result<()> {
         bail!("there is no directory {}", dir.display());
     }
     let backups: Vec<BackupInfo> = backup::list(&dir)?.iter().map(listed_info).collect();
-    if format == Format::Json {
-        let found = ListBackupsResponse {
-            directory: dir.display().to_string(),
-            backups,
-            schedule: None,
-        };
-        print_json(&message_json(
-            "swarmmanager.v1.ListBackupsResponse",
-            &found,
-        )?)?;
-        return Ok(());
-    }
-    let rows: Vec<BackupRow> = backups.iter().map(row).collect();
-    Ok(print_rows(format, &rows)?)
+    let response = ListBackupsResponse {
+        directory: dir.display().to_string(),
+        backups,
+        schedule: None,
+    };
+    print_list(format, &response)
 }
 
 fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     let backup = Backup::open(path, passphrase.read()?.as_ref())?;
     let progress = ByteProgress::start();
-    let verified = backup.verify(&mut |now| {
-        progress.show(now.step.name(), now.bytes_done, now.bytes_total);
+    let verified = backup.verify(&mut |update| {
+        progress.show(update.step.name(), update.bytes_done, update.bytes_total);
         ControlFlow::Continue(())
     });
     progress.finish();
@@ -247,17 +241,19 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
         (_, true) => ", one is being written".to_owned(),
         (0, false) => ", on demand only".to_owned(),
         (_, false) => {
-            let left = schedule.next_unix_seconds.saturating_sub(now_unix_s());
-            match u64::try_from(left).unwrap_or(0) {
+            let remaining = schedule
+                .next_unix_seconds
+                .saturating_sub(time::now().seconds);
+            match u64::try_from(remaining).unwrap_or(0) {
                 0 => ", next one due now".to_owned(),
-                left => {
-                    let left = std::time::Duration::from_secs(left);
-                    format!(", next in {}", humantime::format_duration(left))
+                remaining => {
+                    let remaining = std::time::Duration::from_secs(remaining);
+                    format!(", next in {}", humantime::format_duration(remaining))
                 }
             }
         }
     };
-    let place = match schedule.directory.as_str() {
+    let location = match schedule.directory.as_str() {
         "" => String::new(),
         directory => format!(" in {directory}"),
     };
@@ -265,18 +261,13 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
         "" => String::new(),
         error => format!("; FAILED {}: {error}", ago(schedule.error_unix_seconds)),
     };
-    format!("{last}{next}{place}{error}")
+    format!("{last}{next}{location}{error}")
 }
 
 /// Formats a Unix time as an age.
 fn ago(unix_s: i64) -> String {
     let stamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
-    age(Some(&stamp(unix_s)), &stamp(now_unix_s()))
-}
-
-fn now_unix_s() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs() as i64)
+    age(Some(&stamp(unix_s)), &stamp(time::now().seconds))
 }
 
 #[cfg(test)]
@@ -288,7 +279,7 @@ mod tests {
         let mut schedule = BackupSchedule {
             directory: "/b".into(),
             interval_seconds: 3600,
-            next_unix_seconds: now_unix_s() + 1800,
+            next_unix_seconds: time::now().seconds + 1800,
             ..Default::default()
         };
         let text = schedule_text(&schedule);
@@ -297,7 +288,7 @@ mod tests {
             "{text}"
         );
         schedule.error = "no space".into();
-        schedule.error_unix_seconds = now_unix_s();
+        schedule.error_unix_seconds = time::now().seconds;
         assert!(schedule_text(&schedule).contains("FAILED"), "{text}");
     }
 }

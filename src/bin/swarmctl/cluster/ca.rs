@@ -14,15 +14,15 @@ use crate::service::wait::Progress;
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{self, Format, print_json, print_text};
-use swarm_manager::cli::units::{parse_duration, show_duration};
-use swarm_manager::identity::pki::cert::Certificate as Parsed;
+use swarm_manager::cli::units::{format_duration, parse_duration};
+use swarm_manager::identity::pki::cert::Certificate as X509;
 use swarm_manager::identity::pki::cert::sha256;
 use swarm_manager::identity::pki::pem::normalize_bundle;
 use swarm_manager::services::ca::progress::{PendingNode, Progress as Rotation};
 use swarm_manager::services::control::{METADATA_ABORT_ROTATION, METADATA_FORCE};
 
 /// Interval for polling the progress of a rotation.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -106,7 +106,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         }
         Command::Show { pem: false } => show(context).await,
         Command::Rotate(args) => rotate(context, args).await,
-        Command::Wait { wait } => until_rotated(context, wait.timeout).await,
+        Command::Wait { wait } => wait_for_rotation(context, wait.timeout).await,
         Command::Abort => abort(context).await,
         Command::Set {
             cert_expiry,
@@ -125,17 +125,17 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Applies `edit` to the CA configuration, setting the request header `flag` if given.
+/// Applies `edit` to the CA configuration, setting the request header `header` if given.
 async fn update(
     context: &mut Context,
-    flag: Option<&'static str>,
+    header: Option<&'static str>,
     edit: impl FnOnce(&mut CaConfig, &RootCa) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, "default").await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
     let root = cluster.root_ca.clone().unwrap_or_default();
     edit(spec.ca_config.get_or_insert_default(), &root)?;
-    if Some(&spec) == cluster.spec.as_ref() && flag.is_none() {
+    if Some(&spec) == cluster.spec.as_ref() && header.is_none() {
         return Ok(());
     }
     let mut request = tonic::Request::new(UpdateClusterRequest {
@@ -144,9 +144,9 @@ async fn update(
         spec: Some(spec),
         rotation: None,
     });
-    if let Some(flag) = flag {
-        let yes = MetadataValue::from_static("true");
-        request.metadata_mut().insert(flag, yes);
+    if let Some(header) = header {
+        let value = MetadataValue::from_static("true");
+        request.metadata_mut().insert(header, value);
     }
     context.control.update_cluster(request).await?;
     Ok(())
@@ -155,7 +155,7 @@ async fn update(
 /// Parses `--external-ca` values. `root` is the default for `cacert`.
 fn external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
     let parse = |text: &String| {
-        let mut found = ExternalCa {
+        let mut external = ExternalCa {
             ca_cert: root.to_vec(),
             ..Default::default()
         };
@@ -163,15 +163,15 @@ fn external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa
             match part.split_once('=') {
                 Some(("protocol", "cfssl")) => {}
                 Some(("protocol", other)) => bail!("--external-ca: protocol {other} is unknown"),
-                Some(("url", url)) => found.url = url.to_owned(),
-                Some(("cacert", file)) => found.ca_cert = read(&file.into())?,
-                _ => found.url = part.to_owned(),
+                Some(("url", url)) => external.url = url.to_owned(),
+                Some(("cacert", file)) => external.ca_cert = read(&file.into())?,
+                _ => external.url = part.to_owned(),
             }
         }
-        if !found.url.starts_with("https://") {
+        if !external.url.starts_with("https://") {
             bail!("--external-ca {text}: an address that begins with https:// is needed");
         }
-        Ok(found)
+        Ok(external)
     };
     values.iter().map(parse).collect()
 }
@@ -186,9 +186,9 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
     let edit = |config: &mut CaConfig, root: &RootCa| {
         config.node_cert_expiry = args.cert_expiry.or(config.node_cert_expiry);
         // Pin existing external CAs to the current root, so that they are not used for the new one.
-        for known in &mut config.external_cas {
-            if known.ca_cert.is_empty() {
-                known.ca_cert.clone_from(&root.ca_cert);
+        for existing in &mut config.external_cas {
+            if existing.ca_cert.is_empty() {
+                existing.ca_cert.clone_from(&root.ca_cert);
             }
         }
         match certificate {
@@ -207,11 +207,11 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
         print_text("Root CA rotation started; see `swarmctl ca show` for progress.\n")?;
         return Ok(());
     }
-    until_rotated(context, args.wait.timeout).await
+    wait_for_rotation(context, args.wait.timeout).await
 }
 
 async fn abort(context: &mut Context) -> anyhow::Result<()> {
-    if state(context).await?.1.is_none() {
+    if load_rotation(context).await?.1.is_none() {
         bail!("no root CA rotation is in progress");
     }
     update(context, Some(METADATA_ABORT_ROTATION), |_, _| Ok(())).await?;
@@ -220,53 +220,56 @@ async fn abort(context: &mut Context) -> anyhow::Result<()> {
 }
 
 /// Returns the cluster and the progress of its rotation, if any.
-async fn state(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotation>)> {
+async fn load_rotation(context: &mut Context) -> anyhow::Result<(Cluster, Option<Rotation>)> {
     let cluster = resolve::cluster(context, "default").await?;
     let root = cluster.root_ca.as_ref();
     if root.is_none_or(|root| root.root_rotation.is_none()) {
         return Ok((cluster, None));
     }
-    let nodes = context.control.list_nodes(ListNodesRequest::default());
-    let nodes = nodes.await?.into_inner().nodes;
+    let nodes = resolve::nodes(context).await?;
     let rotation = Rotation::of(&cluster, &nodes);
     Ok((cluster, rotation))
 }
 
 /// Waits for a rotation to complete, showing progress.
-async fn until_rotated(context: &mut Context, limit: Option<Duration>) -> anyhow::Result<()> {
-    let begin = Instant::now();
+async fn wait_for_rotation(context: &mut Context, timeout: Option<Duration>) -> anyhow::Result<()> {
+    let started = Instant::now();
     let mut progress = Progress::new("nodes rotated");
     loop {
-        let (cluster, rotation) = state(context).await?;
+        let (cluster, rotation) = load_rotation(context).await?;
         let Some(rotation) = rotation else {
             progress.done();
             let root = cluster.root_ca.unwrap_or_default();
             print_text(&format!("The root CA is {}\n", root.ca_cert_hash))?;
             return Ok(());
         };
-        let first = rotation.pending.first().map(left_text).unwrap_or_default();
-        let (done, all) = (rotation.rotated() as u64, rotation.nodes as u64);
-        progress.show(done, all, &first);
-        if limit.is_some_and(|limit| begin.elapsed() >= limit) {
+        let first = rotation
+            .pending
+            .first()
+            .map(pending_text)
+            .unwrap_or_default();
+        let (done, total) = (rotation.rotated() as u64, rotation.nodes as u64);
+        progress.show(done, total, &first);
+        if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             bail!(
-                "{done} of {all} nodes rotated; the rotation continues, see `swarmctl ca \
+                "{done} of {total} nodes rotated; the rotation continues, see `swarmctl ca \
                  show`. {first}"
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn left_text(left: &PendingNode) -> String {
-    let name = match left.hostname.as_str() {
-        "" => &left.node_id,
+fn pending_text(node: &PendingNode) -> String {
+    let name = match node.hostname.as_str() {
+        "" => &node.node_id,
         name => name,
     };
-    format!("node {name} {}", left.reason)
+    format!("node {name} {}", node.reason)
 }
 
 async fn show(context: &mut Context) -> anyhow::Result<()> {
-    let (cluster, rotation) = state(context).await?;
+    let (cluster, rotation) = load_rotation(context).await?;
     let root = cluster.root_ca.clone().unwrap_or_default();
     let config = cluster.spec.and_then(|spec| spec.ca_config);
     let config = config.unwrap_or_default();
@@ -277,14 +280,14 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
         let rotation = rotation
             .zip(next)
             .map(|(rotation, (digest, (name, expires)))| {
-                let left = rotation.pending.iter().map(|left| {
+                let node = rotation.pending.iter().map(|node| {
                     serde_json::json!({
-                        "node_id": left.node_id, "hostname": left.hostname, "reason": left.reason,
+                        "node_id": node.node_id, "hostname": node.hostname, "reason": node.reason,
                     })
                 });
                 serde_json::json!({
                     "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
-                    "rotated": rotation.rotated(), "left": left.collect::<Vec<_>>(),
+                    "rotated": rotation.rotated(), "left": node.collect::<Vec<_>>(),
                 })
             });
         let urls: Vec<&str> = config
@@ -294,30 +297,28 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
             .collect();
         print_json(&serde_json::json!({
             "digest": root.ca_cert_hash, "name": name, "expires": expires,
-            "cert_expiry": show_duration(config.node_cert_expiry.as_ref()),
+            "cert_expiry": format_duration(config.node_cert_expiry.as_ref()),
             "external_cas": urls, "rotation": rotation,
         }))?;
         return Ok(());
     }
     let mut text = format!("Root CA:      {}\n", root.ca_cert_hash);
     text.push_str(&format!("Name:         {name}\nExpires:      {expires}\n"));
-    let validity = show_duration(config.node_cert_expiry.as_ref());
+    let validity = format_duration(config.node_cert_expiry.as_ref());
     text.push_str(&format!("Cert expiry:  {validity}\n"));
-    let nodes = context
-        .control
-        .list_nodes(ListNodesRequest::default())
-        .await?
-        .into_inner()
-        .nodes;
+    let nodes = resolve::nodes(context).await?;
     if let Some(first) = crate::node::first_expiry(nodes.iter()) {
         text.push_str(&format!("Next expiry:  {first}\n"));
     }
     for external in &config.external_cas {
-        let of = match external.ca_cert.as_slice() {
+        let root_digest = match external.ca_cert.as_slice() {
             [] => root.ca_cert_hash.clone(),
-            named => digest(named),
+            pem => digest(pem),
         };
-        text.push_str(&format!("External CA:  {} for {of}\n", external.url));
+        text.push_str(&format!(
+            "External CA:  {} for {root_digest}\n",
+            external.url
+        ));
     }
     if let Some((rotation, (digest, (name, expires)))) = rotation.zip(next) {
         text.push_str(&format!(
@@ -326,7 +327,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
             rotation.nodes
         ));
         let rows = rotation.pending.into_iter();
-        let rows = rows.map(|left| vec![left.node_id, left.hostname, left.reason]);
+        let rows = rows.map(|node| vec![node.node_id, node.hostname, node.reason]);
         text.push_str(&output::table(&["NODE", "HOSTNAME", "REASON"], rows));
     }
     print_text(&text)?;
@@ -335,10 +336,10 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
 
 /// Returns the common name and expiry of the first certificate.
 fn name_and_expiry(certificate: &[u8]) -> (String, String) {
-    match Parsed::parse_bundle(certificate).as_deref() {
+    match X509::parse_bundle(certificate).as_deref() {
         Ok([first, ..]) => {
-            let end = time::rfc3339_secs(first.not_after);
-            (first.common_name.clone(), end)
+            let expiry = time::rfc3339_secs(first.not_after);
+            (first.common_name.clone(), expiry)
         }
         _ => ("unreadable".to_owned(), "unknown".to_owned()),
     }
@@ -362,9 +363,9 @@ mod tests {
             "url=https://ca/sign",
             "protocol=cfssl,url=https://ca/sign",
         ] {
-            let found = parse(text).unwrap();
+            let external = parse(text).unwrap();
             assert_eq!(
-                (found[0].url.as_str(), &found[0].ca_cert[..]),
+                (external[0].url.as_str(), &external[0].ca_cert[..]),
                 ("https://ca/sign", &b"root"[..])
             );
         }

@@ -5,28 +5,28 @@ use swarm_manager::api::admin::{ConsistencyReport, MemberStateHash};
 /// Summarizes the last comparison of the managers' state hashes.
 pub fn text(report: &ConsistencyReport) -> String {
     let (members, index) = (report.members.len(), report.index);
-    let held = |member: &&MemberStateHash| !member.fingerprint.is_empty();
-    let answered = report.members.iter().filter(held).count();
+    let has_hash = |member: &&MemberStateHash| !member.fingerprint.is_empty();
+    let responded = report.members.iter().filter(has_hash).count();
     match report.outcome.as_str() {
-        "same" => format!("consistent on {answered} of {members} managers at index {index}"),
+        "same" => format!("consistent on {responded} of {members} managers at index {index}"),
         "different" => {
-            let wrong = report.members.iter().filter(|member| member.differs);
-            let wrong: Vec<_> = wrong.map(|member| member.node_id.as_str()).collect();
+            let diverged = report.members.iter().filter(|member| member.differs);
+            let diverged: Vec<_> = diverged.map(|member| member.node_id.as_str()).collect();
             format!(
                 "DIVERGED on {} at index {index}: start it with --rejoin",
-                wrong.join(", ")
+                diverged.join(", ")
             )
         }
         outcome => {
-            let held = report.members.iter().map(|member| {
+            let hashes = report.members.iter().map(|member| {
                 if member.error.is_empty() {
                     format!("{} {}", member.node_id, member.fingerprint)
                 } else {
                     format!("{} ({})", member.node_id, member.error)
                 }
             });
-            let held = held.collect::<Vec<_>>().join(", ");
-            format!("DIVERGED at index {index}, {outcome}: {held}")
+            let hashes = hashes.collect::<Vec<_>>().join(", ");
+            format!("DIVERGED at index {index}, {outcome}: {hashes}")
         }
     }
 }
@@ -35,15 +35,16 @@ pub fn text(report: &ConsistencyReport) -> String {
 mod tests {
     use super::*;
 
-    fn report(outcome: &str, held: [(&str, bool); 3]) -> ConsistencyReport {
-        let members = held
+    /// Builds a report from each member's hash (empty if unreachable) and whether it differs.
+    fn report(outcome: &str, hashes: [(&str, bool); 3]) -> ConsistencyReport {
+        let members = hashes
             .iter()
             .zip(1..)
-            .map(|((held, differs), id)| MemberStateHash {
+            .map(|((hash, differs), id)| MemberStateHash {
                 raft_id: id,
                 node_id: format!("n{id}"),
-                fingerprint: held.to_string(),
-                error: if held.is_empty() { "away" } else { "" }.into(),
+                fingerprint: hash.to_string(),
+                error: if hash.is_empty() { "unreachable" } else { "" }.into(),
                 differs: *differs,
             });
         ConsistencyReport {
@@ -63,10 +64,10 @@ mod tests {
             text(&different),
             "DIVERGED on n2 at index 7: start it with --rejoin"
         );
-        let none = report("no majority", [("aa", false), ("bb", false), ("", false)]);
+        let no_majority = report("no majority", [("aa", false), ("bb", false), ("", false)]);
         assert_eq!(
-            text(&none),
-            "DIVERGED at index 7, no majority: n1 aa, n2 bb, n3 (away)"
+            text(&no_majority),
+            "DIVERGED at index 7, no majority: n1 aa, n2 bb, n3 (unreachable)"
         );
     }
 }

@@ -12,19 +12,17 @@ use clap::{Subcommand, ValueEnum};
 
 use crate::Context;
 use crate::resolve::{self, cluster_name, version};
-use swarm_manager::api::admin::{
-    MemberStatus, RotateDataKeyRequest, StatusRequest, StatusResponse,
-};
+use swarm_manager::api::admin::{MemberStatus, RotateDataKeyRequest, StatusResponse};
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{
-    self, Format, Row, message_json, print_json, print_rows, print_text,
+    self, Format, Row, print_json, print_message, print_rows, print_text,
 };
-use swarm_manager::cli::units::{parse_duration, show_duration};
+use swarm_manager::cli::units::{format_duration, parse_duration};
 use swarm_manager::services::control::DOWN_NODE_RETENTION_LABEL;
 use swarm_manager::services::control::MAX_REPLICAS_LABEL;
 use swarm_manager::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 
-#[derive(Clone, Subcommand)]
+#[derive(Subcommand)]
 pub enum Command {
     /// Show the leader, members, raft log and store, as seen by this manager
     Status,
@@ -55,49 +53,52 @@ pub enum Command {
     #[command(
         after_help = "Examples:\n  swarmctl cluster update --task-history-limit 10\n  swarmctl cluster update --rotate-join-token worker\n  swarmctl cluster update --autolock=true"
     )]
-    Update {
-        #[arg(default_value = "default")]
-        cluster: String,
-        /// Finished tasks kept per slot (-1 keeps all)
-        #[arg(long, allow_negative_numbers = true)]
-        task_history_limit: Option<i64>,
-        /// Maximum replica count or job concurrency of a service (default 100000)
-        #[arg(long)]
-        max_replicas: Option<u64>,
-        /// How long to keep failed tasks of slots removed by scaling down (default 5m)
-        #[arg(long, value_parser = humantime::parse_duration)]
-        failed_task_retention: Option<std::time::Duration>,
-        /// Remove workers without tasks after being down this long, such as 720h (0s disables)
-        #[arg(long, value_parser = humantime::parse_duration)]
-        down_node_retention: Option<std::time::Duration>,
-        /// Validity period of node certificates, such as 2160h
-        #[arg(long, value_parser = parse_duration)]
-        cert_expiry: Option<prost_types::Duration>,
-        /// Heartbeat period of the nodes
-        #[arg(long, value_parser = parse_duration)]
-        dispatcher_heartbeat: Option<prost_types::Duration>,
-        /// Log entries between two compactions of the raft log, and between two checkpoints
-        #[arg(long)]
-        snapshot_interval: Option<u64>,
-        /// Number of checkpoints that each manager keeps for `swarm-db`
-        #[arg(long)]
-        max_snapshots: Option<u64>,
-        /// Default log driver of tasks
-        #[arg(long)]
-        log_driver: Option<String>,
-        /// Options of the default log driver, KEY=VALUE
-        #[arg(long)]
-        log_opt: Vec<String>,
-        /// Replace a join token: the old one stops working at once
-        #[arg(long, value_enum)]
-        rotate_join_token: Option<TokenRole>,
-        /// Lock managers: their next start needs an unlock key, which is printed
-        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-        autolock: Option<bool>,
-        /// Replace the unlock key
-        #[arg(long)]
-        rotate_unlock_key: bool,
-    },
+    Update(Box<UpdateArgs>),
+}
+
+#[derive(clap::Args)]
+pub struct UpdateArgs {
+    #[arg(default_value = "default")]
+    cluster: String,
+    /// Finished tasks kept per slot (-1 keeps all)
+    #[arg(long, allow_negative_numbers = true)]
+    task_history_limit: Option<i64>,
+    /// Maximum replica count or job concurrency of a service (default 100000)
+    #[arg(long)]
+    max_replicas: Option<u64>,
+    /// How long to keep failed tasks of slots removed by scaling down (default 5m)
+    #[arg(long, value_parser = humantime::parse_duration)]
+    failed_task_retention: Option<std::time::Duration>,
+    /// Remove workers without tasks after being down this long, such as 720h (0s disables)
+    #[arg(long, value_parser = humantime::parse_duration)]
+    down_node_retention: Option<std::time::Duration>,
+    /// Validity period of node certificates, such as 2160h
+    #[arg(long, value_parser = parse_duration)]
+    cert_expiry: Option<prost_types::Duration>,
+    /// Heartbeat period of the nodes
+    #[arg(long, value_parser = parse_duration)]
+    dispatcher_heartbeat: Option<prost_types::Duration>,
+    /// Log entries between two compactions of the raft log, and between two checkpoints
+    #[arg(long)]
+    snapshot_interval: Option<u64>,
+    /// Number of checkpoints that each manager keeps for `swarm-db`
+    #[arg(long)]
+    max_snapshots: Option<u64>,
+    /// Default log driver of tasks
+    #[arg(long)]
+    log_driver: Option<String>,
+    /// Options of the default log driver, KEY=VALUE
+    #[arg(long)]
+    log_opt: Vec<String>,
+    /// Replace a join token: the old one stops working at once
+    #[arg(long, value_enum)]
+    rotate_join_token: Option<TokenRole>,
+    /// Lock managers: their next start needs an unlock key, which is printed
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// Replace the unlock key
+    #[arg(long)]
+    rotate_unlock_key: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -146,9 +147,9 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Tokens => tokens(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
-        update @ Command::Update { .. } => {
-            let mut conflicts = crate::Conflicts::default();
-            while let Err(error) = self::update(context, update.clone()).await {
+        Command::Update(args) => {
+            let mut conflicts = crate::ConflictBackoff::default();
+            while let Err(error) = update(context, &args).await {
                 conflicts.back_off(error.downcast()?).await?;
             }
             Ok(())
@@ -182,14 +183,9 @@ fn data_key_text(status: &StatusResponse) -> Option<String> {
 }
 
 async fn status(context: &mut Context) -> anyhow::Result<()> {
-    let status = context
-        .admin
-        .status(StatusRequest::default())
-        .await?
-        .into_inner();
+    let status = context.status().await?;
     if context.format == Format::Json {
-        print_json(&message_json("swarmmanager.v1.StatusResponse", &status)?)?;
-        return Ok(());
+        return print_message("swarmmanager.v1.StatusResponse", &status);
     }
     print_text(&status_text(&status))?;
     Ok(())
@@ -234,7 +230,7 @@ fn status_text(status: &StatusResponse) -> String {
         ),
         (
             "Uptime",
-            show_duration(Some(&prost_types::Duration {
+            format_duration(Some(&prost_types::Duration {
                 seconds: status.uptime_seconds as i64,
                 nanos: 0,
             })),
@@ -323,26 +319,29 @@ fn status_text(status: &StatusResponse) -> String {
 }
 
 /// Lists each distinct value with the members that report it. Returns `None` if all agree.
-fn differing<T: Ord>(
+fn describe_differences<T: Ord>(
     status: &StatusResponse,
     value: impl Fn(&MemberStatus) -> Option<T>,
     show: impl Fn(&T) -> String,
 ) -> Option<String> {
-    let mut found: BTreeMap<T, Vec<&str>> = BTreeMap::new();
+    let mut nodes_by_value: BTreeMap<T, Vec<&str>> = BTreeMap::new();
     for member in &status.members {
         if let Some(value) = value(member) {
-            found.entry(value).or_default().push(&member.node_id);
+            nodes_by_value
+                .entry(value)
+                .or_default()
+                .push(&member.node_id);
         }
     }
-    let texts = found
+    let texts = nodes_by_value
         .iter()
         .map(|(value, nodes)| format!("{} on {}", show(value), nodes.join(", ")));
-    (found.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
+    (nodes_by_value.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
 }
 
 fn versions_text(status: &StatusResponse) -> Option<String> {
     let version = |member: &MemberStatus| Some(&member.version).filter(|v| !v.is_empty()).cloned();
-    let versions = differing(status, version, |version| version.clone())?;
+    let versions = describe_differences(status, version, |version| version.clone())?;
     Some(format!(
         "in progress: {versions}; feature level {} until all are new",
         status.feature_level
@@ -351,7 +350,7 @@ fn versions_text(status: &StatusResponse) -> Option<String> {
 
 fn ticks_text(status: &StatusResponse) -> Option<String> {
     let tick = |member: &MemberStatus| Some(member.raft_tick_ms).filter(|ms| *ms > 0);
-    let ticks = differing(status, tick, |ms| format!("{ms} ms"))?;
+    let ticks = describe_differences(status, tick, |ms| format!("{ms} ms"))?;
     Some(format!(
         "differ: {ticks}; start all managers with the same --raft-tick"
     ))
@@ -482,8 +481,10 @@ fn row(cluster: &Cluster) -> ClusterRow {
         task_history: spec.orchestration.map_or(0, |orchestration| {
             orchestration.task_history_retention_limit
         }),
-        heartbeat_period: show_duration(spec.dispatcher.and_then(|d| d.heartbeat_period).as_ref()),
-        certificate_expiry: show_duration(
+        heartbeat_period: format_duration(
+            spec.dispatcher.and_then(|d| d.heartbeat_period).as_ref(),
+        ),
+        certificate_expiry: format_duration(
             spec.ca_config.and_then(|ca| ca.node_cert_expiry).as_ref(),
         ),
     }
@@ -491,8 +492,7 @@ fn row(cluster: &Cluster) -> ClusterRow {
 
 async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, reference).await?;
-    print_json(&message_json("docker.swarmkit.v1.Cluster", &cluster)?)?;
-    Ok(())
+    print_message("docker.swarmkit.v1.Cluster", &cluster)
 }
 
 async fn tokens(context: &mut Context) -> anyhow::Result<()> {
@@ -506,11 +506,7 @@ async fn tokens(context: &mut Context) -> anyhow::Result<()> {
         print_json(&json)?;
         return Ok(());
     }
-    let status = context
-        .admin
-        .status(StatusRequest::default())
-        .await?
-        .into_inner();
+    let status = context.status().await?;
     let address = status
         .members
         .iter()
@@ -523,83 +519,64 @@ async fn tokens(context: &mut Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
-    let Command::Update {
-        cluster,
-        task_history_limit,
-        max_replicas,
-        failed_task_retention,
-        down_node_retention,
-        cert_expiry,
-        dispatcher_heartbeat,
-        snapshot_interval,
-        max_snapshots,
-        log_driver,
-        log_opt,
-        rotate_join_token,
-        autolock,
-        rotate_unlock_key,
-    } = command
-    else {
-        return Ok(());
-    };
-    let cluster = resolve::cluster(context, &cluster).await?;
+async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> {
+    let cluster = resolve::cluster(context, &args.cluster).await?;
     let mut spec = cluster.spec.clone().unwrap_or_default();
-    for (label, span) in [
-        (FAILED_TASK_RETENTION_LABEL, failed_task_retention),
-        (DOWN_NODE_RETENTION_LABEL, down_node_retention),
+    for (label, retention) in [
+        (FAILED_TASK_RETENTION_LABEL, args.failed_task_retention),
+        (DOWN_NODE_RETENTION_LABEL, args.down_node_retention),
     ] {
-        if let Some(span) = span {
+        if let Some(retention) = retention {
             let labels = &mut spec.annotations.get_or_insert_default().labels;
-            let span = humantime::format_duration(span).to_string();
-            labels.insert(label.to_owned(), span);
+            let retention = humantime::format_duration(retention).to_string();
+            labels.insert(label.to_owned(), retention);
         }
     }
-    if let Some(limit) = max_replicas {
+    if let Some(limit) = args.max_replicas {
         let labels = &mut spec.annotations.get_or_insert_default().labels;
         labels.insert(MAX_REPLICAS_LABEL.to_owned(), limit.to_string());
     }
-    if let Some(limit) = task_history_limit {
+    if let Some(limit) = args.task_history_limit {
         spec.orchestration
             .get_or_insert_default()
             .task_history_retention_limit = limit;
     }
-    if let Some(expiry) = cert_expiry {
+    if let Some(expiry) = args.cert_expiry {
         spec.ca_config.get_or_insert_default().node_cert_expiry = Some(expiry);
     }
-    if let Some(period) = dispatcher_heartbeat {
+    if let Some(period) = args.dispatcher_heartbeat {
         spec.dispatcher.get_or_insert_default().heartbeat_period = Some(period);
     }
-    if let Some(interval) = snapshot_interval {
+    if let Some(interval) = args.snapshot_interval {
         spec.raft.get_or_insert_default().snapshot_interval = interval;
     }
-    if let Some(kept) = max_snapshots {
-        spec.raft.get_or_insert_default().keep_old_snapshots = kept;
+    if let Some(count) = args.max_snapshots {
+        spec.raft.get_or_insert_default().keep_old_snapshots = count;
     }
-    if log_driver.is_some() || !log_opt.is_empty() {
+    if args.log_driver.is_some() || !args.log_opt.is_empty() {
         let driver = spec
             .task_defaults
             .get_or_insert_default()
             .log_driver
             .get_or_insert_default();
-        if let Some(name) = log_driver {
-            driver.name = name;
+        if let Some(name) = &args.log_driver {
+            driver.name.clone_from(name);
         }
         driver
             .options
-            .extend(crate::service::flags::pairs(&log_opt)?);
+            .extend(crate::service::flags::pairs(&args.log_opt)?);
     }
-    if let Some(lock) = autolock {
+    if let Some(lock) = args.autolock {
         spec.encryption_config
             .get_or_insert_default()
             .auto_lock_managers = lock;
     }
     let rotation = KeyRotation {
-        worker_join_token: rotate_join_token == Some(TokenRole::Worker),
-        manager_join_token: rotate_join_token == Some(TokenRole::Manager),
-        manager_unlock_key: rotate_unlock_key,
+        worker_join_token: args.rotate_join_token == Some(TokenRole::Worker),
+        manager_join_token: args.rotate_join_token == Some(TokenRole::Manager),
+        manager_unlock_key: args.rotate_unlock_key,
     };
-    let rotates = rotate_join_token.is_some() || rotate_unlock_key;
+    let rotates = args.rotate_join_token.is_some() || args.rotate_unlock_key;
     if Some(&spec) == cluster.spec.as_ref() && !rotates {
         return Ok(print_text(&format!("{}\n", cluster.id))?);
     }
@@ -610,10 +587,10 @@ async fn update(context: &mut Context, command: Command) -> anyhow::Result<()> {
         rotation: Some(rotation),
     };
     context.control.update_cluster(request).await?;
-    if rotate_join_token.is_some() {
+    if args.rotate_join_token.is_some() {
         return tokens(context).await;
     }
-    if autolock.is_some() || rotate_unlock_key {
+    if args.autolock.is_some() || args.rotate_unlock_key {
         return unlock::show(context, false).await;
     }
     print_text(&format!("{}\n", cluster.id))?;
@@ -625,13 +602,13 @@ mod tests {
     use super::*;
 
     fn status(reachable: &[bool], leader: Option<u64>) -> StatusResponse {
-        let member = |(at, reachable): (usize, &bool)| MemberStatus {
-            raft_id: at as u64 + 1,
-            node_id: format!("n{}", at + 1),
-            addr: format!("10.0.0.{}:2377", at + 1),
-            leader: leader == Some(at as u64 + 1),
+        let member = |(index, reachable): (usize, &bool)| MemberStatus {
+            raft_id: index as u64 + 1,
+            node_id: format!("n{}", index + 1),
+            addr: format!("10.0.0.{}:2377", index + 1),
+            leader: leader == Some(index as u64 + 1),
             reachable: *reachable,
-            match_index: 90 + at as u64,
+            match_index: 90 + index as u64,
             ..Default::default()
         };
         StatusResponse {
@@ -700,7 +677,10 @@ mod tests {
         }
         let electing = status_text(&status(&[true, true, true], None));
         assert!(!electing.contains("--force-new-cluster"), "{electing}");
-        let one_away = status_text(&status(&[true, true, false], None));
-        assert!(!one_away.contains("--force-new-cluster"), "{one_away}");
+        let one_unreachable = status_text(&status(&[true, true, false], None));
+        assert!(
+            !one_unreachable.contains("--force-new-cluster"),
+            "{one_unreachable}"
+        );
     }
 }

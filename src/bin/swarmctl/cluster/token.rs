@@ -11,7 +11,7 @@ use swarm_manager::api::admin::{
     CreateJoinTokenRequest, JoinToken, ListJoinTokensRequest, RevokeJoinTokenRequest,
 };
 use swarm_manager::api::time;
-use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
 
 /// Maximum number of joined nodes shown per token.
 const NODES_SHOWN: usize = 3;
@@ -34,8 +34,7 @@ pub enum Command {
         /// How many nodes may join with it; 0 for any number
         #[arg(long, default_value_t = 1)]
         uses: u32,
-        /// Label of the nodes that join with it, KEY=VALUE, for constraints on node.labels.KEY. May be given several
-        /// times
+        /// Label for the nodes that join with it, as matched by node.labels.KEY (repeatable)
         #[arg(long, value_name = "KEY=VALUE")]
         label: Vec<String>,
     },
@@ -70,10 +69,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             match context.format {
                 Format::Table => print_text(&format!("{}\n", created.text))?,
                 Format::Json => {
-                    print_json(&message_json(
-                        "swarmmanager.v1.CreateJoinTokenResponse",
-                        &created,
-                    )?)?;
+                    print_message("swarmmanager.v1.CreateJoinTokenResponse", &created)?;
                 }
             }
             Ok(())
@@ -93,14 +89,18 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 
 async fn list(context: &mut Context) -> anyhow::Result<()> {
     let request = ListJoinTokensRequest {};
-    let found = context.tokens.list_join_tokens(request).await?.into_inner();
+    let response = context.tokens.list_join_tokens(request).await?.into_inner();
     let names = match context.format {
-        Format::Table if found.tokens.iter().any(|token| token.uses > 0) => {
+        Format::Table if response.tokens.iter().any(|token| token.uses > 0) => {
             Names::load(context).await?
         }
         _ => Names::default(),
     };
-    let rows: Vec<TokenRow> = found.tokens.iter().map(|one| row(one, &names)).collect();
+    let rows: Vec<TokenRow> = response
+        .tokens
+        .iter()
+        .map(|token| row(token, &names))
+        .collect();
     Ok(print_rows(context.format, &rows)?)
 }
 

@@ -12,27 +12,27 @@ use swarm_manager::api::admin::{
     ProtectRootKeyRequest, RootKeyState, StatusRequest, UnlockRequest,
 };
 use swarm_manager::api::types::*;
-use swarm_manager::cli::output::{Format, message_json, print_json, print_text};
+use swarm_manager::cli::output::{Format, print_json, print_message, print_text};
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::UnlockKey;
 
 /// Time to wait for a manager to start after unlocking.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
 pub struct UnlockKeyArgs {
     /// Rotate the key; running managers stop accepting the old one
     #[arg(long)]
     rotate: bool,
-    /// Only the key
+    /// Print only the key
     #[arg(short, long)]
     quiet: bool,
 }
 
 /// Unlocks the manager and waits for it to start.
 pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<()> {
-    let status = context.admin.status(StatusRequest {}).await?.into_inner();
+    let status = context.status().await?;
     if !status.locked {
         bail!("this manager is not locked; it needs no unlock key");
     }
@@ -52,9 +52,9 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
             .context("cannot read the unlock key")?;
     }
     context.admin.unlock(UnlockRequest { unlock_key }).await?;
-    let begin = Instant::now();
-    while begin.elapsed() < START_TIMEOUT {
-        tokio::time::sleep(POLL).await;
+    let started = Instant::now();
+    while started.elapsed() < START_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let status = context.admin.status(StatusRequest {}).await;
         if status.is_ok_and(|status| !status.into_inner().locked) {
             print_text("The manager is unlocked.\n")?;
@@ -70,7 +70,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
     if args.rotate {
         let cluster = resolve::cluster(context, "default").await?;
         let spec = cluster.spec.clone().unwrap_or_default();
-        if !is_locked(&spec) {
+        if !has_autolock(&spec) {
             bail!(
                 "the managers are not locked; `swarmctl cluster update --autolock=true` locks them"
             );
@@ -89,7 +89,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
     show(context, args.quiet).await
 }
 
-fn is_locked(spec: &ClusterSpec) -> bool {
+fn has_autolock(spec: &ClusterSpec) -> bool {
     spec.encryption_config().auto_lock_managers
 }
 
@@ -126,23 +126,22 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     let response = context.root_key.protect(ProtectRootKeyRequest {}).await?;
     let state = response.into_inner();
     if context.format == Format::Json {
-        print_json(&message_json("swarmmanager.v1.RootKeyState", &state)?)?;
-        return Ok(());
+        return print_message("swarmmanager.v1.RootKeyState", &state);
     }
     let change = if state.changed {
         "was re-encrypted"
     } else {
         "is unchanged"
     };
-    let by = &state.node_id;
+    let leader = &state.node_id;
     let text = format!(
-        "The root CA key {change}.\nProtection on leader {by}: {}.\n",
+        "The root CA key {change}.\nProtection on leader {leader}: {}.\n",
         root_key_text(&state)
     );
     Ok(print_text(&text)?)
 }
 
-/// Describes the protection of the root CA key.
+/// Describes how the root CA key is encrypted. `state.passphrase` is true if this manager has one.
 pub fn root_key_text(state: &RootKeyState) -> &'static str {
     match (state.protection.as_str(), state.passphrase) {
         ("none", _) => "not in the cluster: the CA is external",

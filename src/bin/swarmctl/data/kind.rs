@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use tonic::metadata::MetadataValue;
 
-use crate::view::Listed;
+use crate::view::ListRow;
 use crate::{Context, resolve};
 use swarm_manager::api::time;
 use swarm_manager::api::types::*;
@@ -60,7 +60,7 @@ impl Entry {
 impl Row for Entry {
     const COLUMNS: &'static [&'static str] = &["ID", "NAME", "CREATED", "UPDATED"];
     fn cells(&self) -> Vec<String> {
-        let age = |at: &str| age(at.parse().ok().as_ref(), &time::now());
+        let age = |timestamp: &str| age(timestamp.parse().ok().as_ref(), &time::now());
         vec![
             self.id.clone(),
             self.name.clone(),
@@ -70,7 +70,7 @@ impl Row for Entry {
     }
 }
 
-impl Listed for Entry {
+impl ListRow for Entry {
     const FILTERS: &'static [(&'static str, &'static str)] = &[("label", "labels")];
     fn id(&self) -> &str {
         &self.id
@@ -90,7 +90,7 @@ impl Row for SecretRow {
     }
 }
 
-impl Listed for SecretRow {
+impl ListRow for SecretRow {
     const FILTERS: &'static [(&'static str, &'static str)] = Entry::FILTERS;
     fn id(&self) -> &str {
         &self.0.id
@@ -141,11 +141,11 @@ impl Kind {
         entry: &Entry,
         data: Vec<u8>,
     ) -> Result<String> {
-        let named = |name| Driver {
+        let driver_named = |name| Driver {
             name,
             ..Default::default()
         };
-        let templating = entry.template_driver.clone().map(named);
+        let templating = entry.template_driver.clone().map(driver_named);
         let annotations = Some(Annotations {
             name: entry.name.clone(),
             labels: entry.labels.clone(),
@@ -156,7 +156,7 @@ impl Kind {
                 annotations,
                 data,
                 templating,
-                driver: entry.driver.clone().map(named),
+                driver: entry.driver.clone().map(driver_named),
             });
             let response = context.control.create_secret(CreateSecretRequest { spec });
             Ok(response.await?.into_inner().secret.unwrap_or_default().id)

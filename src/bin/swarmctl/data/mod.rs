@@ -18,7 +18,7 @@ pub use kind::Kind;
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Create one from a file or standard input
+    /// Create a secret or config from a file or standard input
     #[command(after_help = "Examples:
   printf s3cret | swarmctl secret create db-password -
   swarmctl config create nginx.conf ./nginx.conf")]
@@ -46,12 +46,12 @@ pub enum Command {
   swarmctl secret rotate db-password ./new-password
   swarmctl config rotate --rollback nginx.conf")]
     Rotate(rotate::Args),
-    /// List them by name
+    /// List secrets or configs
     #[command(alias = "list")]
     Ls(ListArgs),
     /// Show details, but never a secret's data
     Inspect(InspectArgs),
-    /// Remove ones that no service uses
+    /// Remove secrets or configs that no service uses
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]

@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::kind::{Entry, Kind, read};
-use crate::resolve::service_name;
+use crate::resolve::{self, service_name};
 use crate::service::convergence::update_state;
-use crate::service::{self, flags::container_mut, wait::Waiting};
+use crate::service::{self, flags::container_mut, wait::WaitOptions};
 use crate::{Context, one_line};
 use swarm_manager::api::types::update_status::UpdateState;
-use swarm_manager::api::types::{ListServicesRequest, Service, ServiceSpec};
+use swarm_manager::api::types::{Service, ServiceSpec};
 use swarm_manager::cli::output::print_text;
 use swarm_manager::services::orchestrator::task::is_job;
 
@@ -48,7 +48,7 @@ pub struct Args {
 pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     let versions = versions(context, kind, &args.name).await?;
     let newest = versions.last().context("all versions were removed")?;
-    let (services, in_use) = users(context, kind, &versions).await?;
+    let (services, in_use) = services_using(context, kind, &versions).await?;
     let target = if let Some(file) = &args.file {
         ensure!(
             newest.driver.is_none(),
@@ -82,7 +82,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     };
     print_text(&format!("{}\n", target.name))?;
 
-    let waiting = Waiting::with_timeout(args.wait_timeout);
+    let wait = WaitOptions::with_timeout(args.wait_timeout);
     for (index, service) in services.iter().enumerate() {
         let name = service_name(service);
         eprintln!(
@@ -99,8 +99,8 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             Ok(())
         };
         let update = async {
-            let service = service::change(context, &service.id, switch).await?;
-            waiting.until_converged(context, &service).await
+            let service = service::update_spec(context, &service.id, switch).await?;
+            wait.until_converged(context, &service).await
         };
         if let Err(error) = update.await {
             bail!(
@@ -114,7 +114,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         }
     }
 
-    // The version that a rollback needs is the first to be kept.
+    // The rollback target is never removed, and counts as one of the `--keep` versions.
     let old = versions
         .iter()
         .rev()
@@ -141,22 +141,19 @@ async fn versions(context: &mut Context, kind: Kind, reference: &str) -> Result<
             .to_owned();
     }
     all.retain(|entry| base_name(entry) == base);
-    all.sort_by_key(number);
+    all.sort_by_key(version_number);
     Ok(all)
 }
 
 /// Returns the services to switch, by name, and the oldest version that they use. A newer one is
 /// left from a rotation that did not complete.
-async fn users<'a>(
+async fn services_using<'a>(
     context: &mut Context,
     kind: Kind,
     versions: &'a [Entry],
 ) -> Result<(Vec<Service>, Option<&'a Entry>)> {
-    let response = context
-        .control
-        .list_services(ListServicesRequest::default());
     let (mut services, mut oldest) = (Vec::new(), usize::MAX);
-    for mut service in response.await?.into_inner().services {
+    for mut service in resolve::services(context).await? {
         let used = references(kind, service.spec.get_or_insert_default());
         let is_used = |version: &Entry| used.iter().any(|(id, _)| **id == version.id);
         match versions.iter().position(is_used) {
@@ -183,10 +180,10 @@ fn references(kind: Kind, spec: &mut ServiceSpec) -> Vec<(&mut String, &mut Stri
     let (secrets, configs) = (container.secrets.iter_mut(), container.configs.iter_mut());
     match kind {
         Kind::Secret => secrets
-            .map(|to| (&mut to.secret_id, &mut to.secret_name))
+            .map(|reference| (&mut reference.secret_id, &mut reference.secret_name))
             .collect(),
         Kind::Config => configs
-            .map(|to| (&mut to.config_id, &mut to.config_name))
+            .map(|reference| (&mut reference.config_id, &mut reference.config_name))
             .collect(),
     }
 }
@@ -206,7 +203,7 @@ fn is_switching(kind: Kind, service: &Service, version: &Entry) -> bool {
 
 /// Returns the name of the next version, skipping names that unrelated objects have.
 fn next_name(newest: &Entry, all: &[Entry]) -> String {
-    let mut version = u64::from(number(newest));
+    let mut version = u64::from(version_number(newest));
     loop {
         version += 1;
         let name = format!("{}-v{version}", base_name(newest));
@@ -223,7 +220,7 @@ fn base_name(entry: &Entry) -> &str {
     entry.labels.get(VERSION_OF_LABEL).unwrap_or(&entry.name)
 }
 
-fn number(entry: &Entry) -> u32 {
+fn version_number(entry: &Entry) -> u32 {
     let suffix = entry.name.strip_prefix(&format!("{}-v", base_name(entry)));
     suffix.and_then(|number| number.parse().ok()).unwrap_or(1)
 }

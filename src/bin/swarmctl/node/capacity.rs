@@ -10,20 +10,25 @@ use swarm_manager::services::orchestrator::task::reservations;
 use swarm_manager::services::scheduler::requirements::rejection::Resource;
 
 /// Maximum number of tasks listed, largest reservation first.
-const NAMED_MAX: usize = 5;
+const TASKS_SHOWN: usize = 5;
 
 /// Formats the CPU and memory reservations of `tasks` on their node.
 pub fn text(node: &Node, tasks: &[Task]) -> String {
-    let cpus = line(node, tasks, Resource::Cpu, |all| all.nano_cpus);
-    let memory = line(node, tasks, Resource::Memory, |all| all.memory_bytes);
+    let cpus = usage_line(node, tasks, Resource::Cpu, |r| r.nano_cpus);
+    let memory = usage_line(node, tasks, Resource::Memory, |r| r.memory_bytes);
     format!("CPUs:    {cpus}\nMemory:  {memory}\n")
 }
 
-fn line(node: &Node, tasks: &[Task], resource: Resource, of: fn(&Resources) -> i64) -> String {
+fn usage_line(
+    node: &Node,
+    tasks: &[Task],
+    resource: Resource,
+    amount_of: fn(&Resources) -> i64,
+) -> String {
     let show = |value: i128| amount(&resource, value);
     let mut holders: Vec<(i64, &Task)> = Vec::new();
     for task in tasks {
-        let reserved = reservations(task).map_or(0, of);
+        let reserved = reservations(task).map_or(0, amount_of);
         let is_live = (TaskState::Assigned..=TaskState::Running).contains(&observed(task));
         if is_live && reserved > 0 {
             holders.push((reserved, task));
@@ -31,25 +36,25 @@ fn line(node: &Node, tasks: &[Task], resource: Resource, of: fn(&Resources) -> i
     }
     holders.sort_by_key(|(reserved, _)| Reverse(*reserved));
     let reserved: i128 = holders.iter().map(|(value, _)| i128::from(*value)).sum();
-    let all = node.description().resources.as_ref();
-    let all = i128::from(all.map_or(0, of));
+    let total = node.description().resources.as_ref();
+    let total = i128::from(total.map_or(0, amount_of));
     let mut text = format!(
         "{} free of {}, {} reserved",
-        show(all - reserved),
-        show(all),
+        show(total - reserved),
+        show(total),
         show(reserved)
     );
-    let named = holders.iter().take(NAMED_MAX);
-    let named = named.map(|(value, task)| {
+    let largest = holders.iter().take(TASKS_SHOWN);
+    let largest = largest.map(|(value, task)| {
         let value = show(i128::from(*value));
         format!("{} {value}", short_task_name(task))
     });
-    let mut named: Vec<String> = named.collect();
-    if holders.len() > NAMED_MAX {
-        named.push(format!("{} more", holders.len() - NAMED_MAX));
+    let mut largest: Vec<String> = largest.collect();
+    if holders.len() > TASKS_SHOWN {
+        largest.push(format!("{} more", holders.len() - TASKS_SHOWN));
     }
-    if !named.is_empty() {
-        text.push_str(&format!(" ({})", named.join(", ")));
+    if !largest.is_empty() {
+        text.push_str(&format!(" ({})", largest.join(", ")));
     }
     text
 }
@@ -112,7 +117,7 @@ mod tests {
                         Memory:  1 GiB free of 4 GiB, 3 GiB reserved (db.2 2 GiB, db.1 1 GiB)\n";
         assert_eq!(text(&node, &tasks), expected);
         // A node that loses memory can be overcommitted.
-        let more = [tasks[1].clone(), task(4, TaskState::Running, 3 * GIB)];
-        assert!(text(&node, &more).contains("-1 GiB free"));
+        let overcommitted = [tasks[1].clone(), task(4, TaskState::Running, 3 * GIB)];
+        assert!(text(&node, &overcommitted).contains("-1 GiB free"));
     }
 }

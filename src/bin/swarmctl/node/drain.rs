@@ -19,7 +19,7 @@ use swarm_manager::services::orchestrator::task::{
     slot_order_key,
 };
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
@@ -44,33 +44,36 @@ pub struct DrainArgs {
 
 pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
     if !args.wait && !args.start_first {
-        return node::availability(context, &args.node, Availability::Drain).await;
+        return node::set_availability(context, &args.node, Availability::Drain).await;
     }
     let node = resolve::node(context, &args.node).await?;
-    let before = on_node(context, &node.id).await?;
-    let services: BTreeSet<String> = before.iter().map(|task| task.service_id.clone()).collect();
+    let initial_tasks = tasks_on_node(context, &node.id).await?;
+    let services: BTreeSet<String> = initial_tasks
+        .iter()
+        .map(|task| task.service_id.clone())
+        .collect();
     let mut deadline = Instant::now() + args.timeout;
     if args.start_first && !is_drained(&node) {
         move_replicas(context, &node.id, &services, deadline).await?;
         let moved_at = Instant::now();
-        monitor_moved(context, &before).await?;
+        monitor_moved(context, &initial_tasks).await?;
         deadline += moved_at.elapsed();
     }
-    node::availability(context, &node.id, Availability::Drain).await?;
+    node::set_availability(context, &node.id, Availability::Drain).await?;
     let mut progress = Progress::new("moved");
     loop {
-        let mut left = on_node(context, &node.id).await?;
+        let mut remaining = tasks_on_node(context, &node.id).await?;
         // A down node cannot report that its tasks have stopped.
         if is_down(&resolve::node(context, &node.id).await?) {
-            left.retain(is_runnable);
+            remaining.retain(is_runnable);
         }
         let replacements = replacements(context, &services, &node.id).await?;
-        let blockers = blockers(&left, &replacements);
+        let blockers = blockers(&remaining, &replacements);
         // A task that is being replaced counts once, whether the old one stops or the new one starts.
-        let in_progress = left.len().max(replacements.len());
-        let all = before.len().max(in_progress);
+        let in_progress = remaining.len().max(replacements.len());
+        let total = initial_tasks.len().max(in_progress);
         let diagnosis = blockers.first().map_or("", String::as_str);
-        progress.show((all - in_progress) as u64, all as u64, diagnosis);
+        progress.show((total - in_progress) as u64, total as u64, diagnosis);
         if blockers.is_empty() {
             progress.done();
             return Ok(());
@@ -80,12 +83,12 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
                 "the node is drained, but after {} s {} of its tasks have not stopped and \
                  {} replacements are not running: {}",
                 args.timeout.as_secs(),
-                left.len(),
+                remaining.len(),
                 replacements.len(),
                 blockers.join("; ")
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -107,25 +110,25 @@ async fn move_replicas(
         ..Default::default()
     };
     let mut progress = Progress::new("running elsewhere");
-    let mut all = 0;
+    let mut total = 0;
     loop {
         let response = match context.orchestration.rebalance(request.clone()).await {
             Err(status)
                 if status.code() == tonic::Code::Unavailable && Instant::now() < deadline =>
             {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             result => result?.into_inner(),
         };
-        let left = response.moves.len() as u64 + response.in_progress;
-        all = left.max(all);
+        let remaining = response.moves.len() as u64 + response.in_progress;
+        total = remaining.max(total);
         progress.show(
-            all - left,
-            all,
+            total - remaining,
+            total,
             response.notes.first().map_or("", String::as_str),
         );
-        if left == 0 {
+        if remaining == 0 {
             progress.done();
             return Ok(());
         }
@@ -136,32 +139,29 @@ async fn move_replicas(
                 &replacements(context, services, node_id).await?,
             ));
             if notes.is_empty() {
-                notes = blockers(&on_node(context, node_id).await?, &[]);
+                notes = blockers(&tasks_on_node(context, node_id).await?, &[]);
             }
             let notes: String = notes.iter().map(|note| format!("; {note}")).collect();
             bail!(
-                "{left} of {all} tasks did not move, so the node is only paused{notes}; try \
+                "{remaining} of {total} tasks did not move, so the node is only paused{notes}; try \
                  again, or drain without --start-first"
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Watches the replacements of the replicas in `before` for their service's monitor period, and
-/// fails if one stops.
-async fn monitor_moved(context: &mut Context, before: &[Task]) -> anyhow::Result<()> {
+/// Watches the replacements of the moved replicas for their service's monitor period, and fails if
+/// one stops.
+async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow::Result<()> {
     let is_replica =
         |task: &&Task| task.slot != 0 && task.job_iteration.is_none() && is_serving(task);
-    let moved: Vec<&Task> = before.iter().filter(is_replica).collect();
-    let response = context
-        .control
-        .list_services(ListServicesRequest::default());
-    let mut services = response.await?.into_inner().services;
+    let moved: Vec<&Task> = initial_tasks.iter().filter(is_replica).collect();
+    let mut services = resolve::services(context).await?;
     services.retain(|service| moved.iter().any(|task| task.service_id == service.id));
     let mut watched: BTreeMap<String, String> = BTreeMap::new();
     let mut progress = Progress::new("services monitored");
-    let (started, all) = (Instant::now(), services.len() as u64);
+    let (started, total) = (Instant::now(), services.len() as u64);
     while !services.is_empty() {
         let elapsed = started.elapsed();
         let filters = list_tasks_request::Filters {
@@ -180,8 +180,8 @@ async fn monitor_moved(context: &mut Context, before: &[Task]) -> anyhow::Result
             }
         }
         services.retain(|service| elapsed < monitor_period(service));
-        progress.show(all - services.len() as u64, all, "");
-        tokio::time::sleep(POLL).await;
+        progress.show(total - services.len() as u64, total, "");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     progress.done();
     Ok(())
@@ -217,7 +217,7 @@ fn is_serving(task: &Task) -> bool {
 }
 
 /// Returns the node's service tasks that have not terminated.
-async fn on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
+async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<Vec<Task>> {
     let filters = list_tasks_request::Filters {
         node_ids: vec![node_id.to_string()],
         ..Default::default()
@@ -251,12 +251,12 @@ async fn replacements(
 }
 
 /// Describes the tasks that block the drain, grouped by reason, most frequent first.
-fn blockers(left: &[Task], replacements: &[Task]) -> Vec<String> {
+fn blockers(remaining: &[Task], replacements: &[Task]) -> Vec<String> {
     let mut reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let tasks = left.iter().map(|task| (task, true));
-    for (task, stays) in tasks.chain(replacements.iter().map(|task| (task, false))) {
+    let tasks = remaining.iter().map(|task| (task, true));
+    for (task, is_on_node) in tasks.chain(replacements.iter().map(|task| (task, false))) {
         let err = task.status().err.as_str();
-        let reason = match (stays, err) {
+        let reason = match (is_on_node, err) {
             (true, _) => "still on the node".to_string(),
             (false, "") => match Failures::of(task) {
                 Some(failures) => failures.to_string(),
@@ -323,14 +323,14 @@ mod tests {
 
     #[test]
     fn blockers_are_grouped_by_reason() {
-        let left = [task(1, TaskState::Running, "")];
+        let remaining = [task(1, TaskState::Running, "")];
         let replacements = [
             task(2, TaskState::Pending, "no suitable node"),
             task(3, TaskState::Pending, "no suitable node"),
             task(4, TaskState::Preparing, ""),
         ];
         assert_eq!(
-            blockers(&left, &replacements),
+            blockers(&remaining, &replacements),
             [
                 "web.2 and 1 more: no suitable node",
                 "web.4: PREPARING elsewhere",

@@ -15,9 +15,8 @@ use tonic::metadata::MetadataValue;
 
 use crate::resolve::{self, node_name, version};
 use crate::service::flags::{merge_map, pair};
-use crate::view::{InspectArgs, ListArgs, Listed, capitalize};
-use crate::{Conflicts, Context, task};
-use swarm_manager::api::admin::StatusRequest;
+use crate::view::{InspectArgs, ListArgs, ListRow, capitalize};
+use crate::{ConflictBackoff, Context, task};
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::api::types::*;
@@ -27,7 +26,7 @@ use swarm_manager::services::control::{METADATA_APPLIED_INDEX, METADATA_FORCE, M
 use swarm_manager::services::server::proxy::READ_LOCAL;
 
 /// Interval for polling a node's role.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time that `node rm --force` waits for a manager to leave the raft group.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,9 +51,9 @@ pub enum Command {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Tasks may be placed on the node
+    /// Allow new tasks on the node
     Activate { node: String },
-    /// No new tasks for the node; running ones stay
+    /// Stop placing tasks on the node; running ones stay
     Pause { node: String },
     /// Move all tasks away from the node
     #[command(after_help = "Example:\n  swarmctl node drain worker-1 --wait --timeout 10m")]
@@ -78,7 +77,7 @@ pub enum Command {
     },
     /// List removed nodes, whose certificates are rejected
     #[command(
-        after_help = "They are listed until their certificates have been expired for a week. `swarmctl node restore` takes one back."
+        after_help = "They are listed until their certificates have been expired for a week. `swarmctl node restore` readmits one."
     )]
     Removed,
     /// Restore a removed node with its certificate, name and labels
@@ -126,8 +125,10 @@ pub struct UpdateArgs {
 
 impl UpdateArgs {
     fn apply(&self, spec: &mut NodeSpec) {
-        spec.availability = self.availability.map_or(spec.availability, |to| to as i32);
-        spec.desired_role = self.role.map_or(spec.desired_role, |to| to as i32);
+        spec.availability = self
+            .availability
+            .map_or(spec.availability, |target| target as i32);
+        spec.desired_role = self.role.map_or(spec.desired_role, |target| target as i32);
         let annotations = spec.annotations.get_or_insert_default();
         merge_map(&mut annotations.labels, &self.label_add, &self.label_rm);
         if let Some(name) = &self.name {
@@ -216,7 +217,7 @@ impl Row for NodeRow {
     }
 }
 
-impl Listed for NodeRow {
+impl ListRow for NodeRow {
     const FILTERS: &'static [(&'static str, &'static str)] = &[
         ("label", "engine_labels"),
         ("membership", "membership"),
@@ -245,12 +246,14 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             }
             task::list(context, filters, list).await
         }
-        Command::Activate { node } => availability(context, &node, Availability::Active).await,
-        Command::Pause { node } => availability(context, &node, Availability::Pause).await,
+        Command::Activate { node } => set_availability(context, &node, Availability::Active).await,
+        Command::Pause { node } => set_availability(context, &node, Availability::Pause).await,
         Command::Drain(args) => drain::run(context, args).await,
-        Command::Promote(args) => roles(context, args, NodeRole::Manager, false).await,
-        Command::Demote(args) => roles(context, args.roles, NodeRole::Worker, args.force).await,
-        Command::Update(args) => change(context, &args.node, |spec| args.apply(spec)).await,
+        Command::Promote(args) => set_roles(context, args, NodeRole::Manager, false).await,
+        Command::Demote(args) => set_roles(context, args.roles, NodeRole::Worker, args.force).await,
+        Command::Update(args) => {
+            update_and_print(context, &args.node, |spec| args.apply(spec)).await
+        }
         Command::Rm { nodes, force } => remove(context, &nodes, force).await,
         Command::Removed => removed::list(context).await,
         Command::Restore { nodes } => removed::restore(context, &nodes).await,
@@ -363,30 +366,30 @@ async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()
     args.print(context, &documents)
 }
 
-pub async fn availability(
+pub async fn set_availability(
     context: &mut Context,
     reference: &str,
-    to: Availability,
+    target: Availability,
 ) -> anyhow::Result<()> {
-    change(context, reference, |spec| spec.set_availability(to)).await
+    update_and_print(context, reference, |spec| spec.set_availability(target)).await
 }
 
-async fn roles(
+async fn set_roles(
     context: &mut Context,
     args: RoleArgs,
-    to: NodeRole,
+    target: NodeRole,
     force: bool,
 ) -> anyhow::Result<()> {
     let mut alive = Vec::new();
     for node in &args.nodes {
-        alive.push(is_alive(&resolve::node(context, node).await?));
-        let id = update_spec(context, node, force, |spec| spec.set_desired_role(to)).await?;
+        alive.push(is_live_manager(&resolve::node(context, node).await?));
+        let id = update_spec(context, node, force, |spec| spec.set_desired_role(target)).await?;
         print_text(&format!("{id}\n"))?;
     }
     if args.wait {
         let deadline = Instant::now() + args.timeout;
         for (node, is_alive) in args.nodes.iter().zip(alive) {
-            await_role(context, node, is_alive, to, deadline).await?;
+            await_role(context, node, is_alive, target, deadline).await?;
         }
     }
     Ok(())
@@ -398,7 +401,7 @@ async fn await_role(
     context: &mut Context,
     reference: &str,
     was_alive: bool,
-    to: NodeRole,
+    target: NodeRole,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     let own_id = own_id(context).await?;
@@ -407,19 +410,19 @@ async fn await_role(
         let node = match resolve::node(context, reference).await {
             Ok(node) => node,
             // A demoted manager closes its control socket.
-            Err(_) if is_own && to == NodeRole::Worker => return Ok(()),
+            Err(_) if is_own && target == NodeRole::Worker => return Ok(()),
             Err(error) => return Err(error),
         };
         is_own = node.id == own_id;
         let member = node.manager_status.as_ref();
-        let reached = node.role == to as i32
-            && match to {
+        let reached = node.role == target as i32
+            && match target {
                 NodeRole::Manager => member.is_some_and(|member| {
                     member.reachability == raft_member_status::Reachability::Reachable as i32
                 }),
                 NodeRole::Worker => {
                     let must_renew = was_alive && is_ready(&node);
-                    member.is_none() && (!must_renew || has_certificate(&node, to))
+                    member.is_none() && (!must_renew || has_certificate(&node, target))
                 }
             };
         if reached {
@@ -428,23 +431,22 @@ async fn await_role(
         if Instant::now() >= deadline {
             bail!(
                 "node {reference} has not become a {} yet: {}; it keeps retrying, see its log",
-                to.as_str_name().to_lowercase(),
-                waits_for(&node, to)
+                target.as_str_name().to_lowercase(),
+                pending_step(&node, target)
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn own_id(context: &mut Context) -> anyhow::Result<String> {
-    let status = context.admin.status(StatusRequest::default()).await?;
-    Ok(status.into_inner().node_id)
+    Ok(context.status().await?.node_id)
 }
 
 /// Describes the step that a role change is waiting for.
-fn waits_for(node: &Node, to: NodeRole) -> &'static str {
+fn pending_step(node: &Node, target: NodeRole) -> &'static str {
     let is_member = node.manager_status.is_some();
-    match (to, has_certificate(node, to)) {
+    match (target, has_certificate(node, target)) {
         (NodeRole::Worker, _) if is_member => "it is still a member of the raft group",
         (_, false) if !is_ready(node) => "it is offline and cannot renew its certificate",
         (_, false) => "it has no certificate for that role yet",
@@ -463,7 +465,7 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// Returns true for a reachable manager. Raft notices a crash sooner than the dispatcher does.
-fn is_alive(node: &Node) -> bool {
+fn is_live_manager(node: &Node) -> bool {
     let reachable = raft_member_status::Reachability::Reachable as i32;
     let member = node.manager_status.as_ref();
     is_ready(node) && member.is_some_and(|member| member.reachability == reachable)
@@ -478,8 +480,8 @@ fn has_certificate(node: &Node, role: NodeRole) -> bool {
     })
 }
 
-/// Applies `edit` to the node's spec, retrying on version conflicts. Succeeds if nothing changes.
-pub async fn change(
+/// Calls [`update_spec`] without force and prints the node's ID.
+pub async fn update_and_print(
     context: &mut Context,
     reference: &str,
     edit: impl Fn(&mut NodeSpec),
@@ -488,15 +490,15 @@ pub async fn change(
     Ok(print_text(&format!("{id}\n"))?)
 }
 
-/// Like [`change`], but returns the ID. `force` overrides safety checks and sends even an unchanged
-/// spec.
+/// Applies `edit` to the node's spec, retrying on version conflicts, and returns the node's ID.
+/// `force` overrides safety checks and sends even an unchanged spec.
 async fn update_spec(
     context: &mut Context,
     reference: &str,
     force: bool,
     edit: impl Fn(&mut NodeSpec),
 ) -> anyhow::Result<String> {
-    let mut conflicts = Conflicts::default();
+    let mut conflicts = ConflictBackoff::default();
     loop {
         let node = resolve::node(context, reference).await?;
         let mut spec = node.spec.clone().unwrap_or_default();
@@ -510,8 +512,8 @@ async fn update_spec(
             spec: Some(spec),
         });
         if force {
-            let yes = MetadataValue::from_static("true");
-            request.metadata_mut().insert(METADATA_FORCE, yes);
+            let value = MetadataValue::from_static("true");
+            request.metadata_mut().insert(METADATA_FORCE, value);
         }
         match context.control.update_node(request).await {
             Ok(_) => return Ok(node.id),
@@ -522,10 +524,10 @@ async fn update_spec(
 
 pub async fn remove(
     context: &mut Context,
-    reference: &[String],
+    references: &[String],
     force: bool,
 ) -> anyhow::Result<()> {
-    for name in reference {
+    for name in references {
         let node = resolve::node(context, name).await?;
         // This manager could not complete its own removal.
         if force && node.manager_status.is_some() && node.id != own_id(context).await? {
@@ -564,7 +566,7 @@ mod tests {
             ..Default::default()
         };
         let mut steps = Vec::new();
-        let mut record = |node: &Node| steps.push(waits_for(node, NodeRole::Manager));
+        let mut record = |node: &Node| steps.push(pending_step(node, NodeRole::Manager));
         record(&node);
         node.status.get_or_insert_default().state = node_status::State::Ready as i32;
         record(&node);
@@ -583,7 +585,7 @@ mod tests {
         for (text, stage) in steps.iter().zip(stages) {
             assert!(text.contains(stage), "{text}");
         }
-        let demoted = waits_for(&node, NodeRole::Worker);
+        let demoted = pending_step(&node, NodeRole::Worker);
         assert!(demoted.contains("still a member"), "{demoted}");
     }
 }

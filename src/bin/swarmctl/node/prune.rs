@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::Context;
-use crate::resolve::node_name;
+use crate::resolve::{self, node_name};
 use swarm_manager::api::time;
 use swarm_manager::api::types::node_spec::Membership;
 use swarm_manager::api::types::node_status::State;
@@ -20,7 +20,7 @@ const CONCURRENCY_MAX: usize = 64;
 
 #[derive(clap::Args)]
 pub struct PruneArgs {
-    /// Only nodes that have been down, or have never registered, for at least so long
+    /// Only nodes that have been down, or have never registered, for at least this long
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
     down_for: Duration,
     /// Show what would be removed, and remove nothing
@@ -53,29 +53,27 @@ impl Row for PrunedRow {
 }
 
 pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
-    let nodes = context.control.list_nodes(ListNodesRequest::default());
-    let nodes = nodes.await?.into_inner().nodes;
-    let tasks = context.control.list_tasks(ListTasksRequest::default());
-    let tasks = tasks.await?.into_inner().tasks;
-    let busy: HashSet<&str> = tasks
+    let nodes = resolve::nodes(context).await?;
+    let tasks = resolve::tasks(context, Default::default()).await?;
+    let nodes_with_tasks: HashSet<&str> = tasks
         .iter()
         .filter(|task| task.desired_state <= TaskState::Running as i32)
         .map(|task| task.node_id.as_str())
         .collect();
     let now = time::now();
-    let gone = nodes.iter().filter(|node| {
-        !busy.contains(node.id.as_str())
-            && gone_since(node).is_some_and(|since| {
+    let prunable = nodes.iter().filter(|node| {
+        !nodes_with_tasks.contains(node.id.as_str())
+            && down_since(node).is_some_and(|since| {
                 let seconds = u64::try_from(now.seconds.saturating_sub(since.seconds));
                 seconds.is_ok_and(|seconds| seconds >= args.down_for.as_secs())
             })
     });
-    let gone: Vec<&Node> = gone.collect();
+    let prunable: Vec<&Node> = prunable.collect();
     let mut removed = HashSet::new();
     let mut failure = None;
     if !args.dry_run {
-        for some in gone.chunks(CONCURRENCY_MAX) {
-            let removals = some.iter().map(|node| {
+        for chunk in prunable.chunks(CONCURRENCY_MAX) {
+            let removals = chunk.iter().map(|node| {
                 let mut control = context.control.clone();
                 // Without force: a node that has just come back stays.
                 let request = RemoveNodeRequest {
@@ -85,7 +83,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
                 async move { control.remove_node(request).await }
             });
             let responses = futures::future::join_all(removals).await;
-            for (node, response) in some.iter().zip(responses) {
+            for (node, response) in chunk.iter().zip(responses) {
                 match response {
                     Ok(_) => drop(removed.insert(node.id.clone())),
                     Err(status) => failure = Some(status),
@@ -93,14 +91,14 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
             }
         }
     }
-    let rows: Vec<PrunedRow> = gone
+    let rows: Vec<PrunedRow> = prunable
         .iter()
         .map(|node| {
-            let since = gone_since(node);
+            let since = down_since(node);
             PrunedRow {
                 id: node.id.clone(),
                 name: node_name(node),
-                status: state(node).as_str_name().to_string(),
+                status: node.status().state().as_str_name().to_string(),
                 since: since.as_ref().map(time::rfc3339_nano).unwrap_or_default(),
                 removed: removed.contains(&node.id),
                 age: age(since.as_ref(), &now),
@@ -114,15 +112,9 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     }
 }
 
-fn state(node: &Node) -> State {
-    node.status
-        .as_ref()
-        .map_or(State::Unknown, |status| status.state())
-}
-
 /// Returns the last update time of a down worker, or the creation time of one that never
 /// registered. Returns `None` for other nodes.
-fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
+fn down_since(node: &Node) -> Option<prost_types::Timestamp> {
     let spec = node.spec.as_ref()?;
     let is_worker = spec.desired_role() == NodeRole::Worker
         && swarm_manager::api::pair::role(node) == NodeRole::Worker as i32
@@ -131,7 +123,7 @@ fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
         return None;
     }
     let meta = node.meta.as_ref()?;
-    match state(node) {
+    match node.status().state() {
         State::Down => meta.updated_at,
         State::Unknown if node.description.is_none() => meta.created_at,
         _ => None,
@@ -140,12 +132,10 @@ fn gone_since(node: &Node) -> Option<prost_types::Timestamp> {
 
 /// Counts the down workers that share their name with another node.
 pub fn duplicate_names(nodes: &[Node]) -> usize {
-    let mut names = HashSet::new();
-    for node in nodes.iter().filter(|node| state(node) != State::Down) {
-        names.insert(node_name(node));
-    }
-    let down = nodes.iter().filter(|node| state(node) == State::Down);
-    let down = down.filter(|node| gone_since(node).is_some());
+    let is_down = |node: &&Node| node.status().state() == State::Down;
+    let (down, others): (Vec<_>, Vec<_>) = nodes.iter().partition(is_down);
+    let mut names: HashSet<_> = others.into_iter().map(node_name).collect();
+    let down = down.into_iter().filter(|node| down_since(node).is_some());
     down.filter(|node| !names.insert(node_name(node))).count()
 }
 
@@ -182,7 +172,7 @@ mod tests {
 
     #[test]
     fn only_workers_that_are_gone_are_pruned() {
-        let since = |node: &Node| gone_since(node).map(|stamp| stamp.seconds);
+        let since = |node: &Node| down_since(node).map(|stamp| stamp.seconds);
         let worker = NodeRole::Worker;
         assert_eq!(since(&node("a", "h", State::Down, worker)), Some(5));
         assert_eq!(since(&node("a", "", State::Unknown, worker)), Some(1));

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 
-use super::{change, remove};
+use super::{remove, update_and_print};
 use crate::Context;
 use crate::resolve::{self, Names};
 use swarm_manager::api::admin::{
@@ -58,9 +58,9 @@ fn row(node: &RemovedNode, names: &Names) -> RemovedRow {
     }
 }
 
-async fn removed(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {
-    let listed = context.nodes.list_removed_nodes(ListRemovedNodesRequest {});
-    Ok(listed.await?.into_inner().nodes)
+async fn removed_nodes(context: &mut Context) -> anyhow::Result<Vec<RemovedNode>> {
+    let response = context.nodes.list_removed_nodes(ListRemovedNodesRequest {});
+    Ok(response.await?.into_inner().nodes)
 }
 
 pub async fn list(context: &mut Context) -> anyhow::Result<()> {
@@ -68,14 +68,14 @@ pub async fn list(context: &mut Context) -> anyhow::Result<()> {
         Format::Table => Names::load(context).await?,
         Format::Json => Names::default(),
     };
-    let nodes = removed(context).await?;
+    let nodes = removed_nodes(context).await?;
     let rows: Vec<RemovedRow> = nodes.iter().map(|node| row(node, &names)).collect();
     Ok(print_rows(context.format, &rows)?)
 }
 
-pub async fn restore(context: &mut Context, reference: &[String]) -> anyhow::Result<()> {
-    for reference in reference {
-        let node_id = find(&removed(context).await?, reference)?;
+pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
+    for reference in references {
+        let node_id = find(&removed_nodes(context).await?, reference)?;
         let request = RestoreNodeRequest { node_id };
         let response = context.nodes.restore_node(request).await?.into_inner();
         print_text(&format!("{}\n", response.node.unwrap_or_default().node_id))?;
@@ -88,8 +88,8 @@ fn find(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<String> {
     if let Some(node) = nodes.iter().find(|node| node.node_id == reference) {
         return Ok(node.node_id.clone());
     }
-    let named = nodes.iter().filter(|node| node.name == reference);
-    match named.collect::<Vec<_>>()[..] {
+    let by_name = nodes.iter().filter(|node| node.name == reference);
+    match by_name.collect::<Vec<_>>()[..] {
         [node] => Ok(node.node_id.clone()),
         [] => bail!("no removed node {reference}; `swarmctl node removed` lists them"),
         ref several => bail!(
@@ -105,29 +105,29 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
     if former.id == node.id {
         bail!("cannot replace node {} with itself", former.id);
     }
-    let before = former.spec.clone().unwrap_or_default();
-    if before.desired_role() == NodeRole::Manager {
+    let old_spec = former.spec.clone().unwrap_or_default();
+    if old_spec.desired_role() == NodeRole::Manager {
         bail!(
             "{} is a manager; demote it first: swarmctl node demote --wait {}",
             former.id,
             former.id
         );
     }
-    let is_like_it = node.spec.as_ref().is_some_and(|spec| {
-        spec.annotations == before.annotations && spec.availability == before.availability
+    let is_up_to_date = node.spec.as_ref().is_some_and(|spec| {
+        spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
-    if !is_like_it {
-        change(context, &node.id, |spec| {
-            spec.annotations.clone_from(&before.annotations);
-            spec.availability = before.availability;
+    if !is_up_to_date {
+        update_and_print(context, &node.id, |spec| {
+            spec.annotations.clone_from(&old_spec.annotations);
+            spec.availability = old_spec.availability;
         })
         .await?;
     }
     remove(context, &[former.id], false).await
 }
 
-pub async fn renew(context: &mut Context, reference: &[String]) -> anyhow::Result<()> {
-    for reference in reference {
+pub async fn renew(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
+    for reference in references {
         let node_id = resolve::node(context, reference).await?.id;
         let request = RenewNodeCertificateRequest {
             node_id: node_id.clone(),
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(
             find(&nodes, "web").unwrap(),
             "web",
-            "an ID goes before a name"
+            "an ID takes precedence over a name"
         );
         let error = find(&nodes[..3], "web").unwrap_err().to_string();
         assert!(error.starts_with("2 removed nodes"), "{error}");

@@ -19,6 +19,7 @@ pub const CRASH_LOOP_RESTARTS: usize = 3;
 /// A replica number, or the node ID for a global service.
 type Slot = (u64, String);
 
+/// The progress of a service towards its spec.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Phase {
     /// Tasks are starting, stopping or being updated.
@@ -30,9 +31,11 @@ pub enum Phase {
     Blocked,
     /// The missing tasks will not be created, or not again.
     Abandoned,
+    /// A slot has been restarted [`CRASH_LOOP_RESTARTS`] times during the wait.
     CrashLoop,
 }
 
+/// The result of one poll.
 #[derive(Debug)]
 pub struct Assessment {
     pub phase: Phase,
@@ -61,12 +64,12 @@ impl View {
             .values()
             .filter(|_| task::is_global(&self.service));
         let skipped = nodes.filter_map(|node| {
-            let mut if_ready = node.clone();
-            if_ready
+            let mut ready_node = node.clone();
+            ready_node
                 .status
                 .get_or_insert_default()
                 .set_state(node_status::State::Ready);
-            let reason = match requirements.eligibility(&if_ready) {
+            let reason = match requirements.eligibility(&ready_node) {
                 Eligibility::Paused => "paused",
                 Eligibility::Eligible if !requirements.can_create_on(node) => "not ready",
                 _ => return None,
@@ -97,9 +100,9 @@ impl View {
             };
             let is_current = !task::is_stale_iteration(task, service)
                 && !is_dirty(service, task, self.nodes.get(&task.node_id));
-            let is_wanted =
+            let counts =
                 !is_global || slots.contains_key(&slot) || (is_job && task::is_runnable(task));
-            if is_current && is_wanted && task.desired_state() != TaskState::Remove {
+            if is_current && counts && task.desired_state() != TaskState::Remove {
                 slots.entry(slot).or_default().push(task);
             }
         }
@@ -152,7 +155,7 @@ impl View {
 
 /// The latest tasks of all slots, by condition.
 #[derive(Default)]
-struct Survey<'a> {
+struct SlotSummary<'a> {
     done: Vec<&'a Task>,
     pending: Vec<&'a Task>,
     /// A task that exited and is being replaced.
@@ -169,6 +172,7 @@ pub struct Tracker {
     spec_version: Option<Version>,
     /// Tasks that had ended before the wait; their errors are not reported as new.
     history: Option<HashSet<String>>,
+    /// The IDs of the other tasks seen in each slot.
     started: HashMap<Slot, HashSet<String>>,
 }
 
@@ -186,20 +190,20 @@ impl Tracker {
             Some(Mode::ReplicatedJob(job)) => job.total_completions,
             _ => slots.len() as u64,
         };
-        let survey = self.survey(view, slots, is_stable);
-        let done = survey.done.len() as u64;
-        let abandoned = survey.abandoned.filter(|_| done < total);
+        let summary = self.summarize(view, slots, is_stable);
+        let done = summary.done.len() as u64;
+        let abandoned = summary.abandoned.filter(|_| done < total);
         let is_stopping = |task: &&Task| !task::is_runnable(task) && view.is_running(task);
         let stopping = view.tasks.iter().find(is_stopping);
         let is_blocked =
             |task: &&Task| observed(task) < TaskState::Assigned && !error(task).is_empty();
-        let blocked = survey.pending.iter().copied().find(is_blocked);
-        let is_active = stopping.is_some() || !survey.pending.iter().all(is_blocked);
+        let blocked = summary.pending.iter().copied().find(is_blocked);
+        let is_active = stopping.is_some() || !summary.pending.iter().all(is_blocked);
         let state = update_state(service);
         let is_updating = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
         let has_no_node = total == 0 && task::is_global(service);
 
-        let phase = if survey.looping.is_some() && !is_updating {
+        let phase = if summary.looping.is_some() && !is_updating {
             Phase::CrashLoop
         } else if is_active || (is_updating && blocked.is_none()) {
             Phase::Progressing
@@ -207,12 +211,18 @@ impl Tracker {
             Phase::Abandoned
         } else if blocked.is_some() || done < total || view.running() > total {
             Phase::Blocked
-        } else if survey.done.into_iter().all(is_stable) {
+        } else if summary.done.into_iter().all(is_stable) {
             Phase::Converged
         } else {
             Phase::Monitoring(monitor)
         };
-        let causes = [survey.looping, blocked, survey.failed, abandoned, stopping];
+        let causes = [
+            summary.looping,
+            blocked,
+            summary.failed,
+            abandoned,
+            stopping,
+        ];
         Assessment {
             phase,
             done,
@@ -226,12 +236,12 @@ impl Tracker {
         }
     }
 
-    fn survey<'a>(
+    fn summarize<'a>(
         &mut self,
         view: &View,
         slots: BTreeMap<Slot, Vec<&'a Task>>,
         is_stable: impl Fn(&Task) -> bool,
-    ) -> Survey<'a> {
+    ) -> SlotSummary<'a> {
         if self.spec_version != view.service.spec_version {
             *self = Tracker {
                 spec_version: view.service.spec_version,
@@ -242,7 +252,7 @@ impl Tracker {
             let ended = view.tasks.iter().filter(|task| task::is_terminal(task));
             ended.map(|task| task.id.clone()).collect()
         });
-        let mut survey = Survey::default();
+        let mut summary = SlotSummary::default();
         for (slot, tasks) in slots {
             let mut tasks = tasks.iter().copied();
             let mut recent = tasks.clone().filter(|task| !history.contains(&task.id));
@@ -252,25 +262,25 @@ impl Tracker {
                 |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
             let Some(task) = tasks.clone().rfind(is_current) else {
                 let last = tasks.next_back().filter(|task| is_final(task));
-                survey.abandoned = survey.abandoned.or(last);
+                summary.abandoned = summary.abandoned.or(last);
                 continue;
             };
             let exited = recent.rfind(|task| has_exited(task));
             if task::is_completed_job_task(task)
                 || (task.job_iteration.is_none() && view.is_running(task))
             {
-                survey.done.push(task);
+                summary.done.push(task);
             } else {
-                survey.pending.push(task);
-                survey.failed = survey.failed.or(exited);
+                summary.pending.push(task);
+                summary.failed = summary.failed.or(exited);
             }
-            // A limited number of attempts is awaited to its end.
+            // With limited restart attempts, keep waiting until they are used up.
             let is_unlimited = task::restart_attempts_max(task.spec.as_ref()) == 0;
             if started.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
-                survey.looping.get_or_insert(exited.unwrap_or(task));
+                summary.looping.get_or_insert(exited.unwrap_or(task));
             }
         }
-        survey
+        summary
     }
 }
 
@@ -305,17 +315,12 @@ fn error(task: &Task) -> &str {
 
 /// Returns the task's observed state.
 pub fn observed(task: &Task) -> TaskState {
-    task.status
-        .as_ref()
-        .map_or(TaskState::New, TaskStatus::state)
+    task.status().state()
 }
 
 /// Returns the state of the last update, or `Unknown` if there is none.
 pub fn update_state(service: &Service) -> UpdateState {
-    service
-        .update_status
-        .as_ref()
-        .map_or(UpdateState::Unknown, UpdateStatus::state)
+    service.update_status().state()
 }
 
 #[cfg(test)]

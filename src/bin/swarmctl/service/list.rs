@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::convergence::update_state;
 use crate::Context;
-use crate::view::{self, ListArgs, Listed};
+use crate::view::{self, ListArgs, ListRow};
 use swarm_manager::api::network::is_ingress_port;
 use swarm_manager::api::types::list_service_statuses_response::ServiceStatus;
 use swarm_manager::api::types::service_spec::Mode;
@@ -50,7 +50,7 @@ impl Row for ServiceRow<'_> {
     }
 }
 
-impl Listed for ServiceRow<'_> {
+impl ListRow for ServiceRow<'_> {
     const FILTERS: &'static [(&'static str, &'static str)] =
         &[("label", "labels"), ("mode", "mode")];
     fn id(&self) -> &str {
@@ -59,10 +59,7 @@ impl Listed for ServiceRow<'_> {
 }
 
 pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
-    let response = context
-        .control
-        .list_services(ListServicesRequest::default());
-    let services = response.await?.into_inner().services;
+    let services = resolve::services(context).await?;
     let request = ListServiceStatusesRequest {
         services: services.iter().map(|service| service.id.clone()).collect(),
     };

@@ -38,7 +38,7 @@ pub struct Args {
     raw: bool,
 }
 
-/// Parses a line count into the encoding of [`LogSubscriptionOptions::tail`].
+/// Parses a line count into SwarmKit's encoding: `-n - 1` for the last n lines, 0 for all.
 fn parse_tail(text: &str) -> Result<i64, &'static str> {
     match text.parse::<u32>() {
         Ok(lines) => Ok(-1 - i64::from(lines)),
@@ -90,13 +90,13 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             if !labels.contains_key(&source.task_id) {
                 labels.insert(source.task_id.clone(), label(context, &source).await);
             }
-            let printed = match context.format {
+            let result = match context.format {
                 Format::Json => print_json(&source, &message),
                 Format::Table => print_line(&args, &labels[&source.task_id], &message),
             };
-            match printed {
+            match result {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-                printed => printed?,
+                result => result?,
             }
         }
     }

@@ -16,7 +16,7 @@ use clap::Subcommand;
 
 use crate::resolve::{self, version};
 use crate::view::{InspectArgs, ListArgs};
-use crate::{Conflicts, Context, task};
+use crate::{ConflictBackoff, Context, task};
 use convergence::update_state;
 use flags::{CreateFlags, UpdateFlags};
 use swarm_manager::api::defaults;
@@ -24,7 +24,7 @@ use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::print_text;
-use wait::Waiting;
+use wait::WaitOptions;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -37,7 +37,7 @@ pub enum Command {
 For --credential-spec and --isolation, use the docker CLI.")]
     Create {
         #[command(flatten)]
-        waiting: Waiting,
+        wait: WaitOptions,
         #[command(flatten)]
         spec: Box<CreateFlags>,
     },
@@ -53,7 +53,7 @@ For --credential-spec and --isolation, use the docker CLI.")]
         #[arg(long)]
         rollback: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        wait: WaitOptions,
         #[command(flatten)]
         spec: Box<UpdateFlags>,
     },
@@ -61,7 +61,7 @@ For --credential-spec and --isolation, use the docker CLI.")]
     Rollback {
         service: String,
         #[command(flatten)]
-        waiting: Waiting,
+        wait: WaitOptions,
     },
     /// Set the number of replicas
     #[command(after_help = "Example:\n  swarmctl service scale web=5 api=2")]
@@ -69,7 +69,7 @@ For --credential-spec and --isolation, use the docker CLI.")]
         #[arg(required = true, value_name = "SERVICE=REPLICAS")]
         targets: Vec<String>,
         #[command(flatten)]
-        waiting: Waiting,
+        wait: WaitOptions,
     },
     /// Print the output of a service or task
     #[command(after_help = "Example:\n  swarmctl service logs --follow --tail 20 web")]
@@ -126,19 +126,19 @@ For --credential-spec and --isolation, use the docker CLI.")]
 
 pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Create { spec, waiting } => {
+        Command::Create { spec, wait } => {
             let spec = Some(spec.to_spec(context).await?);
             let response = context
                 .control
                 .create_service(CreateServiceRequest { spec });
             let service = response.await?.into_inner().service.unwrap_or_default();
-            finish(context, &[service], &waiting).await
+            report_and_wait(context, &[service], &wait).await
         }
         Command::Update {
             service,
             spec: flags,
             rollback,
-            waiting,
+            wait,
         } => {
             let service = if rollback {
                 let current = resolve::service(context, &service).await?;
@@ -150,18 +150,18 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 );
                 roll_back(context, &service).await?
             } else {
-                change(context, &service, async |context, spec| {
+                update_spec(context, &service, async |context, spec| {
                     flags.apply(context, spec).await
                 })
                 .await?
             };
-            finish(context, &[service], &waiting).await
+            report_and_wait(context, &[service], &wait).await
         }
-        Command::Rollback { service, waiting } => {
+        Command::Rollback { service, wait } => {
             let service = roll_back(context, &service).await?;
-            finish(context, &[service], &waiting).await
+            report_and_wait(context, &[service], &wait).await
         }
-        Command::Scale { targets, waiting } => scale(context, &targets, &waiting).await,
+        Command::Scale { targets, wait } => scale(context, &targets, &wait).await,
         Command::Logs(args) => logs::run(context, args).await,
         Command::Ls(args) => list::run(context, &args).await,
         Command::Ps { services, list } => {
@@ -177,10 +177,10 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let mut documents = Vec::new();
             for reference in &args.references {
                 let stored = resolve::service(context, reference).await?;
-                let mut shown = stored.clone();
-                defaults::service_spec(shown.spec.get_or_insert_default());
-                shown.previous_spec.take_if(|_| args.pretty);
-                documents.push(args.document("Service", &stored, &shown)?);
+                let mut with_defaults = stored.clone();
+                defaults::service_spec(with_defaults.spec.get_or_insert_default());
+                with_defaults.previous_spec.take_if(|_| args.pretty);
+                documents.push(args.document("Service", &stored, &with_defaults)?);
             }
             args.print(context, &documents)
         }
@@ -216,12 +216,12 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
 ///
 /// An unchanged spec is sent only to resume a paused update. Otherwise it would needlessly
 /// overwrite the spec that a rollback returns to.
-pub async fn change(
+pub async fn update_spec(
     context: &mut Context,
     reference: &str,
     edit: impl AsyncFn(&mut Context, &mut ServiceSpec) -> anyhow::Result<()>,
 ) -> anyhow::Result<Service> {
-    let mut conflicts = Conflicts::default();
+    let mut conflicts = ConflictBackoff::default();
     loop {
         let mut service = resolve::service(context, reference).await?;
         let before = service.spec.clone();
@@ -233,7 +233,7 @@ pub async fn change(
         if service.spec == before && !is_paused {
             return Ok(service);
         }
-        match send(context, service, Rollback::None).await {
+        match send_update(context, service, Rollback::None).await {
             Ok(service) => return Ok(service),
             Err(status) => conflicts.back_off(status).await?,
         }
@@ -241,7 +241,7 @@ pub async fn change(
 }
 
 async fn roll_back(context: &mut Context, reference: &str) -> anyhow::Result<Service> {
-    let (mut conflicts, mut first_spec) = (Conflicts::default(), None);
+    let (mut conflicts, mut first_spec) = (ConflictBackoff::default(), None);
     loop {
         let service = resolve::service(context, reference).await?;
         // After a concurrent rollback, another one would restore the faulty spec.
@@ -249,14 +249,14 @@ async fn roll_back(context: &mut Context, reference: &str) -> anyhow::Result<Ser
             *first_spec.get_or_insert_with(|| service.spec.clone()) == service.spec,
             "cannot roll back service {reference}: its spec has just changed"
         );
-        match send(context, service, Rollback::Previous).await {
+        match send_update(context, service, Rollback::Previous).await {
             Ok(service) => return Ok(service),
             Err(status) => conflicts.back_off(status).await?,
         }
     }
 }
 
-async fn send(
+async fn send_update(
     context: &mut Context,
     service: Service,
     rollback: Rollback,
@@ -272,10 +272,10 @@ async fn send(
 }
 
 /// Prints the IDs and warnings of services that were just written, then waits for them.
-async fn finish(
+async fn report_and_wait(
     context: &mut Context,
     services: &[Service],
-    waiting: &Waiting,
+    wait: &WaitOptions,
 ) -> anyhow::Result<()> {
     for service in services {
         print_text(&format!("{}\n", service.id))?;
@@ -284,20 +284,23 @@ async fn finish(
         let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
         let mut nodes = 0;
         if placement.is_some_and(|placement| placement.max_replicas > 0) {
-            let response = context.control.list_nodes(ListNodesRequest::default());
-            nodes = response.await?.into_inner().nodes.len();
+            nodes = resolve::nodes(context).await?.len();
         }
         for warning in warnings::warnings(&spec, nodes) {
             eprintln!("Warning: {warning}");
         }
     }
     for service in services {
-        waiting.until_converged(context, service).await?;
+        wait.until_converged(context, service).await?;
     }
     Ok(())
 }
 
-async fn scale(context: &mut Context, targets: &[String], waiting: &Waiting) -> anyhow::Result<()> {
+async fn scale(
+    context: &mut Context,
+    targets: &[String],
+    wait: &WaitOptions,
+) -> anyhow::Result<()> {
     // Validate all targets before changing any.
     let mut changes = Vec::new();
     for target in targets {
@@ -314,11 +317,11 @@ async fn scale(context: &mut Context, targets: &[String], waiting: &Waiting) -> 
     let mut services = Vec::new();
     for (id, replicas) in changes {
         services.push(
-            change(context, &id, async |_, spec| {
+            update_spec(context, &id, async |_, spec| {
                 flags::set_replicas(spec, replicas)
             })
             .await?,
         );
     }
-    finish(context, &services, waiting).await
+    report_and_wait(context, &services, wait).await
 }

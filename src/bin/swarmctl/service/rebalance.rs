@@ -6,10 +6,10 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::wait::{POLL, Progress, RETRY_TIMEOUT};
+use super::wait::{POLL_INTERVAL, Progress, RETRY_TIMEOUT};
 use crate::{Context, resolve};
 use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
-use swarm_manager::cli::output::{Format, Row, message_json, print_json, print_rows, print_text};
+use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
 
 #[derive(Args)]
 pub struct RebalanceArgs {
@@ -18,7 +18,7 @@ pub struct RebalanceArgs {
     /// Show what would move, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Tasks that move at a time, of all services together
+    /// Maximum number of tasks that move at a time, across all services
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     max_parallel: u32,
     /// Stop after this time; moves in progress still complete
@@ -69,52 +69,54 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
         eprintln!("Note: {note}.");
     }
     if args.dry_run {
-        return show(context, &plan);
+        return print_plan(context, &plan);
     }
     if plan.moves.is_empty() && plan.in_progress == 0 {
         print_text("Nodes are used evenly; nothing moves.\n")?;
         return Ok(());
     }
 
-    let all = plan.moves.len() as u64 + plan.in_progress;
+    let total = plan.moves.len() as u64 + plan.in_progress;
     let deadline = Instant::now() + args.timeout;
     let mut progress = Progress::new("moved");
     let mut started = 0;
     loop {
         // With an update delay, finish each step before starting the next.
-        let pause = Duration::from_millis(plan.delay_milliseconds);
+        let delay = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
-        let mut now = send(context, &request).await?;
-        started += u64::from(now.started);
-        if now.started == 0 && now.in_progress == 0 && !now.moves.is_empty() {
-            let notes = now.notes.join("; ");
+        let mut response = send(context, &request).await?;
+        started += u64::from(response.started);
+        if response.started == 0 && response.in_progress == 0 && !response.moves.is_empty() {
+            let notes = response.notes.join("; ");
             bail!(
                 "{} moves are left and cannot begin: {notes}",
-                now.moves.len()
+                response.moves.len()
             );
         }
-        if now.started > 0 && !pause.is_zero() {
+        if response.started > 0 && !delay.is_zero() {
             request.dry_run = true;
-            while now.in_progress > 0 && Instant::now() < deadline {
-                tokio::time::sleep(POLL).await;
-                now = send(context, &request).await?;
+            while response.in_progress > 0 && Instant::now() < deadline {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                response = send(context, &request).await?;
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
-        let left = now.moves.len() as u64 + now.in_progress;
-        progress.show(all.saturating_sub(left), all, "");
-        if left == 0 {
+        let remaining = response.moves.len() as u64 + response.in_progress;
+        progress.show(total.saturating_sub(remaining), total, "");
+        if remaining == 0 {
             progress.done();
             return Ok(());
         }
         // Failed moves are planned again, so bound the number of attempts.
-        if started > all * 2 {
-            bail!("{left} moves are left, and new tasks keep failing: see `swarmctl service ps`");
+        if started > total * 2 {
+            bail!(
+                "{remaining} moves are left, and new tasks keep failing: see `swarmctl service ps`"
+            );
         }
         if Instant::now() >= deadline {
-            bail!("{left} moves are left; run the command again to continue");
+            bail!("{remaining} moves are left; run the command again to continue");
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -123,20 +125,19 @@ async fn send(
     context: &mut Context,
     request: &RebalanceRequest,
 ) -> anyhow::Result<RebalanceResponse> {
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
         match context.orchestration.rebalance(request.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
-            Err(failure) if begin.elapsed() >= RETRY_TIMEOUT => return Err(failure.into()),
-            Err(_) => tokio::time::sleep(POLL).await,
+            Err(failure) if started.elapsed() >= RETRY_TIMEOUT => return Err(failure.into()),
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-fn show(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()> {
+fn print_plan(context: &Context, plan: &RebalanceResponse) -> anyhow::Result<()> {
     if context.format == Format::Json {
-        let plan = message_json("swarmmanager.v1.RebalanceResponse", plan)?;
-        return Ok(print_json(&plan)?);
+        return print_message("swarmmanager.v1.RebalanceResponse", plan);
     }
     let rows: Vec<MoveRow> = plan.moves.iter().map(MoveRow::from).collect();
     if rows.is_empty() {

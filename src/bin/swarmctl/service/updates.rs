@@ -45,10 +45,10 @@ impl Row for UpdateRow {
 
 impl From<UpdateRecord> for UpdateRow {
     fn from(record: UpdateRecord) -> UpdateRow {
-        let at = time::rfc3339_secs;
+        let format_time = time::rfc3339_secs;
         UpdateRow {
-            started: at(record.started_unix_seconds),
-            ended: at(record.ended_unix_seconds),
+            started: format_time(record.started_unix_seconds),
+            ended: format_time(record.ended_unix_seconds),
             outcome: record.outcome,
             from_version: record.from_version,
             from_image: record.from_image,

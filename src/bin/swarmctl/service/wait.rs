@@ -19,7 +19,7 @@ use swarm_manager::services::orchestrator::task::is_job;
 pub use super::convergence::observed;
 
 /// Interval for polling the manager.
-pub const POLL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which failed requests are retried, for example during an election.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,41 +35,41 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Progress {
     bar: Option<ProgressBar>,
     /// The label of the counter, such as `running`.
-    what: &'static str,
-    shown: Option<(u64, u64, String)>,
+    label: &'static str,
+    last_shown: Option<(u64, u64, String)>,
 }
 
 impl Progress {
-    pub fn new(what: &'static str) -> Progress {
+    pub fn new(label: &'static str) -> Progress {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new(0);
             if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix} {msg}") {
                 bar.set_style(style);
             }
-            bar.with_prefix(what)
+            bar.with_prefix(label)
         });
         Progress {
             bar,
-            what,
-            shown: None,
+            label,
+            last_shown: None,
         }
     }
 
-    pub fn show(&mut self, done: u64, all: u64, diagnosis: &str) {
-        let state = Some((done, all, diagnosis.to_owned()));
+    pub fn show(&mut self, done: u64, total: u64, diagnosis: &str) {
+        let state = Some((done, total, diagnosis.to_owned()));
         if let Some(bar) = &self.bar {
-            bar.set_length(all);
+            bar.set_length(total);
             bar.set_position(done);
             bar.set_message(diagnosis.to_string());
-        } else if self.shown != state {
+        } else if self.last_shown != state {
             let diagnosis = if diagnosis.is_empty() {
                 String::new()
             } else {
                 format!(" ({diagnosis})")
             };
-            eprintln!("{done}/{all} {}{diagnosis}", self.what);
+            eprintln!("{done}/{total} {}{diagnosis}", self.label);
         }
-        self.shown = state;
+        self.last_shown = state;
     }
 
     pub fn done(&self) {
@@ -80,7 +80,7 @@ impl Progress {
 }
 
 #[derive(clap::Args, Default)]
-pub struct Waiting {
+pub struct WaitOptions {
     /// Exit without waiting for the service to converge
     #[arg(short, long, switch())]
     detach: Option<bool>,
@@ -92,16 +92,16 @@ pub struct Waiting {
     wait_timeout: Option<Duration>,
 }
 
-impl Waiting {
-    pub fn with_timeout(wait_timeout: Option<Duration>) -> Waiting {
-        Waiting {
+impl WaitOptions {
+    pub fn with_timeout(wait_timeout: Option<Duration>) -> WaitOptions {
+        WaitOptions {
             wait_timeout,
             ..Default::default()
         }
     }
 
     /// Waits until all tasks of the `requested` service have run for the monitor period or, in a
-    /// job, have completed. Fails with the cause once that is no longer to be expected.
+    /// job, have completed. Fails with the cause on a crash loop, a failed update or a timeout.
     pub async fn until_converged(
         &self,
         context: &mut Context,
@@ -119,42 +119,44 @@ impl Waiting {
         let mut progress = (!self.quiet).then(|| Progress::new(goal));
         let mut tracker = Tracker::default();
         let started = Instant::now();
-        let (mut last, mut changed) = (None, started);
+        let (mut last, mut changed_at) = (None, started);
         loop {
-            let polled = Instant::now();
+            let polled_at = Instant::now();
             let view = load(context, &requested.id).await?;
             check_update(context, requested, &view.service).await?;
-            let now = tracker.assess(&view, time::now());
-            let state = Some((now.phase, now.done, now.started));
+            let assessment = tracker.assess(&view, time::now());
+            let state = Some((assessment.phase, assessment.done, assessment.started));
             if last != state {
-                (last, changed) = (state, Instant::now());
+                (last, changed_at) = (state, Instant::now());
             }
-            let detail = match (now.phase, update_state(&view.service)) {
+            let detail = match (assessment.phase, update_state(&view.service)) {
                 (Phase::Monitoring(period), _) => format!("monitoring for {period:?}"),
-                (_, UpdateState::RollbackStarted) if now.reason.is_empty() => "rolling back".into(),
-                _ => now.reason,
+                (_, UpdateState::RollbackStarted) if assessment.reason.is_empty() => {
+                    "rolling back".into()
+                }
+                _ => assessment.reason,
             };
             if let Some(progress) = &mut progress {
-                progress.show(now.done, now.total, &detail);
+                progress.show(assessment.done, assessment.total, &detail);
             }
-            let unchanged = polled.saturating_duration_since(changed);
+            let unchanged_for = polled_at.saturating_duration_since(changed_at);
             // Task ages come from the leader's clock, so the period is also measured here.
             let was_monitored =
-                matches!(now.phase, Phase::Monitoring(period) if unchanged >= period);
-            if now.phase == Phase::Converged || was_monitored {
+                matches!(assessment.phase, Phase::Monitoring(period) if unchanged_for >= period);
+            if assessment.phase == Phase::Converged || was_monitored {
                 progress.inspect(Progress::done);
                 self.report(&view);
                 return Ok(());
             }
-            let timed_out = match (self.wait_timeout, now.phase) {
-                (None, Phase::Blocked) => unchanged >= BLOCKED_TIMEOUT,
+            let timed_out = match (self.wait_timeout, assessment.phase) {
+                (None, Phase::Blocked) => unchanged_for >= BLOCKED_TIMEOUT,
                 (limit, _) => started.elapsed() >= limit.unwrap_or(TIMEOUT),
             };
-            let outcome = match now.phase {
+            let outcome = match assessment.phase {
                 Phase::CrashLoop => {
                     format!("and one keeps exiting ({CRASH_LOOP_RESTARTS} restarts)")
                 }
-                Phase::Abandoned if unchanged >= ABANDONED_TIMEOUT => {
+                Phase::Abandoned if unchanged_for >= ABANDONED_TIMEOUT => {
                     "and no more will start".into()
                 }
                 _ if timed_out => format!(
@@ -163,7 +165,7 @@ impl Waiting {
                 ),
                 _ => {
                     // A large service is polled less often, to limit the load on the leader.
-                    tokio::time::sleep(POLL.max(polled.elapsed())).await;
+                    tokio::time::sleep(POLL_INTERVAL.max(polled_at.elapsed())).await;
                     continue;
                 }
             };
@@ -171,8 +173,8 @@ impl Waiting {
             bail!(
                 "{} of {} tasks are {goal} {outcome}{separator}{detail}; see `swarmctl service \
                  explain {name}`",
-                now.done,
-                now.total
+                assessment.done,
+                assessment.total
             );
         }
     }
@@ -215,8 +217,7 @@ async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
     let started = Instant::now();
     loop {
         let read = async {
-            let nodes = context.control.list_nodes(ListNodesRequest::default());
-            let nodes = nodes.await?.into_inner().nodes.into_iter();
+            let nodes = resolve::nodes(context).await?.into_iter();
             anyhow::Ok(View {
                 nodes: nodes.map(|node| (node.id.clone(), node)).collect(),
                 tasks: tasks(context, service_id).await?,
@@ -226,7 +227,7 @@ async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
         };
         match read.await {
             Err(error) if error.is::<tonic::Status>() && started.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(POLL).await
+                tokio::time::sleep(POLL_INTERVAL).await
             }
             result => return result,
         }
@@ -241,18 +242,18 @@ pub async fn until_gone(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + limit;
     loop {
-        let left = tasks(context, service_id).await?;
-        if left.is_empty() {
+        let remaining = tasks(context, service_id).await?;
+        if remaining.is_empty() {
             return Ok(());
         }
         if Instant::now() >= deadline {
             bail!(
                 "{} tasks are still there after {} s",
-                left.len(),
+                remaining.len(),
                 limit.as_secs()
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

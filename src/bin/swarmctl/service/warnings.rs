@@ -25,18 +25,18 @@ pub fn warnings(spec: &ServiceSpec, nodes: usize) -> Vec<String> {
         .filter_map(|text| unknown_key_warning(text))
         .collect();
     if let Some(Runtime::Container(container)) = &task.runtime
-        && let Some(needs) = container.healthcheck.as_ref().and_then(time_to_unhealthy)
+        && let Some(detection_time) = container.healthcheck.as_ref().and_then(time_to_unhealthy)
         && update.failure_action() != FailureAction::Continue
     {
         let monitor = update.monitor.unwrap_or(defaults::UPDATE_MONITOR);
         let monitor = time::to_std_or_zero(Some(&monitor));
-        if needs > monitor {
+        if detection_time > monitor {
             warnings.push(format!(
                 "an update monitors new tasks for {} s, but the health check takes up to {} \
                  s to fail: set --update-monitor {}s to detect unhealthy tasks",
                 monitor.as_secs(),
-                needs.as_secs(),
-                needs.as_secs().saturating_add(1)
+                detection_time.as_secs(),
+                detection_time.as_secs().saturating_add(1)
             ));
         }
     }
@@ -59,8 +59,8 @@ fn time_to_unhealthy(check: &HealthConfig) -> Option<Duration> {
     if check.test.first().is_none_or(|kind| kind == "NONE") {
         return None;
     }
-    let given = |duration: &Option<prost_types::Duration>| time::to_std_or_zero(duration.as_ref());
-    let interval = match given(&check.interval) {
+    let to_std = |duration: &Option<prost_types::Duration>| time::to_std_or_zero(duration.as_ref());
+    let interval = match to_std(&check.interval) {
         Duration::ZERO => HEALTH_INTERVAL,
         interval => interval,
     };
@@ -68,7 +68,9 @@ fn time_to_unhealthy(check: &HealthConfig) -> Option<Duration> {
         0 => HEALTH_RETRIES,
         retries => retries,
     };
-    Some(given(&check.start_period).saturating_add(interval.saturating_mul(retries.unsigned_abs())))
+    Some(
+        to_std(&check.start_period).saturating_add(interval.saturating_mul(retries.unsigned_abs())),
+    )
 }
 
 #[cfg(test)]

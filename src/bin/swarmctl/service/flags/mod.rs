@@ -290,16 +290,16 @@ impl ContainerFlags {
             .iter()
             .filter(|name| !self.cap_add.contains(name))
         {
-            list_capability(name, dropped, added);
+            add_capability(name, dropped, added);
         }
         for name in &self.cap_add {
-            list_capability(name, added, dropped);
+            add_capability(name, added, dropped);
         }
     }
 }
 
 /// Adds a capability to `list`. As in Docker, an entry of the `opposite` list is only cancelled.
-fn list_capability(name: &String, list: &mut Vec<String>, opposite: &mut Vec<String>) {
+fn add_capability(name: &String, list: &mut Vec<String>, opposite: &mut Vec<String>) {
     if name == "RESET" {
         list.clear();
     } else if name == "ALL" {

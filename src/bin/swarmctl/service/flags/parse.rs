@@ -78,19 +78,19 @@ pub fn env(text: &str) -> Result<String> {
 
 /// Reads one variable per line, skipping comments and names without a value.
 pub fn env_file(path: &Path) -> Result<Vec<String>> {
-    let failed = || format!("cannot read {}", path.display());
-    let text = std::fs::read_to_string(path).with_context(failed)?;
+    let error_context = || format!("cannot read {}", path.display());
+    let text = std::fs::read_to_string(path).with_context(error_context)?;
     let lines = text
         .trim_start_matches('\u{feff}')
         .lines()
         .map(str::trim_start);
     let mut entries = Vec::new();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (key, _) = pair(line).with_context(failed)?;
+        let (key, _) = pair(line).with_context(error_context)?;
         ensure!(
             !key.contains(char::is_whitespace),
             "{}: variable {key:?} contains whitespace",
-            failed()
+            error_context()
         );
         entries.push(env(line)?);
     }

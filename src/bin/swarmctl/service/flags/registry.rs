@@ -20,7 +20,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
     let home = || std::env::home_dir().unwrap_or_default().join(".docker");
     let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(home, PathBuf::from);
     let path = dir.join("config.json");
-    let failed = || {
+    let error_context = || {
         format!(
             "cannot read the credentials for {server} from {}",
             path.display()
@@ -28,10 +28,10 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
     };
     let config = match std::fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.with_context(failed)?,
+        read => read.with_context(error_context)?,
     };
     Ok(lookup(&config, server)
-        .with_context(failed)?
+        .with_context(error_context)?
         .map(|mut auth| {
             auth["serveraddress"] = server.into();
             BASE64URL.encode(auth.to_string().as_bytes())
@@ -78,10 +78,10 @@ fn run_helper(program: &str, server: &str) -> Result<Option<Value>> {
         return Ok(None);
     }
     ensure!(output.status.success(), "{}", output.status);
-    let found: Value = serde_json::from_slice(&output.stdout)?;
-    Ok(Some(if found["Username"] == "<token>" {
-        json!({ "identitytoken": found["Secret"] })
+    let login: Value = serde_json::from_slice(&output.stdout)?;
+    Ok(Some(if login["Username"] == "<token>" {
+        json!({ "identitytoken": login["Secret"] })
     } else {
-        json!({ "username": found["Username"], "password": found["Secret"] })
+        json!({ "username": login["Username"], "password": login["Secret"] })
     }))
 }

@@ -9,21 +9,21 @@ use swarm_manager::cli::units::parse_duration;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum OnFailure {
-    Pause,
-    Continue,
-    Rollback,
+    Pause = FailureAction::Pause as isize,
+    Continue = FailureAction::Continue as isize,
+    Rollback = FailureAction::Rollback as isize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Order {
-    StopFirst,
-    StartFirst,
+    StopFirst = UpdateOrder::StopFirst as isize,
+    StartFirst = UpdateOrder::StartFirst as isize,
 }
 
 #[derive(Args)]
 #[command(next_help_heading = "Updates and rollbacks")]
 pub struct PolicyFlags {
-    /// Tasks updated at the same time, 0 for all (1 unless given)
+    /// Tasks updated at the same time, 0 for all (default 1)
     #[arg(long)]
     update_parallelism: Option<u64>,
     /// Pause after each updated task
@@ -104,17 +104,10 @@ impl Overrides {
         after.monitor = self.monitor.or(after.monitor);
         after.max_failure_ratio = self.ratio.unwrap_or(after.max_failure_ratio);
         if let Some(action) = self.on_failure {
-            after.set_failure_action(match action {
-                OnFailure::Pause => FailureAction::Pause,
-                OnFailure::Continue => FailureAction::Continue,
-                OnFailure::Rollback => FailureAction::Rollback,
-            });
+            after.failure_action = action as i32;
         }
         if let Some(order) = self.order {
-            after.set_order(match order {
-                Order::StopFirst => UpdateOrder::StopFirst,
-                Order::StartFirst => UpdateOrder::StartFirst,
-            });
+            after.order = order as i32;
         }
         if after != before {
             *config = Some(after);
@@ -147,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_given_changes() {
+    fn omitted_flags_keep_their_values() {
         let mut spec = ServiceSpec::default();
         apply(&mut spec, &[]);
         assert_eq!((spec.update, spec.rollback), (None, None));
