@@ -26,9 +26,13 @@ impl NodeManagers {
     /// Returns the managers for a node that has no ID and no local manager yet.
     pub fn remote_only(remotes: SharedRemotes) -> NodeManagers {
         let (_, no_local_manager) = watch::channel(None);
-        NodeManagers { node_id: String::new(), remotes, local: no_local_manager, local_socket: PathBuf::new() }
+        NodeManagers {
+            node_id: String::new(),
+            remotes,
+            local: no_local_manager,
+            local_socket: PathBuf::new(),
+        }
     }
-
 }
 
 impl Managers for NodeManagers {

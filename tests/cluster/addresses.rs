@@ -1,15 +1,15 @@
 //! Advertised addresses, address changes and port forwarding.
 
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, create, group, id_of, status};
+use crate::harness::members::{NO_EXECUTOR, create_config, id_of, start_managers, status};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
+use crate::harness::{TIMEOUT, free_port, wait_for};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use swarm_manager::services::server::bind_remote;
 
-fn addresses(node: &Swarmd) -> Vec<String> {
+fn member_addresses(node: &Swarmd) -> Vec<String> {
     let status = status(node);
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let mut found: Vec<String> = members
@@ -24,12 +24,12 @@ fn addresses(node: &Swarmd) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn observed_address_never_replaces_advertised_address() {
     let mut group = Group::start_with_proxies(3).await;
-    let before = addresses(&group.nodes[0]);
-    for at in 0..3 {
-        group.kill_and_restart(at).await;
+    let before = member_addresses(&group.nodes[0]);
+    for index in 0..3 {
+        group.kill_and_restart(index).await;
         group.wait_converged().await;
         for node in &group.nodes {
-            assert_eq!(addresses(node), before);
+            assert_eq!(member_addresses(node), before);
         }
     }
 }
@@ -37,15 +37,15 @@ async fn observed_address_never_replaces_advertised_address() {
 // If the stored address is not local, the manager picks a local one or lists the candidates.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_drops_stale_address() {
-    let mut old = Swarmd::start(IDLE);
-    create(&old, "kept").await;
+    let mut old = Swarmd::start(NO_EXECUTOR);
+    create_config(&old, "kept").await;
     let backups = old.dir.path().join("backups");
     old.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     old.kill();
     let entries = std::fs::read_dir(&backups).expect("a directory").flatten();
     let mut found = entries.map(|entry| entry.path());
     let backup = found.find(|path| path.join("BACKUP").exists());
-    let mut new = Swarmd::prepare(IDLE);
+    let new = Swarmd::prepare(NO_EXECUTOR);
     let restored = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("restore")
         .arg(backup.expect("a backup"))
@@ -53,7 +53,7 @@ async fn restored_manager_drops_stale_address() {
         .output()
         .expect("swarm-db runs");
     assert!(restored.status.success(), "{restored:?}");
-    // The last address flag wins. A wildcard forces the manager to pick an address.
+    // A wildcard listen address forces the manager to pick an address.
     let mut command = new.command();
     let arguments: Vec<String> = command
         .get_args()
@@ -68,9 +68,9 @@ async fn restored_manager_drops_stale_address() {
         .spawn()
         .expect("swarmd starts");
     let log = || std::fs::read_to_string(new.dir.path().join("log")).unwrap_or_default();
-    wait_for("it has an address, or says what is missing", SOON, || {
-        let ended = child.try_wait().map_err(|error| error.to_string())?;
-        match (ended, addresses(&new).pop()) {
+    wait_for("the manager picks an address or exits", TIMEOUT, || {
+        let exit = child.try_wait().map_err(|error| error.to_string())?;
+        match (exit, member_addresses(&new).pop()) {
             (Some(status), _) => {
                 let log = log();
                 assert!(!status.success());
@@ -87,30 +87,29 @@ async fn restored_manager_drops_stale_address() {
     });
     let _ = child.kill();
     let _ = child.wait();
-    new.extra.clear();
 }
 
 // The worker learns the advertised addresses, and reconnects once any manager is reachable.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_behind_forwarded_port_reconnects() {
-    let manager = Swarmd::start(IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
     let network = Network::new();
-    let worker_number = 1;
+    let worker_index = 1;
     let target = manager.remote().parse().expect("an address");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     let token = manager.token("worker");
     let flags = ["--join-addr", &proxy_addr, "--join-token", &token];
-    let mut worker = Swarmd::prepare(&[&flags[..], IDLE].concat());
-    let own = worker.remote().parse().expect("an address");
-    network.add(&worker.state_dir(), own);
+    let mut worker = Swarmd::prepare(&[&flags[..], NO_EXECUTOR].concat());
+    let worker_addr = worker.remote().parse().expect("an address");
+    network.add(&worker.state_dir(), worker_addr);
     worker.spawn();
     tokio::task::block_in_place(|| worker.wait_ready());
     let id = id_of(&worker);
     // The worker persists the addresses shortly after its first session starts.
     tokio::task::block_in_place(|| {
-        let kept = worker.state_dir().join("state.json");
-        wait_for("the worker keeps the manager's address", SOON, || {
-            let list = std::fs::read_to_string(&kept).unwrap_or_default();
+        let state_file = worker.state_dir().join("state.json");
+        wait_for("the worker keeps the manager's address", TIMEOUT, || {
+            let list = std::fs::read_to_string(&state_file).unwrap_or_default();
             if list.contains(&manager.remote()) {
                 Ok(())
             } else {
@@ -118,15 +117,15 @@ async fn worker_behind_forwarded_port_reconnects() {
             }
         });
     });
-    network.set(worker_number, 0, Link::Lost);
+    network.set(worker_index, 0, Link::Lost);
     worker.kill();
-    worker.extra.drain(..4);
+    worker.flags.drain(..4);
     let mut manager = manager;
     manager.kill();
     worker.spawn();
     tokio::task::block_in_place(|| {
         manager.restart();
-        wait_for("the worker is back", SOON, || {
+        wait_for("the worker is back", TIMEOUT, || {
             let record = manager.ctl_json(&["node", "inspect", "--raw", &id]);
             if record["status"]["state"] == "READY" {
                 Ok(())
@@ -137,34 +136,34 @@ async fn worker_behind_forwarded_port_reconnects() {
     });
 }
 
-// The message also lists the local addresses.
+/// Only an address that no local interface has causes the warning.
 #[test]
 fn non_local_address_is_reported_at_startup() {
     let dead_addr = format!("192.0.2.1:{}", free_port());
-    let mut node = Swarmd::prepare(&[IDLE, &["--advertise-addr", &dead_addr]].concat());
+    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &["--advertise-addr", &dead_addr]].concat());
     node.spawn();
     node.wait_line("no interface of this machine has the advertised address 192.0.2.1;");
     node.wait_ready();
-    let mut nodes = group(1);
-    let plain = nodes[0].drain();
-    assert!(!plain.iter().any(|line| line.contains("no interface of")));
+    let mut nodes = start_managers(1);
+    let log = nodes[0].read_log();
+    assert!(!log.iter().any(|line| line.contains("no interface of")));
 }
 
 /// Of four managers, one is down and two have moved. The one that knows both addresses missed a
 /// write and cannot be elected, so it has to introduce them.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {
-    let mut nodes = group(4);
+    let mut nodes = start_managers(4);
     nodes[2].kill();
-    create(&nodes[0], "missed").await;
-    for at in [0, 1, 3] {
-        nodes[at].kill();
-        nodes[at].port = free_port();
+    create_config(&nodes[0], "missed").await;
+    for index in [0, 1, 3] {
+        nodes[index].kill();
+        nodes[index].port = free_port();
     }
     for node in &mut nodes[..3] {
         node.spawn();
     }
-    wait_for("a leader", SOON, || {
+    wait_for("a leader", TIMEOUT, || {
         let leader = nodes[..2]
             .iter()
             .find(|node| status(node)["isLeader"] == true);

@@ -1,11 +1,11 @@
 //! Tasks and their exit statuses survive a `swarmd` crash.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 use std::path::Path;
 
 /// Creates a service of one task that runs a shell script and is never replaced.
-fn create(node: &Swarmd, name: &str, script: &str) {
+fn create_service(node: &Swarmd, name: &str, script: &str) {
     node.ctl(&[
         "service",
         "create",
@@ -25,7 +25,7 @@ fn create(node: &Swarmd, name: &str, script: &str) {
 
 /// Waits until the service's only task reaches `state`, and returns the task.
 fn wait_state(node: &Swarmd, name: &str, state: &str) -> serde_json::Value {
-    wait_for(&format!("{name} is {state}"), SOON, || {
+    wait_for(&format!("{name} is {state}"), TIMEOUT, || {
         let tasks = node.ctl_json(&["service", "ps", name]);
         if tasks[0]["state"] == state {
             Ok(tasks[0].clone())
@@ -35,36 +35,36 @@ fn wait_state(node: &Swarmd, name: &str, state: &str) -> serde_json::Value {
     })
 }
 
-/// Each start of the script adds a line.
-fn starts(marks: &Path) -> usize {
-    std::fs::read_to_string(marks).map_or(0, |text| text.lines().count())
+/// Returns how often a script has started. Each start appends its process ID to the file.
+fn start_count(pid_file: &Path) -> usize {
+    std::fs::read_to_string(pid_file).map_or(0, |text| text.lines().count())
 }
 
 #[test]
 fn killed_agent_reattaches_to_its_tasks() {
     let mut node = Swarmd::start(&[]);
     let path = |name: &str| node.dir.path().join(name);
-    let (stays, ends) = (path("stays"), path("ends"));
-    let (gate, ended) = (path("gate"), path("ended"));
-    create(
+    let (sleeper_pids, exiter_pids) = (path("sleeper"), path("exiter"));
+    let (exit_trigger, exit_marker) = (path("gate"), path("ended"));
+    create_service(
         &node,
-        "stays",
-        &format!("echo $$ >> {}; exec sleep 100000", stays.display()),
+        "sleeper",
+        &format!("echo $$ >> {}; exec sleep 100000", sleeper_pids.display()),
     );
-    create(
+    create_service(
         &node,
-        "ends",
+        "exiter",
         &format!(
             "echo $$ >> {}; while ! [ -e {} ]; do sleep 0.02; done; touch {}; exit 7",
-            ends.display(),
-            gate.display(),
-            ended.display()
+            exiter_pids.display(),
+            exit_trigger.display(),
+            exit_marker.display()
         ),
     );
-    let before = wait_state(&node, "stays", "RUNNING");
-    wait_state(&node, "ends", "RUNNING");
-    wait_for("both scripts have begun", SOON, || {
-        if starts(&stays) == 1 && starts(&ends) == 1 {
+    let before = wait_state(&node, "sleeper", "RUNNING");
+    wait_state(&node, "exiter", "RUNNING");
+    wait_for("both scripts have begun", TIMEOUT, || {
+        if start_count(&sleeper_pids) == 1 && start_count(&exiter_pids) == 1 {
             Ok(())
         } else {
             Err("not yet".to_string())
@@ -72,11 +72,14 @@ fn killed_agent_reattaches_to_its_tasks() {
     });
 
     node.kill();
-    let pid = std::fs::read_to_string(&stays).expect("a process ID");
-    assert!(Path::new("/proc").join(pid.trim()).exists(), "it goes on");
-    std::fs::write(&gate, "").expect("a file");
-    wait_for("one task ends while the agent is down", SOON, || {
-        if ended.exists() {
+    let pid = std::fs::read_to_string(&sleeper_pids).expect("a process ID");
+    assert!(
+        Path::new("/proc").join(pid.trim()).exists(),
+        "the task died with the agent"
+    );
+    std::fs::write(&exit_trigger, "").expect("a file");
+    wait_for("one task ends while the agent is down", TIMEOUT, || {
+        if exit_marker.exists() {
             Ok(())
         } else {
             Err("not yet".to_string())
@@ -84,16 +87,23 @@ fn killed_agent_reattaches_to_its_tasks() {
     });
 
     node.restart();
-    let failed = wait_state(&node, "ends", "FAILED");
+    let failed = wait_state(&node, "exiter", "FAILED");
     assert!(failed.to_string().contains("non-zero exit (7)"), "{failed}");
-    let after = wait_state(&node, "stays", "RUNNING");
+    let after = wait_state(&node, "sleeper", "RUNNING");
     assert_eq!(after["id"], before["id"]);
-    assert_eq!((starts(&stays), starts(&ends)), (1, 1), "started once");
-    assert!(Path::new("/proc").join(pid.trim()).exists(), "untouched");
+    assert_eq!(
+        (start_count(&sleeper_pids), start_count(&exiter_pids)),
+        (1, 1),
+        "started once"
+    );
+    assert!(
+        Path::new("/proc").join(pid.trim()).exists(),
+        "the task was stopped"
+    );
 
     // Removing the service stops the task.
-    node.ctl(&["service", "rm", "stays"]);
-    wait_for("the program is gone", SOON, || {
+    node.ctl(&["service", "rm", "sleeper"]);
+    wait_for("the program is gone", TIMEOUT, || {
         if Path::new("/proc").join(pid.trim()).exists() {
             Err("still there".to_string())
         } else {

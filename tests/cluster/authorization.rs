@@ -3,7 +3,7 @@
 //!
 //! The test holds the CA key, so it can present certificates that a cluster would never issue.
 
-use crate::harness::authority::{Authority, Identity, Tls, handshake};
+use crate::harness::authority::{Authority, Identity, TlsOptions, handshake};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{assert_within, eventually, short_or_full, wait_for};
 use rustls::version::{TLS12, TLS13};
@@ -24,12 +24,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// Exceeds the test CA's 90-day certificate lifetime.
-const LONG_AGO: Duration = Duration::from_secs(100 * 86_400);
+const BEYOND_LIFETIME: Duration = Duration::from_secs(100 * 86_400);
 /// The number of idle connections, and the latency they may add for another client.
-const SILENT_CLIENTS: usize = 100;
-const SILENCE_COST_MAX: Duration = Duration::from_millis(100);
+const IDLE_CLIENTS: usize = 100;
+const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
 /// The handshake timeout plus scheduling slack.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const CLOSED_WITHIN: Duration = Duration::from_secs(15);
 /// Invalid tokens allowed per address before it is blocked for a minute.
 const WRONG_TOKENS_MAX: usize = 10;
 
@@ -54,8 +54,8 @@ impl Manager {
         node.spawn();
         node.wait_ready();
         wait_for(
-            "the own node is ready",
-            crate::harness::SOON,
+            "the manager's node is ready",
+            crate::harness::TIMEOUT,
             || match &node.ctl_json(&["node", "ls"])[0] {
                 node if node["status"] == "READY" && node["engine"] != "" => Ok(()),
                 node => Err(node.to_string()),
@@ -92,8 +92,12 @@ impl Manager {
         self.authority.dial(&self.node.remote(), identity).await
     }
 
-    async fn handshake(&self, identity: &Identity, how: &Tls) -> Result<(), AlertDescription> {
-        let config = self.authority.client(Some(identity), how);
+    async fn handshake(
+        &self,
+        identity: &Identity,
+        options: &TlsOptions,
+    ) -> Result<(), AlertDescription> {
+        let config = self.authority.client(Some(identity), options);
         handshake(&self.node.remote(), config).await
     }
 
@@ -121,10 +125,10 @@ async fn call(channel: &Channel, path: &'static str) -> Result<(), Status> {
         .map(|_| ())
 }
 
-fn assert_denied(result: Result<(), Status>, text: &str, what: &str) {
-    let status = result.expect_err(what);
-    let seen = (status.code(), status.message());
-    assert_eq!(seen, (Code::PermissionDenied, text), "{what}");
+fn assert_denied(result: Result<(), Status>, text: &str, case: &str) {
+    let status = result.expect_err(case);
+    let actual = (status.code(), status.message());
+    assert_eq!(actual, (Code::PermissionDenied, text), "{case}");
 }
 
 /// Returns the error message for a call that was not forwarded.
@@ -143,11 +147,11 @@ async fn every_method_rejects_unauthorized_callers() {
     let anonymous = manager.dial(None).await;
     let worker = manager.authority.issue(Role::Worker);
     let worker = manager.dial(Some(&worker)).await;
-    let closed: Vec<_> = roles::all()
+    let protected: Vec<_> = roles::all()
         .iter()
         .filter(|method| !method.insecure)
         .collect();
-    for method in &closed {
+    for method in &protected {
         let text = unauthorized(NO_CERTIFICATE);
         assert_denied(call(&anonymous, method.path).await, &text, method.path);
         if !method.allows(Some(Role::Worker)) {
@@ -155,19 +159,19 @@ async fn every_method_rejects_unauthorized_callers() {
             assert_denied(call(&worker, method.path).await, &text, method.path);
         }
     }
-    assert!(closed.len() > 50, "only {} methods", closed.len());
+    assert!(protected.len() > 50, "only {} methods", protected.len());
     // The log records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
-    let line = manager.node.seen.last().expect("a line");
-    for part in [closed[0].path, "127.0.0.1", NO_CERTIFICATE] {
+    let line = manager.node.log_lines.last().expect("a line");
+    for part in [protected[0].path, "127.0.0.1", NO_CERTIFICATE] {
         assert!(line.contains(part), "{part}: {line}");
     }
 
     let now = SystemTime::now();
-    let elsewhere = manager
+    let foreign = manager
         .authority
         .issue_for(Role::Worker, "node", "elsewhere", now);
-    let refused = DispatcherClient::new(manager.dial(Some(&elsewhere)).await)
+    let refused = DispatcherClient::new(manager.dial(Some(&foreign)).await)
         .heartbeat(HeartbeatRequest::default())
         .await;
     let cluster_id = &manager.authority.cluster_id;
@@ -219,38 +223,52 @@ async fn only_managers_may_forward_calls() {
 async fn bad_certificates_fail_the_handshake() {
     let manager = Manager::start().await;
     let now = SystemTime::now();
-    let own = &manager.authority;
-    let good = own.issue(Role::Worker);
-    let foreign = Authority::new().issue_for(Role::Manager, "node", &own.cluster_id, now);
-    let expired = own.issue_for(Role::Manager, "node", &own.cluster_id, now - LONG_AGO);
-    let early = own.issue_for(Role::Manager, "node", &own.cluster_id, now + LONG_AGO);
+    let authority = &manager.authority;
+    let valid = authority.issue(Role::Worker);
+    let foreign = Authority::new().issue_for(Role::Manager, "node", &authority.cluster_id, now);
+    let expired = authority.issue_for(
+        Role::Manager,
+        "node",
+        &authority.cluster_id,
+        now - BEYOND_LIFETIME,
+    );
+    let not_yet_valid = authority.issue_for(
+        Role::Manager,
+        "node",
+        &authority.cluster_id,
+        now + BEYOND_LIFETIME,
+    );
     // The foreign root has the same subject as ours, so the signature check is what fails.
     for versions in TLS_VERSIONS {
-        let how = Tls {
+        let options = TlsOptions {
             versions,
             protocol: "h2",
         };
         let version = versions[0].version;
-        assert_eq!(manager.handshake(&good, &how).await, Ok(()), "{version:?}");
+        assert_eq!(
+            manager.handshake(&valid, &options).await,
+            Ok(()),
+            "{version:?}"
+        );
         for (identity, alert) in [
             (&foreign, AlertDescription::DecryptError),
             (&expired, AlertDescription::CertificateExpired),
-            (&early, AlertDescription::CertificateExpired),
+            (&not_yet_valid, AlertDescription::CertificateExpired),
         ] {
-            let refused = manager.handshake(identity, &how).await;
+            let refused = manager.handshake(identity, &options).await;
             assert_eq!(refused, Err(alert), "{version:?}");
         }
-        let http1 = Tls {
+        let http1 = TlsOptions {
             versions,
             protocol: "http/1.1",
         };
-        let refused = manager.handshake(&good, &http1).await;
+        let refused = manager.handshake(&valid, &http1).await;
         assert_eq!(refused, Err(AlertDescription::NoApplicationProtocol));
     }
     // The same ClientHello is accepted as TLS 1.2 and rejected as TLS 1.1.
     let remote = manager.node.remote();
-    assert_eq!(offer(&remote, [3, 3]).first(), Some(&HANDSHAKE));
-    let alert = offer(&remote, [3, 2]);
+    assert_eq!(send_client_hello(&remote, [3, 3]).first(), Some(&HANDSHAKE));
+    let alert = send_client_hello(&remote, [3, 2]);
     assert_eq!(alert.first(), Some(&ALERT));
     let description = alert.last().copied().map(AlertDescription::from);
     assert_eq!(description, Some(AlertDescription::ProtocolVersion));
@@ -262,7 +280,7 @@ const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 
 /// Sends a ClientHello for `version` (at most TLS 1.2) and returns the first response record.
-fn offer(remote: &str, version: [u8; 2]) -> Vec<u8> {
+fn send_client_hello(remote: &str, version: [u8; 2]) -> Vec<u8> {
     const CLIENT_HELLO: u8 = 1;
     let extensions: [&[u8]; 4] = [
         &[0, 10, 0, 4, 0, 2, 0, 23],         // groups: P-256
@@ -284,8 +302,8 @@ fn offer(remote: &str, version: [u8; 2]) -> Vec<u8> {
     record.extend(message);
 
     let mut stream = TcpStream::connect(remote).expect("a connection");
-    let limit = Some(SILENCE_MAX);
-    stream.set_read_timeout(limit).expect("a limit");
+    let limit = Some(CLOSED_WITHIN);
+    stream.set_read_timeout(limit).expect("a read timeout");
     stream.write_all(&record).expect("a write");
     let mut response = vec![0; 5];
     stream.read_exact(&mut response).expect("a record");
@@ -302,9 +320,9 @@ async fn removed_node_is_denied() {
         .await
         .expect("a node");
     let now = SystemTime::now();
-    let own = &manager.authority;
+    let authority = &manager.authority;
     let identities = [Role::Worker, Role::Manager]
-        .map(|role| own.issue_for(role, &node_id, &own.cluster_id, now));
+        .map(|role| authority.issue_for(role, &node_id, &authority.cluster_id, now));
     let heartbeat = |channel| async move {
         let mut dispatcher = DispatcherClient::new(channel);
         let response = dispatcher.heartbeat(HeartbeatRequest::default()).await;
@@ -351,8 +369,8 @@ async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Statu
 #[tokio::test]
 async fn wrong_tokens_are_rejected_and_rate_limited() {
     let manager = Manager::start().await;
-    let right = manager.node.token("manager");
-    let mut wrong = right.clone();
+    let valid = manager.node.token("manager");
+    let mut wrong = valid.clone();
     let last = wrong.pop().expect("a token");
     wrong.push(if last == '0' { '1' } else { '0' });
     for token in [wrong.as_str(), "", "SWMTKN-1-x-y"]
@@ -361,11 +379,13 @@ async fn wrong_tokens_are_rejected_and_rate_limited() {
         .take(WRONG_TOKENS_MAX)
     {
         let status = join(&manager, token).await.expect_err("a wrong token");
-        let seen = (status.code(), status.message());
+        let actual = (status.code(), status.message());
         let text = "A valid join token is necessary to join this cluster";
-        assert_eq!(seen, (Code::InvalidArgument, text), "{token:?}");
+        assert_eq!(actual, (Code::InvalidArgument, text), "{token:?}");
     }
-    let status = join(&manager, &right).await.expect_err("a guesser");
+    let status = join(&manager, &valid)
+        .await
+        .expect_err("the address is blocked");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     manager.assert_undisturbed().await;
 }
@@ -406,9 +426,9 @@ async fn oversized_message_is_rejected() {
 async fn idle_connections_time_out_without_delaying_others() {
     let manager = Manager::start().await;
     let worker = manager.authority.issue(Role::Worker);
-    let alone = fastest_handshake(&manager, &worker).await;
-    let begin = Instant::now();
-    let silent: Vec<TcpStream> = (0..SILENT_CLIENTS)
+    let baseline = fastest_handshake(&manager, &worker).await;
+    let started = Instant::now();
+    let idle_streams: Vec<TcpStream> = (0..IDLE_CLIENTS)
         .map(|number| {
             let mut stream = TcpStream::connect(manager.node.remote()).expect("a connection");
             if number % 2 == 0 {
@@ -418,32 +438,37 @@ async fn idle_connections_time_out_without_delaying_others() {
             stream
         })
         .collect();
-    let among = fastest_handshake(&manager, &worker).await;
-    assert_within(among, alone + SILENCE_COST_MAX);
-    for mut stream in silent {
-        let left = short_or_full(crate::harness::SOON, SILENCE_MAX).saturating_sub(begin.elapsed());
+    let with_idle_clients = fastest_handshake(&manager, &worker).await;
+    assert_within(with_idle_clients, baseline + ADDED_LATENCY_MAX);
+    for mut stream in idle_streams {
+        let remaining =
+            short_or_full(crate::harness::TIMEOUT, CLOSED_WITHIN).saturating_sub(started.elapsed());
         stream
-            .set_read_timeout(Some(left.max(Duration::from_millis(1))))
-            .expect("a limit");
+            .set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
+            .expect("a read timeout");
         let mut response = Vec::new();
-        let end = stream.read_to_end(&mut response);
-        let is_closed = match &end {
+        let result = stream.read_to_end(&mut response);
+        let is_closed = match &result {
             Ok(_) => true,
             Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
         };
-        assert!(is_closed, "still open after {:?}: {end:?}", begin.elapsed());
+        assert!(
+            is_closed,
+            "still open after {:?}: {result:?}",
+            started.elapsed()
+        );
     }
     manager.assert_undisturbed().await;
 }
 
 /// Returns the fastest of several handshakes, to filter out scheduling noise.
 async fn fastest_handshake(manager: &Manager, identity: &Identity) -> Duration {
-    let mut quickest = Duration::MAX;
+    let mut fastest = Duration::MAX;
     for _ in 0..5 {
-        let begin = Instant::now();
-        let served = manager.handshake(identity, &Tls::default()).await;
-        quickest = quickest.min(begin.elapsed());
+        let started = Instant::now();
+        let served = manager.handshake(identity, &TlsOptions::default()).await;
+        fastest = fastest.min(started.elapsed());
         assert_eq!(served, Ok(()));
     }
-    quickest
+    fastest
 }

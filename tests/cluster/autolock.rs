@@ -1,13 +1,16 @@
 //! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
-use crate::harness::members::{IDLE, create, group, id_of, status, wait_converged};
+use crate::harness::members::{
+    NO_EXECUTOR, create_config, id_of, start_managers, status, wait_converged,
+};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{TIMEOUT, scaled, wait_for};
 use crate::leave::{error_of, leave};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::HealthCheckRequest;
+use swarm_manager::api::types::health_check_response::ServingStatus;
 use swarm_manager::api::types::health_client::HealthClient;
 use swarm_manager::identity::{DekHeaders, Kek, ParsedKeyFile, UnlockKey};
 
@@ -37,21 +40,21 @@ fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
 }
 
 /// Returns the unlock key that a manager reports.
-fn shown_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
+fn fetch_unlock_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
     let shown = node.ctl_json(&[&["unlock-key"], args].concat());
     UnlockKey::parse(shown["unlockKey"].as_str().expect("a key")).expect("a key")
 }
 
 /// Enables autolock and waits until `nodes` have encrypted their key files.
-pub fn lock(nodes: &[Swarmd]) -> UnlockKey {
+pub fn enable_autolock(nodes: &[Swarmd]) -> UnlockKey {
     nodes[0].ctl(&["cluster", "update", "--autolock=true"]);
-    let key = shown_key(&nodes[0], &[]);
+    let key = fetch_unlock_key(&nodes[0], &[]);
     wait_locked_with(nodes, &key);
     key
 }
 
 fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
-    wait_for("the managers follow the unlock key", SOON, || {
+    wait_for("the managers follow the unlock key", TIMEOUT, || {
         if nodes.iter().all(|node| is_locked_with(node, key)) {
             Ok(())
         } else {
@@ -82,7 +85,7 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
     let mut stdin = child.stdin.take().expect("a pipe");
     stdin.write_all(text.as_bytes()).expect("a write");
     drop(stdin);
-    child.wait_with_output().expect("an end")
+    child.wait_with_output().expect("an exit status")
 }
 
 /// Secrets that must never be logged, in each possible encoding.
@@ -127,25 +130,25 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let passphrase = "needle-of-the-root";
     let mut node = Swarmd::prepare(&["--executor", "none", "--log-level", "trace"]);
     let variables = [("SWARM_ROOT_CA_PASSPHRASE", passphrase)];
-    node.variables = variables.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
+    node.env = variables.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
     node.spawn();
     node.wait_ready();
     let mut needles = Needles(Vec::new());
     needles.add("the passphrase", passphrase.as_bytes());
     let mut log = Vec::new();
-    let plain = data_keys(&node, None).current.expect("a data key");
-    needles.add("the first data key", plain.as_bytes());
+    let first_dek = data_keys(&node, None).current.expect("a data key");
+    needles.add("the first data key", first_dek.as_bytes());
     let id = id_of(&node);
 
     // Locking encrypts the key file and rotates the data key, which was stored in plaintext.
-    let begin = Instant::now();
+    let started = Instant::now();
     node.ctl(&["cluster", "update", "--autolock"]);
-    let key = shown_key(&node, &[]);
+    let key = fetch_unlock_key(&node, &[]);
     needles.add("the unlock key", key.as_bytes());
-    wait_for("a locked manager with another data key", SOON, || {
+    wait_for("a locked manager with another data key", TIMEOUT, || {
         let is_done = is_locked_with(&node, &key) && {
             let deks = data_keys(&node, Some(&key));
-            !deks.rotation_due() && deks.current.as_ref() != Some(&plain)
+            !deks.rotation_due() && deks.current.as_ref() != Some(&first_dek)
         };
         if is_done {
             Ok(())
@@ -153,7 +156,10 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
             Err(key_file(&node).lines().take(5).collect())
         }
     });
-    eprintln!("locked, with another data key, after {:?}", begin.elapsed());
+    eprintln!(
+        "locked, with another data key, after {:?}",
+        started.elapsed()
+    );
     let locked_dek = data_keys(&node, Some(&key)).current.expect("a data key");
     needles.add("the second data key", locked_dek.as_bytes());
     let text = node.ctl(&["cluster", "status"]);
@@ -162,13 +168,13 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(error_of(&refused).contains("not locked"));
 
     // Without the key, the process stays up and reports that it is locked.
-    log.extend_from_slice(node.drain());
+    log.extend_from_slice(node.read_log());
     node.kill();
     node.spawn();
     node.wait_line(LOCKED);
-    let seen = status(&node);
+    let locked_status = status(&node);
     assert_eq!(
-        (&seen["locked"], &seen["nodeId"]),
+        (&locked_status["locked"], &locked_status["nodeId"]),
         (&true.into(), &id.as_str().into())
     );
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
@@ -178,7 +184,10 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         service: "ControlAPI".into(),
     };
     let health = HealthClient::new(node.channel().await).check(request).await;
-    assert_eq!(health.expect("a response").into_inner().status, 2);
+    assert_eq!(
+        health.expect("a response").into_inner().status(),
+        ServingStatus::NotServing
+    );
     let refused = error_of(&leave(&node, &[]));
     assert!(
         refused.contains("locked") && refused.contains("--force"),
@@ -190,27 +199,27 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let other = UnlockKey::generate().expect("a key");
     let refused = error_of(&unlock(&node, &other.text()));
     assert!(refused.contains("the one that was valid at"), "{refused}");
-    let opened = unlock(&node, &key.text());
-    assert!(opened.status.success(), "{opened:?}");
+    let unlocked = unlock(&node, &key.text());
+    assert!(unlocked.status.success(), "{unlocked:?}");
     node.wait_ready();
     assert_eq!(id_of(&node), id);
     node.ctl(&["service", "ls"]);
 
     // A wrong key fails startup. The key can also come from a command.
-    log.extend_from_slice(node.drain());
+    log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     let output = node.command().args(key_flags(&node, &other)).output();
-    let refused = error_of(&output.expect("it runs"));
+    let refused = error_of(&output.expect("swarmd runs"));
     assert!(refused.contains("the unlock key is wrong"), "{refused}");
     log.extend(refused.lines().map(str::to_owned));
     let [_, file] = key_flags(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
-    node.extra.extend(flags);
+    node.flags.extend(flags);
     // Also supply a new CA passphrase, which the next leader applies.
-    let changed = "needle-of-another-root";
-    needles.add("the next passphrase", changed.as_bytes());
-    node.variables = vec![
-        ("SWARM_ROOT_CA_PASSPHRASE".into(), changed.into()),
+    let new_passphrase = "needle-of-another-root";
+    needles.add("the next passphrase", new_passphrase.as_bytes());
+    node.env = vec![
+        ("SWARM_ROOT_CA_PASSPHRASE".into(), new_passphrase.into()),
         ("SWARM_ROOT_CA_PASSPHRASE_PREV".into(), passphrase.into()),
     ];
     node.restart();
@@ -219,12 +228,12 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     // The CA still issues certificates.
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
-    let worker = Swarmd::start(&[&join[..], IDLE].concat());
+    let worker = Swarmd::start(&[&join[..], NO_EXECUTOR].concat());
     assert!(!is_locked(&worker));
 
     // Disabling autolock keeps the data key. A leftover unlock key is ignored.
     node.ctl(&["cluster", "update", "--autolock=false"]);
-    wait_for("a key file in clear", SOON, || {
+    wait_for("an unencrypted key file", TIMEOUT, || {
         if is_locked(&node) {
             Err("locked".to_owned())
         } else {
@@ -232,11 +241,11 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         }
     });
     assert_eq!(data_keys(&node, None).current, Some(locked_dek));
-    log.extend_from_slice(node.drain());
+    log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
     node.restart();
-    log.extend_from_slice(node.drain());
-    assert!(log.len() > 1000, "this is no trace");
+    log.extend_from_slice(node.read_log());
+    assert!(log.len() > 1000, "trace logging is off");
     let found = needles.find_in(&log);
     assert!(found.is_empty(), "{found:#?}");
 }
@@ -244,36 +253,45 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
 /// Covers joining managers, workers, offline managers and the last survivor.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_cluster_rotates_key_and_recovers() {
-    let mut nodes = group(2);
-    let first = lock(&nodes);
+    let mut nodes = start_managers(2);
+    let first = enable_autolock(&nodes);
     // A joining manager never stores its key in plaintext.
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
-    let mut third =
-        Swarmd::prepare(&[&["--join-addr", &address, "--join-token", &token][..], IDLE].concat());
+    let mut third = Swarmd::prepare(
+        &[
+            &["--join-addr", &address, "--join-token", &token][..],
+            NO_EXECUTOR,
+        ]
+        .concat(),
+    );
     third.spawn();
     let path: PathBuf = third.state_dir().join("certificates/swarm-node.key");
-    let begin = wait_for("a first node key", SOON, || {
+    let first_key_file = wait_for("a first node key", TIMEOUT, || {
         std::fs::read_to_string(&path).map_err(|error| error.to_string())
     });
-    assert!(begin.contains("ENCRYPTED"), "{}", &begin[..40]);
+    assert!(
+        first_key_file.contains("ENCRYPTED"),
+        "{}",
+        &first_key_file[..40]
+    );
     third.wait_ready();
-    third.extra.drain(..4);
+    third.flags.drain(..4);
     nodes.push(third);
     wait_converged(&nodes);
-    create(&nodes[0], "kept").await;
+    create_config(&nodes[0], "kept").await;
 
     // A manager that is down during the rotation needs the previous key.
     nodes[2].kill();
-    let second = shown_key(&nodes[0], &["--rotate"]);
+    let second = fetch_unlock_key(&nodes[0], &["--rotate"]);
     assert_ne!(first, second);
     wait_locked_with(&nodes[..2], &second);
     assert!(is_locked_with(&nodes[2], &first));
     // It rejoins and adopts the current key.
     let flags = key_flags(&nodes[2], &first);
-    nodes[2].extra.extend(flags);
-    nodes[2].extra.push("--rejoin".to_owned());
+    nodes[2].flags.extend(flags);
+    nodes[2].flags.push("--rejoin".to_owned());
     nodes[2].restart();
-    nodes[2].extra.pop();
+    nodes[2].flags.pop();
     wait_locked_with(&nodes, &second);
     wait_converged(&nodes);
 
@@ -282,19 +300,19 @@ async fn locked_cluster_rotates_key_and_recovers() {
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
     key_flags(&nodes[2], &second);
     nodes[2].restart();
-    wait_for("a key file in clear", SOON, || {
+    wait_for("an unencrypted key file", TIMEOUT, || {
         if is_locked(&nodes[2]) {
             Err("locked".to_owned())
         } else {
             Ok(())
         }
     });
-    let second = lock(&nodes);
+    let second = enable_autolock(&nodes);
 
     // Demotion unlocks the node.
     let id = id_of(&nodes[2]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
-    wait_for("a worker's key file", SOON, || {
+    wait_for("a worker's key file", TIMEOUT, || {
         if is_locked(&nodes[2]) {
             Err("locked".to_owned())
         } else {
@@ -307,33 +325,33 @@ async fn locked_cluster_rotates_key_and_recovers() {
     nodes[0].kill();
     let before = key_file(&nodes[0]);
     let mut survivor = nodes.remove(0);
-    survivor.extra.push("--force-new-cluster".to_owned());
+    survivor.flags.push("--force-new-cluster".to_owned());
     let wrong = survivor
         .command()
         .args(key_flags(&survivor, &first))
         .output();
-    assert!(error_of(&wrong.expect("it runs")).contains("the unlock key is wrong"));
-    let mut dry = survivor.command();
-    dry.arg("--dry-run").args(key_flags(&survivor, &second));
-    let dry = dry.output().expect("it runs");
+    assert!(error_of(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
+    let mut dry_run = survivor.command();
+    dry_run.arg("--dry-run").args(key_flags(&survivor, &second));
+    let dry_run = dry_run.output().expect("swarmd runs");
     assert!(
-        dry.status.success(),
+        dry_run.status.success(),
         "{}",
-        String::from_utf8_lossy(&dry.stderr)
+        String::from_utf8_lossy(&dry_run.stderr)
     );
     assert_eq!(key_file(&survivor), before);
     survivor.spawn();
     survivor.wait_line(LOCKED);
-    let opened = unlock(&survivor, &second.text());
-    assert!(opened.status.success(), "{opened:?}");
+    let unlocked = unlock(&survivor, &second.text());
+    assert!(unlocked.status.success(), "{unlocked:?}");
     survivor.wait_ready();
-    let alone = status(&survivor);
+    let recovered = status(&survivor);
     assert_eq!(
-        alone["members"].as_array().map(Vec::len),
+        recovered["members"].as_array().map(Vec::len),
         Some(1),
-        "{alone}"
+        "{recovered}"
     );
-    assert_eq!(shown_key(&survivor, &[]), second);
+    assert_eq!(fetch_unlock_key(&survivor, &[]), second);
     assert!(is_locked_with(&survivor, &second));
     assert!(survivor.ctl(&["config", "ls"]).contains("kept"));
 
@@ -342,7 +360,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     survivor.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
     let mut backup = std::fs::read_dir(&backups).expect("a directory");
     let backup = backup.next().expect("a backup").expect("an entry").path();
-    let mut restored = Swarmd::prepare(IDLE);
+    let mut restored = Swarmd::prepare(NO_EXECUTOR);
     let restore = |flags: &[String]| {
         Command::new(env!("CARGO_BIN_EXE_swarm-db"))
             .arg("restore")
@@ -354,11 +372,11 @@ async fn locked_cluster_rotates_key_and_recovers() {
     };
     assert!(error_of(&restore(&[])).contains("--unlock-key-file"));
     let flags = key_flags(&restored, &second);
-    let done = restore(&flags);
-    assert!(done.status.success(), "{done:?}");
+    let output = restore(&flags);
+    assert!(output.status.success(), "{output:?}");
     survivor.kill();
-    restored.extra.extend(flags);
-    restored.extra.push("--force-new-cluster".to_owned());
+    restored.flags.extend(flags);
+    restored.flags.push("--force-new-cluster".to_owned());
     restored.spawn();
     restored.wait_ready();
     assert!(restored.ctl(&["config", "ls"]).contains("kept"));
@@ -367,48 +385,49 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // A locked manager can leave without its key. Its data is kept, still encrypted.
     survivor.spawn();
     survivor.wait_line(LOCKED);
-    let left = leave(&survivor, &["--force"]);
-    assert!(left.status.success(), "{left:?}");
+    let output = leave(&survivor, &["--force"]);
+    assert!(output.status.success(), "{output:?}");
     assert!(survivor.wait_exit().success());
     assert!(!survivor.state_dir().join("certificates").exists());
-    let aside = std::fs::read_dir(survivor.state_dir().join("quarantine")).expect("a directory");
-    assert_eq!(aside.count(), 1);
+    let quarantine =
+        std::fs::read_dir(survivor.state_dir().join("quarantine")).expect("a directory");
+    assert_eq!(quarantine.count(), 1);
 }
 
 /// A wrong key fails startup, so a manager whose key is lost must be able to leave offline.
 #[test]
 fn stopped_locked_manager_leaves_and_stays_decryptable() {
-    let mut nodes = vec![Swarmd::start(IDLE)];
-    let key = lock(&nodes);
+    let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
+    let key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     node.stop();
     // The second attempt finds no node.
     for _ in 0..2 {
-        let left = leave(node, &["--force"]);
-        assert!(left.status.success(), "{left:?}");
+        let output = leave(node, &["--force"]);
+        assert!(output.status.success(), "{output:?}");
         assert!(!node.state_dir().join("certificates").exists());
     }
-    let aside = std::fs::read_dir(node.state_dir().join("quarantine"));
-    let aside = aside.expect("a directory").next().expect("a node");
-    let aside = aside.expect("an entry").path();
-    let text = std::fs::read(aside.join("certificates/swarm-node.key")).expect("its key");
+    let quarantine = std::fs::read_dir(node.state_dir().join("quarantine"));
+    let quarantine = quarantine.expect("a directory").next().expect("a node");
+    let quarantine = quarantine.expect("an entry").path();
+    let text = std::fs::read(quarantine.join("certificates/swarm-node.key")).expect("its key");
     let text = ParsedKeyFile::parse(&text).expect("a key");
     assert!(text.find_kek(std::slice::from_ref(&key)).is_ok());
-    assert!(aside.join("raft/db").is_dir());
+    assert!(quarantine.join("raft/db").is_dir());
 }
 
 /// After a crash during rotation, exactly one of the two keys unlocks the manager, which then
 /// switches to the new key.
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_during_unlock_key_rotation() {
-    let mut nodes = vec![Swarmd::start(IDLE)];
-    let mut old = lock(&nodes);
+    let mut nodes = vec![Swarmd::start(NO_EXECUTOR)];
+    let mut old = enable_autolock(&nodes);
     let node = &mut nodes[0];
     for round in 0..scaled(100) {
         let flags = key_flags(node, &old);
-        node.extra.truncate(IDLE.len());
-        node.extra.extend(flags);
-        let new = shown_key(node, &["--rotate"]);
+        node.flags.truncate(NO_EXECUTOR.len());
+        node.flags.extend(flags);
+        let new = fetch_unlock_key(node, &["--rotate"]);
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
         node.kill();
         assert_ne!(

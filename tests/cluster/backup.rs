@@ -2,7 +2,7 @@
 
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{SOON, pace_writer, scaled, wait_for};
+use crate::harness::{TIMEOUT, pace_writer, scaled, wait_for};
 use crate::harness::{members, short_or_full};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,14 +29,17 @@ fn spec(name: &str) -> ConfigSpec {
     }
 }
 
-async fn create(client: &mut ControlClient<Channel>, name: &str) -> Result<(), tonic::Status> {
+async fn try_create_config(
+    client: &mut ControlClient<Channel>,
+    name: &str,
+) -> Result<(), tonic::Status> {
     let request = CreateConfigRequest {
         spec: Some(spec(name)),
     };
     client.create_config(request).await.map(drop)
 }
 
-async fn names(node: &Swarmd) -> BTreeSet<String> {
+async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     let mut client = node.control().await;
     let configs = client.list_configs(ListConfigsRequest::default()).await;
     let configs = configs.expect("a list").into_inner().configs;
@@ -64,7 +67,7 @@ impl Load {
                 for number in 0.. {
                     let name = format!("{prefix}-{caller}-{number}");
                     started.lock().unwrap().insert(name.clone());
-                    if create(&mut client, &name).await.is_err() {
+                    if try_create_config(&mut client, &name).await.is_err() {
                         return;
                     }
                     acknowledged.lock().unwrap().insert(name);
@@ -83,7 +86,7 @@ impl Load {
         self.acknowledged.lock().unwrap().clone()
     }
 
-    async fn wait_for(&self, more: usize) {
+    async fn wait_for_writes(&self, more: usize) {
         let enough = self.acknowledged().len() + more;
         while self.acknowledged.lock().unwrap().len() < enough {
             assert!(self.callers.iter().any(|caller| !caller.is_finished()));
@@ -102,7 +105,7 @@ impl Load {
     }
 }
 
-fn text(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let parts = [&output.stdout, &output.stderr];
     parts
         .map(|part| String::from_utf8_lossy(part).into_owned())
@@ -121,15 +124,15 @@ fn path_text(path: &Path) -> &str {
 }
 
 /// Restores a backup into the state directory of a node that has never started.
-fn restore(backup: &str, node: &Swarmd, more: &[&str]) {
+fn restore(backup: &str, node: &Swarmd, flags: &[&str]) {
     let dir = node.state_dir();
-    let args = [&["restore", backup, path_text(&dir)], more].concat();
+    let args = [&["restore", backup, path_text(&dir)], flags].concat();
     let output = swarm_db(&args);
-    assert!(output.status.success(), "{}", text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     assert!(
-        text(&output).contains("--force-new-cluster"),
+        output_text(&output).contains("--force-new-cluster"),
         "{}",
-        text(&output)
+        output_text(&output)
     );
 }
 
@@ -147,7 +150,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
-    load.wait_for(200).await;
+    load.wait_for_writes(200).await;
     let before = load.acknowledged();
     let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
     let output = blocking(move || {
@@ -157,9 +160,9 @@ async fn backup_under_load_restores_as_separate_cluster() {
         )
     })
     .await;
-    assert!(output.status.success(), "{}", text(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    load.wait_for(50).await;
+    load.wait_for_writes(50).await;
     let started = load.stop().await;
     let backup = info["path"].as_str().expect("a path").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
@@ -169,48 +172,50 @@ async fn backup_under_load_restores_as_separate_cluster() {
     restore(&backup, &restored, &[]);
     let refused = restored.command().output().expect("swarmd runs");
     assert!(!refused.status.success());
-    let printed = text(&refused);
+    let printed = output_text(&refused);
     assert!(
         printed.contains("--force-new-cluster") && printed.contains("backup"),
         "{printed}"
     );
-    let plain = restored.extra.clone();
-    restored.extra.push("--force-new-cluster".into());
+    let unforced_flags = restored.flags.clone();
+    restored.flags.push("--force-new-cluster".into());
     restored.restart();
-    let found = names(&restored).await;
+    let found = config_names(&restored).await;
     assert!(before.is_subset(&found), "an acknowledged write is missing");
     assert!(found.is_subset(&started));
     assert_eq!(info["objectCounts"]["config"], found.len());
-    let now = restored.ctl_json(&["cluster", "status"]);
-    let members = now["members"].as_array().expect("members");
+    let restored_status = restored.ctl_json(&["cluster", "status"]);
+    let members = restored_status["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
     assert_eq!(members[0]["addr"], restored.remote());
     assert_eq!(members[0]["nodeId"], status["nodeId"]);
-    assert_eq!(now["clusterId"], status["clusterId"]);
+    assert_eq!(restored_status["clusterId"], status["clusterId"]);
     assert_ne!(members[0]["raftId"], status["members"][0]["raftId"]);
     let mut client = restored.control().await;
-    create(&mut client, "afterwards").await.expect("a write");
+    try_create_config(&mut client, "afterwards")
+        .await
+        .expect("a write");
     // Restarting, with or without the flag, does not repeat the recovery.
-    for flags in [restored.extra.clone(), plain] {
+    for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
-        restored.extra = flags;
+        restored.flags = flags;
         restored.restart();
-        assert!(names(&restored).await.contains("afterwards"));
+        assert!(config_names(&restored).await.contains("afterwards"));
         let again = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(again["members"][0]["raftId"], members[0]["raftId"]);
     }
     // The original cluster is unaffected.
     let mut old = node.control().await;
-    create(&mut old, "here").await.expect("a write");
+    try_create_config(&mut old, "here").await.expect("a write");
     let unchanged = node.ctl_json(&["cluster", "status"]);
     assert_eq!(unchanged["members"].as_array().expect("members").len(), 1);
-    for what in ["raftId", "addr"] {
-        assert_eq!(unchanged["members"][0][what], status["members"][0][what]);
+    for field in ["raftId", "addr"] {
+        assert_eq!(unchanged["members"][0][field], status["members"][0][field]);
     }
     assert_eq!(unchanged["term"], status["term"]);
     restored.stop();
     let check = swarm_db(&["check", path_text(&restored.state_dir())]);
-    assert!(check.status.success(), "{}", text(&check));
+    assert!(check.status.success(), "{}", output_text(&check));
 }
 
 // A backup must capture keys and tables at the same instant.
@@ -219,7 +224,7 @@ async fn backups_stay_readable_during_data_key_rotation() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let load = Load::start(&node, "c").await;
-    load.wait_for(100).await;
+    load.wait_for_writes(100).await;
     for _ in 0..short_or_full(3, 50) {
         node.ctl(&["cluster", "rotate-data-key"]);
         create_backup(&node, &backups);
@@ -231,13 +236,17 @@ async fn backups_stay_readable_during_data_key_rotation() {
     for info in listed {
         let backup = info["path"].as_str().expect("a path");
         let check = swarm_db(&["check", backup]);
-        assert!(check.status.success(), "{backup}: {}", text(&check));
+        assert!(check.status.success(), "{backup}: {}", output_text(&check));
     }
     // A backup can be inspected like a state directory.
     let backup = listed[0]["path"].as_str().expect("a path");
     let shown = swarm_db(&["inspect", backup, "--limit", "1"]);
-    assert!(shown.status.success(), "{}", text(&shown));
-    assert!(text(&shown).contains("a backup"), "{}", text(&shown));
+    assert!(shown.status.success(), "{}", output_text(&shown));
+    assert!(
+        output_text(&shown).contains("a backup"),
+        "{}",
+        output_text(&shown)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,11 +255,11 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     let backups = node.dir.path().join("backups");
     let mut client = node.control().await;
     for number in 0..50 {
-        create(&mut client, &format!("c{number}"))
+        try_create_config(&mut client, &format!("c{number}"))
             .await
             .expect("a write");
     }
-    let mut whole = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for round in 0..scaled(20) {
         let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
         let request = tokio::task::spawn_blocking(move || {
@@ -265,27 +274,27 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
         let output = request.await.expect("swarmctl ends");
         if output.status.success() {
             let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            whole.insert(PathBuf::from(info["path"].as_str().expect("a path")));
+            reported.insert(PathBuf::from(info["path"].as_str().expect("a path")));
         }
         node.restart();
         if backups.is_dir() {
-            verify_all(&node, &backups, &whole);
+            verify_all(&node, &backups, &reported);
         }
     }
     let last = create_backup(&node, &backups);
-    whole.insert(PathBuf::from(last["path"].as_str().expect("a path")));
-    verify_all(&node, &backups, &whole);
-    let left: Vec<String> = std::fs::read_dir(&backups)
+    reported.insert(PathBuf::from(last["path"].as_str().expect("a path")));
+    verify_all(&node, &backups, &reported);
+    let partial: Vec<String> = std::fs::read_dir(&backups)
         .expect("a directory")
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
         .filter(|name| name.ends_with(".partial"))
         .collect();
-    assert!(left.is_empty(), "{left:?}");
+    assert!(partial.is_empty(), "{partial:?}");
     assert!(!node.state_dir().join("raft/backup").exists());
 }
 
 /// Asserts that every reported backup exists, complete backups verify, and partial ones fail.
-fn verify_all(node: &Swarmd, backups: &Path, whole: &BTreeSet<PathBuf>) {
+fn verify_all(node: &Swarmd, backups: &Path, reported: &BTreeSet<PathBuf>) {
     let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(backups)]);
     let mut complete = BTreeSet::new();
     for info in listed["backups"].as_array().into_iter().flatten() {
@@ -296,13 +305,13 @@ fn verify_all(node: &Swarmd, backups: &Path, whole: &BTreeSet<PathBuf>) {
             verified.status.success(),
             is_complete,
             "{path}: {}",
-            text(&verified)
+            output_text(&verified)
         );
         if is_complete {
             complete.insert(PathBuf::from(path));
         }
     }
-    assert!(complete.is_superset(whole), "{complete:?} {whole:?}");
+    assert!(complete.is_superset(reported), "{complete:?} {reported:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,7 +319,7 @@ async fn full_backup_disk_is_reported_and_harmless() {
     let node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
     for number in 0..300 {
-        create(&mut client, &format!("c{number}"))
+        try_create_config(&mut client, &format!("c{number}"))
             .await
             .expect("a write");
     }
@@ -321,18 +330,20 @@ async fn full_backup_disk_is_reported_and_harmless() {
     let failed = node.ctl_output(&["backup", "create", "--dir", path_text(&small)]);
     assert!(!failed.status.success());
     assert!(
-        text(&failed).contains("not enough space for a backup"),
+        output_text(&failed).contains("not enough space for a backup"),
         "{}",
-        text(&failed)
+        output_text(&failed)
     );
     assert_eq!(std::fs::read_dir(&small).expect("a directory").count(), 0);
     // A backup to another file system succeeds if there is space.
-    let roomy = node.dir.path().join("roomy");
-    let _roomy = SmallDisk::mount(&roomy, "64m").expect("a mount");
-    let info = create_backup(&node, &roomy);
+    let large = node.dir.path().join("roomy");
+    let _large = SmallDisk::mount(&large, "64m").expect("a mount");
+    let info = create_backup(&node, &large);
     let verified = node.ctl_output(&["backup", "verify", info["path"].as_str().expect("a path")]);
-    assert!(verified.status.success(), "{}", text(&verified));
-    create(&mut client, "afterwards").await.expect("a write");
+    assert!(verified.status.success(), "{}", output_text(&verified));
+    try_create_config(&mut client, "afterwards")
+        .await
+        .expect("a write");
     let status = node.ctl_json(&["cluster", "status"]);
     assert_eq!(status["isLeader"], true);
 }
@@ -351,7 +362,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         ("--backup-keep", "2"),
         ("--backup-passphrase-file", path_text(&passphrase)),
     ] {
-        node.extra.extend([flag.to_owned(), value.to_owned()]);
+        node.flags.extend([flag.to_owned(), value.to_owned()]);
     }
     node.restart();
     let complete = |node: &Swarmd| -> Vec<String> {
@@ -363,27 +374,27 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             .collect()
     };
     let mut seen = BTreeSet::new();
-    wait_for("four backups", 3 * SOON, || {
-        let now = complete(&node);
-        seen.extend(now.iter().cloned());
+    wait_for("four backups", 3 * TIMEOUT, || {
+        let current = complete(&node);
+        seen.extend(current.iter().cloned());
         match seen.len() {
-            4.. if now.len() == 2 => Ok(()),
-            count => Err(format!("{count} so far, {} are there", now.len())),
+            4.. if current.len() == 2 => Ok(()),
+            count => Err(format!("{count} so far, {} are there", current.len())),
         }
     });
     assert!(backups.join("notes.txt").exists());
     // The schedule resumes from the existing backups.
-    node.extra.retain(|flag| flag != "1s");
+    node.flags.retain(|flag| flag != "1s");
     let interval = node
-        .extra
+        .flags
         .iter()
         .position(|flag| flag == "--backup-interval");
-    node.extra
+    node.flags
         .insert(interval.expect("a flag") + 1, "1h".to_owned());
     node.stop();
-    let newest = std::fs::read_dir(&backups).expect("a directory").count();
+    let entry_count = std::fs::read_dir(&backups).expect("a directory").count();
     node.restart();
-    let schedule = wait_for("the schedule", SOON, || {
+    let schedule = wait_for("the schedule", TIMEOUT, || {
         let status = node.ctl_json(&["cluster", "status"]);
         let schedule = status["backups"].clone();
         match schedule["nextUnixSeconds"].as_i64() {
@@ -391,15 +402,15 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             None => Err(status.to_string()),
         }
     });
-    let at = |key: &str| schedule[key].as_i64().expect("a time");
+    let time_of = |key: &str| schedule[key].as_i64().expect("a time");
     assert_eq!(
-        at("nextUnixSeconds") - at("lastUnixSeconds"),
+        time_of("nextUnixSeconds") - time_of("lastUnixSeconds"),
         3600,
         "{schedule}"
     );
     assert_eq!(
         std::fs::read_dir(&backups).expect("a directory").count(),
-        newest
+        entry_count
     );
 
     // A manual backup is also encrypted, and restoring it needs the passphrase.
@@ -407,8 +418,12 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     assert_eq!(info["sealed"], true, "{info}");
     let backup = info["path"].as_str().expect("a path");
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
-    let without = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
-    assert!(text(&without).contains("passphrase"), "{}", text(&without));
+    let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
+    assert!(
+        output_text(&no_passphrase).contains("passphrase"),
+        "{}",
+        output_text(&no_passphrase)
+    );
     assert!(!restored.state_dir().exists());
     restore(
         backup,
@@ -434,21 +449,25 @@ fn invalid_backup_directory_is_rejected() {
     let inside = node.state_dir().join("backups");
     let refused = node.ctl_output(&["backup", "create", "--dir", path_text(&inside)]);
     assert!(
-        text(&refused).contains("state directory"),
+        output_text(&refused).contains("state directory"),
         "{}",
-        text(&refused)
+        output_text(&refused)
     );
-    let nowhere = node.ctl_output(&["backup", "create"]);
+    let without_dir = node.ctl_output(&["backup", "create"]);
     assert!(
-        text(&nowhere).contains("--backup-dir"),
+        output_text(&without_dir).contains("--backup-dir"),
         "{}",
-        text(&nowhere)
+        output_text(&without_dir)
     );
-    let alone = Command::new(env!("CARGO_BIN_EXE_swarmd"))
+    let interval_only = Command::new(env!("CARGO_BIN_EXE_swarmd"))
         .args(["--backup-interval", "1h"])
         .output()
         .expect("swarmd runs");
-    assert!(text(&alone).contains("--backup-dir"), "{}", text(&alone));
+    assert!(
+        output_text(&interval_only).contains("--backup-dir"),
+        "{}",
+        output_text(&interval_only)
+    );
 }
 
 // Forcing a new cluster is atomic across a crash.
@@ -471,27 +490,27 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
             restored.kill();
         }
         // Without the flag, the manager either starts as the only member or asks for the flag.
-        restored.extra.retain(|flag| flag != "--force-new-cluster");
+        restored.flags.retain(|flag| flag != "--force-new-cluster");
         restored.spawn();
-        restored.wait_line_of(&["node is ready", "--force-new-cluster"]);
+        restored.wait_any_line(&["node is ready", "--force-new-cluster"]);
         let refused = restored
-            .seen
+            .log_lines
             .iter()
             .any(|line| line.contains("--force-new-cluster"));
         restored.kill();
         if refused {
-            restored.extra.push("--force-new-cluster".into());
+            restored.flags.push("--force-new-cluster".into());
         }
         restored.restart();
         let status = restored.ctl_json(&["cluster", "status"]);
         assert_eq!(status["members"].as_array().expect("members").len(), 1);
         assert!(
             ids.insert(status["raftId"].to_string()),
-            "an ID came twice: {status}"
+            "a raft ID was reused: {status}"
         );
         restored.stop();
         let check = swarm_db(&["check", path_text(&restored.state_dir())]);
-        assert!(check.status.success(), "{}", text(&check));
+        assert!(check.status.success(), "{}", output_text(&check));
     }
 }
 
@@ -508,7 +527,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         &token,
     ];
     let second = Swarmd::start(&join);
-    wait_for("two managers", SOON, || {
+    wait_for("two managers", TIMEOUT, || {
         let status = second.ctl_json(&["cluster", "status"]);
         match status["members"].as_array().map(Vec::len) {
             Some(2) if status["appliedIndex"] == status["commitIndex"] => Ok(()),
@@ -516,9 +535,11 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         }
     });
     let mut client = first.control().await;
-    create(&mut client, "before").await.expect("a write");
-    let seen = || second.ctl_json(&["cluster", "status"])["objectCounts"]["config"].clone();
-    wait_for("the follower has it", SOON, || match seen() {
+    try_create_config(&mut client, "before")
+        .await
+        .expect("a write");
+    let config_count = || second.ctl_json(&["cluster", "status"])["objectCounts"]["config"].clone();
+    wait_for("the follower has it", TIMEOUT, || match config_count() {
         count if count == 1 => Ok(()),
         count => Err(count.to_string()),
     });
@@ -527,7 +548,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     restore(backup["path"].as_str().expect("a path"), &restored, &[]);
     restored.restart();
     assert_eq!(
-        names(&restored).await,
+        config_names(&restored).await,
         BTreeSet::from(["before".to_owned()])
     );
     let status = restored.ctl_json(&["cluster", "status"]);
@@ -537,7 +558,9 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     let mut client = restored.control().await;
     for number in 0..40 {
         let name = format!("after-{number}");
-        create(&mut client, &name).await.expect("a write");
+        try_create_config(&mut client, &name)
+            .await
+            .expect("a write");
     }
     let (address, token) = (restored.remote(), restored.token("manager"));
     let mut third = Swarmd::start(&[
@@ -548,7 +571,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         "--join-token",
         &token,
     ]);
-    wait_for("two managers again", SOON, || {
+    wait_for("two managers again", TIMEOUT, || {
         // Status is unavailable while the manager restarts to install the snapshot.
         let status = members::status(&third);
         match status["members"].as_array().map(Vec::len) {
@@ -556,18 +579,18 @@ async fn managers_join_cluster_restored_from_follower_backup() {
             _ => Err(status.to_string()),
         }
     });
-    assert!(names(&third).await.contains("before"));
+    assert!(config_names(&third).await.contains("before"));
     for _ in 0..2 {
         third.kill();
         third.restart();
-        assert_eq!(names(&third).await.len(), 41);
+        assert_eq!(config_names(&third).await.len(), 41);
     }
     // Stop the follower first, so that nothing commits before the leader stops.
     third.stop();
     restored.kill();
     let (one, other) = (restored.state_dir(), third.state_dir());
-    let same = swarm_db(&["diff", path_text(&one), path_text(&other)]);
-    assert_eq!(same.status.code(), Some(0), "{}", text(&same));
+    let diff = swarm_db(&["diff", path_text(&one), path_text(&other)]);
+    assert_eq!(diff.status.code(), Some(0), "{}", output_text(&diff));
 }
 
 /// A deleted object can be found in, and recovered from, a checkpoint of a running manager.
@@ -583,52 +606,59 @@ async fn deleted_object_is_recovered_from_checkpoint() {
         "10",
     ]);
     let mut client = node.control().await;
-    create(&mut client, "wanted").await.expect("a write");
+    try_create_config(&mut client, "deleted")
+        .await
+        .expect("a write");
     let root = node.state_dir().join("raft/checkpoints");
     // Writes more entries until a checkpoint covers the current state.
     let mut checkpoint = async |round: u64| {
-        let now = node.ctl_json(&["cluster", "status"])["appliedIndex"].as_u64();
+        let applied = node.ctl_json(&["cluster", "status"])["appliedIndex"].as_u64();
         for number in 0..20 {
             let name = format!("{round}-{number}");
-            create(&mut client, &name).await.expect("a write");
+            try_create_config(&mut client, &name)
+                .await
+                .expect("a write");
         }
-        wait_for("a checkpoint", SOON, || {
-            let kept = std::fs::read_dir(&root).into_iter().flatten().flatten();
-            let indexes = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
+        wait_for("a checkpoint", TIMEOUT, || {
+            let entries = std::fs::read_dir(&root).into_iter().flatten().flatten();
+            let indexes =
+                entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
             let indexes: BTreeSet<u64> = indexes.collect();
             match indexes.last() {
-                Some(newest) if now.is_some_and(|now| *newest >= now) => {
+                Some(newest) if applied.is_some_and(|applied| *newest >= applied) => {
                     Ok(root.join(newest.to_string()))
                 }
-                _ => Err(format!("{indexes:?}, {now:?} applied")),
+                _ => Err(format!("{indexes:?}, {applied:?} applied")),
             }
         })
     };
-    let with = checkpoint(0).await;
-    node.ctl(&["config", "rm", "wanted"]);
-    let without = checkpoint(1).await;
-    let has = |checkpoint: &Path| {
-        let found = swarm_db(&["ls", path_text(checkpoint), "config", "--name", "wanted"]);
-        assert!(found.status.success(), "{}", text(&found));
-        text(&found).contains("wanted")
+    let before_removal = checkpoint(0).await;
+    node.ctl(&["config", "rm", "deleted"]);
+    let after_removal = checkpoint(1).await;
+    let has_config = |checkpoint: &Path| {
+        let found = swarm_db(&["ls", path_text(checkpoint), "config", "--name", "deleted"]);
+        assert!(found.status.success(), "{}", output_text(&found));
+        output_text(&found).contains("deleted")
     };
-    assert!(has(&with) && !has(&without));
+    assert!(has_config(&before_removal) && !has_config(&after_removal));
     let backups = node.dir.path().join("backups");
-    let done = swarm_db(&["backup", path_text(&with), path_text(&backups)]);
-    assert!(done.status.success(), "{}", text(&done));
-    let backup = String::from_utf8_lossy(&done.stdout).trim().to_owned();
+    let output = swarm_db(&["backup", path_text(&before_removal), path_text(&backups)]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     restore(&backup, &restored, &[]);
     restored.restart();
-    let there = names(&restored).await;
-    assert!(there.contains("wanted") && !there.contains("1-0"));
+    let restored_names = config_names(&restored).await;
+    assert!(restored_names.contains("deleted") && !restored_names.contains("1-0"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_without_raft_log_requires_flag() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     let mut client = node.control().await;
-    create(&mut client, "kept").await.expect("a write");
+    try_create_config(&mut client, "kept")
+        .await
+        .expect("a write");
     node.stop();
     let (dir, to) = (node.state_dir(), node.dir.path().join("backups"));
     for entry in std::fs::read_dir(dir.join("raft/log")).expect("a directory") {
@@ -636,15 +666,18 @@ async fn backup_without_raft_log_requires_flag() {
     }
     let refused = swarm_db(&["backup", path_text(&dir), path_text(&to)]);
     assert!(
-        text(&refused).contains("--without-log"),
+        output_text(&refused).contains("--without-log"),
         "{}",
-        text(&refused)
+        output_text(&refused)
     );
-    let done = swarm_db(&["backup", path_text(&dir), path_text(&to), "--without-log"]);
-    assert!(done.status.success(), "{}", text(&done));
-    let backup = String::from_utf8_lossy(&done.stdout).trim().to_owned();
+    let output = swarm_db(&["backup", path_text(&dir), path_text(&to), "--without-log"]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    let backup = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     restore(&backup, &restored, &[]);
     restored.restart();
-    assert_eq!(names(&restored).await, BTreeSet::from(["kept".to_owned()]));
+    assert_eq!(
+        config_names(&restored).await,
+        BTreeSet::from(["kept".to_owned()])
+    );
 }

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use swarm_manager::api::types::ListConfigsRequest;
 use swarm_manager::services::control::METADATA_OMIT_DATA;
 
-fn assert_one_line(output: &Output, expected: &str) {
+fn assert_one_line_error(output: &Output, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "it should fail: {text}");
     assert_eq!(text.trim_end().lines().count(), 1, "one line, not: {text}");
@@ -17,7 +17,7 @@ fn assert_one_line(output: &Output, expected: &str) {
 #[test]
 fn unreachable_socket_prints_one_line_error() {
     let output = swarmctl(Path::new("/nonexistent/control.sock"), &["service", "ls"]);
-    assert_one_line(
+    assert_one_line_error(
         &output,
         "cannot reach the manager at /nonexistent/control.sock",
     );
@@ -52,7 +52,7 @@ fn unknown_objects_and_invalid_specs() {
             "name",
         ),
     ] {
-        assert_one_line(&node.ctl_output(&args), expected);
+        assert_one_line_error(&node.ctl_output(&args), expected);
     }
     assert_eq!(node.ctl(&["service", "ls", "--quiet"]), "");
 
@@ -68,15 +68,15 @@ fn unknown_objects_and_invalid_specs() {
         "true",
     ]);
     let again = node.ctl_output(&["service", "create", "-d", "--name", "web", "host", "true"]);
-    assert_one_line(&again, "name conflicts");
+    assert_one_line_error(&again, "name conflicts");
     // Requesting the current state succeeds.
     node.ctl(&["service", "update", "web"]);
     node.ctl(&["node", "activate", "self"]);
 
     let scale = |target| node.ctl_output(&["service", "scale", "-d", target]);
-    assert_one_line(&scale("web=4294967295"), "limit of 100000");
+    assert_one_line_error(&scale("web=4294967295"), "limit of 100000");
     node.ctl(&["cluster", "update", "--max-replicas", "2"]);
-    assert_one_line(&scale("web=3"), "limit of 2 ");
+    assert_one_line_error(&scale("web=3"), "limit of 2 ");
     assert!(scale("web=2").status.success());
 }
 
@@ -106,7 +106,7 @@ fn state_directory_of_another_user_names_its_owner() {
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     let output = command.arg("renew-certs").arg(node.state_dir()).output();
-    assert_one_line(&output.unwrap(), "sudo -u '#4242'");
+    assert_one_line_error(&output.unwrap(), "sudo -u '#4242'");
 }
 
 #[test]
@@ -127,9 +127,9 @@ fn lists_print_tables_and_json() {
 fn malformed_join_token_fails_immediately() {
     let node_id = "pvkmaoxxdp1knrp7qhrb1a6cj";
     let node = Swarmd::prepare(&["--join-addr", "192.0.2.1", "--join-token", node_id]);
-    let begin = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let output = node.command().output().expect("swarmd runs");
-    assert_within(begin.elapsed(), std::time::Duration::from_secs(4));
+    assert_within(started.elapsed(), std::time::Duration::from_secs(4));
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
     for part in ["invalid join token", "SWMTKN-1-<digest>-<secret>"] {
@@ -137,6 +137,6 @@ fn malformed_join_token_fails_immediately() {
     }
     assert!(
         !text.contains(node_id),
-        "it may be most of a secret: {text}"
+        "the error echoes the token: {text}"
     );
 }

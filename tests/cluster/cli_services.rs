@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::harness::members::{IDLE, group, id_of};
+use crate::harness::members::{NO_EXECUTOR, id_of, start_managers};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 
 /// Runs a command line that must exit with `code`. Returns standard output and standard error.
 #[track_caller]
@@ -17,7 +17,7 @@ fn run(node: &Swarmd, line: &str, code: i32) -> (String, String) {
 }
 
 #[track_caller]
-fn ok(node: &Swarmd, line: &str) -> String {
+fn run_ok(node: &Swarmd, line: &str) -> String {
     run(node, line, 0).0
 }
 
@@ -59,43 +59,43 @@ fn misleading_input_is_rejected_or_warned_about() {
     ] {
         assert_reports(&node, line, code, expected);
     }
-    assert_eq!(ok(&node, "service ls --format {{.Name}}"), "web");
+    assert_eq!(run_ok(&node, "service ls --format {{.Name}}"), "web");
 }
 
 #[test]
 fn requests_for_the_current_state_succeed_and_keep_the_previous_spec() {
     let node = Swarmd::start(&["--executor", "none"]);
-    ok(
+    run_ok(
         &node,
         "service create --name web --replicas 0 -e A=1 -e B=2 app",
     );
     for _ in 0..2 {
-        ok(
+        run_ok(
             &node,
             "service update --env-add A=2 --env-rm C --mount-add dst=/a --limit-cpu 0 web",
         );
-        ok(&node, "service scale web=0");
-        ok(&node, "node pause self");
-        ok(&node, "cluster update --task-history-limit 2");
+        run_ok(&node, "service scale web=0");
+        run_ok(&node, "node pause self");
+        run_ok(&node, "cluster update --task-history-limit 2");
     }
-    let short_id = ok(&node, "service ls --format {{.ID}}");
+    let short_id = run_ok(&node, "service ls --format {{.ID}}");
     let shown: Value =
-        serde_json::from_str(&ok(&node, &format!("service inspect {short_id}"))).unwrap();
+        serde_json::from_str(&run_ok(&node, &format!("service inspect {short_id}"))).unwrap();
     let env = |spec: &str| shown[0][spec]["TaskTemplate"]["ContainerSpec"]["Env"].to_string();
     assert_eq!(env("Spec"), r#"["A=2","B=2"]"#);
     assert_eq!(env("PreviousSpec"), r#"["A=1","B=2"]"#);
     assert_eq!(
         shown[0]["ID"],
-        ok(&node, "service ls --no-trunc --format {{.ID}}")
+        run_ok(&node, "service ls --no-trunc --format {{.ID}}")
     );
-    assert!(ok(&node, "service inspect --pretty web").contains("Name: web"));
-    serde_json::from_str::<Value>(&ok(&node, "node inspect self")).unwrap();
+    assert!(run_ok(&node, "service inspect --pretty web").contains("Name: web"));
+    serde_json::from_str::<Value>(&run_ok(&node, "node inspect self")).unwrap();
 }
 
 #[test]
 fn concurrent_updates_are_all_applied() {
     let node = Swarmd::start(&["--executor", "none"]);
-    ok(&node, "service create --name web --replicas 0 app");
+    run_ok(&node, "service create --name web --replicas 0 app");
     let socket = &node.socket();
     std::thread::scope(|scope| {
         for number in 0..20 {
@@ -111,7 +111,7 @@ fn concurrent_updates_are_all_applied() {
     });
     for inspect in ["service inspect web", "node inspect self"] {
         assert_eq!(
-            ok(&node, &format!("{inspect} -f '{{{{len .Spec.Labels}}}}'")),
+            run_ok(&node, &format!("{inspect} -f '{{{{len .Spec.Labels}}}}'")),
             "20"
         );
     }
@@ -130,15 +130,15 @@ fn waiting_names_crash_loops_blocked_tasks_and_skipped_nodes() {
         report.contains("keeps exiting") && report.contains("exit (7)"),
         "{report}"
     );
-    assert!(ok(&node, "service ps loop").contains("exit (7)"));
-    assert!(ok(&node, "node ps -f desired-state=shutdown").contains("loop.1"));
-    ok(&node, "service rm loop");
+    assert!(run_ok(&node, "service ps loop").contains("exit (7)"));
+    assert!(run_ok(&node, "node ps -f desired-state=shutdown").contains("loop.1"));
+    run_ok(&node, "service rm loop");
 
-    ok(
+    run_ok(
         &node,
         "service create -d --name big --reserve-cpu 9999 host true",
     );
-    wait_for("the scheduler's reason", SOON, || {
+    wait_for("the scheduler's reason", TIMEOUT, || {
         let (_, report) = run(&node, "service scale --wait-timeout 0s big=1", 1);
         report
             .contains("insufficient resources")
@@ -146,11 +146,11 @@ fn waiting_names_crash_loops_blocked_tasks_and_skipped_nodes() {
             .ok_or(report)
     });
 
-    ok(
+    run_ok(
         &node,
         "service create --name all --mode global --update-monitor 1ms host sleep 1000",
     );
-    ok(&node, "node update --availability pause self");
+    run_ok(&node, "node update --availability pause self");
     assert_reports(&node, "service update --force all", 0, "(paused)");
 }
 
@@ -168,23 +168,23 @@ fn job_is_awaited_after_update_scale_and_rollback() {
         ("scale job=3", 5),
         ("rollback job", 6),
     ] {
-        ok(&node, &format!("service {command}"));
+        run_ok(&node, &format!("service {command}"));
         assert_eq!(std::fs::read(&runs).unwrap().len(), total, "{command}");
     }
 }
 
 #[test]
 fn forced_removal_demotes_a_dead_manager() {
-    let mut managers = group(3);
+    let mut managers = start_managers(3);
     for manager in &managers {
-        let table = ok(manager, "node ls");
+        let table = run_ok(manager, "node ls");
         assert!(table.contains(&format!("{} *", id_of(manager))), "{table}");
         assert_eq!(table.matches('*').count(), 1, "{table}");
     }
     let id = id_of(&managers[2]);
     managers[2].kill();
     // An election can interrupt the command.
-    wait_for("the node is removed", SOON, || {
+    wait_for("the node is removed", TIMEOUT, || {
         let removal = managers[0].ctl_output(&["node", "rm", "--force", &id]);
         let nodes = crate::harness::stdout(managers[0].ctl_output(&["node", "ls", "-q"]))?;
         (!nodes.contains(&id))
@@ -200,7 +200,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         let data = node.dir.path().join("data");
         std::fs::write(&data, "x").unwrap();
         let rotate = format!("{kind} rotate pw {}", data.display());
-        ok(
+        run_ok(
             &node,
             &format!("{kind} create -l team=db pw {}", data.display()),
         );
@@ -210,7 +210,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             "c --update-monitor 1ms",
             "job --mode replicated-job -d",
         ] {
-            ok(
+            run_ok(
                 &node,
                 &format!("service create --name {flags} --{kind} pw app"),
             );
@@ -223,7 +223,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         );
         let assert_in_use = |versions: [&str; 4]| {
             assert_eq!(
-                ok(&node, &inspect),
+                run_ok(&node, &inspect),
                 versions.map(|name| format!("{name}:pw")).join("\n")
             )
         };
@@ -238,7 +238,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
 
         // Without a node, the first service cannot converge.
-        ok(&node, "node pause self");
+        run_ok(&node, "node pause self");
         assert_reports(
             &node,
             &format!("{rotate} --wait-timeout 0s"),
@@ -246,42 +246,42 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             "stopped at service a",
         );
         assert_in_use(["pw-v3", "pw-v2", "pw-v2", "pw"]);
-        ok(&node, "node activate self");
-        ok(&node, &format!("{kind} rotate --resume pw"));
+        run_ok(&node, "node activate self");
+        run_ok(&node, &format!("{kind} rotate --resume pw"));
         assert_in_use(["pw-v3", "pw-v3", "pw-v3", "pw"]);
         for _ in 0..2 {
-            ok(&node, &format!("{kind} rotate --rollback pw-v3"));
+            run_ok(&node, &format!("{kind} rotate --rollback pw-v3"));
             assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
         }
 
         // The version to roll back to stays, and so does the one that the job uses.
-        assert_eq!(ok(&node, &format!("{rotate} --keep 1")), "pw-v4");
-        let names = ok(
+        assert_eq!(run_ok(&node, &format!("{rotate} --keep 1")), "pw-v4");
+        let names = run_ok(
             &node,
             &format!("{kind} ls -f label=team=db --format {{{{.Name}}}}"),
         );
         assert_eq!(names, "pw\npw-v2\npw-v4");
 
-        ok(&node, &format!("{kind} create pw-v5 {}", data.display()));
-        assert_eq!(ok(&node, &rotate), "pw-v6");
+        run_ok(&node, &format!("{kind} create pw-v5 {}", data.display()));
+        assert_eq!(run_ok(&node, &rotate), "pw-v6");
     }
 }
 
 #[test]
 fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
     let node = Swarmd::start(&[]);
-    ok(
+    run_ok(
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
     );
-    wait_for("the blocked task is named", SOON, || {
+    wait_for("the blocked task is named", TIMEOUT, || {
         let (_, report) = run(&node, "node drain --start-first --timeout 0s self", 1);
         report
             .contains("web.1: no suitable node")
             .then_some(())
             .ok_or(report)
     });
-    assert!(ok(&node, "service ls").contains("1/1"));
+    assert!(run_ok(&node, "service ls").contains("1/1"));
 
     let worker = Swarmd::start(&[
         "--join-addr",
@@ -289,16 +289,16 @@ fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
         "--join-token",
         &node.token("worker"),
     ]);
-    ok(&node, "node drain --start-first self");
+    run_ok(&node, "node drain --start-first self");
     let tasks = node.ctl_json(&["service", "ps", "web"]);
     assert_eq!(tasks[0]["node_id"], id_of(&worker), "{tasks}");
     assert_eq!(tasks[0]["state"], "RUNNING", "{tasks}");
-    assert!(ok(&node, "node ls").contains("Drain"));
+    assert!(run_ok(&node, "node ls").contains("Drain"));
 }
 
 #[test]
 fn demotion_overrides_a_promotion_in_progress() {
-    let node = Swarmd::start(IDLE);
+    let node = Swarmd::start(NO_EXECUTOR);
     let mut worker = Swarmd::start(&[
         "--join-addr",
         &node.remote(),
@@ -307,9 +307,9 @@ fn demotion_overrides_a_promotion_in_progress() {
     ]);
     let id = id_of(&worker);
     worker.freeze();
-    ok(&node, &format!("node promote {id}"));
-    ok(&node, &format!("node demote {id}"));
+    run_ok(&node, &format!("node promote {id}"));
+    run_ok(&node, &format!("node demote {id}"));
     worker.thaw();
-    ok(&node, &format!("node demote --wait {id}"));
+    run_ok(&node, &format!("node demote --wait {id}"));
     assert!(worker.is_running());
 }

@@ -1,19 +1,21 @@
 //! Wall clock jumps affect neither leadership nor heartbeats, and certificates tolerate an hour of
 //! skew.
 
-use super::failover::{create, names};
+use super::failover::{config_names, try_create_config};
+use super::nodes::join_worker;
 use crate::harness::group::Group;
+use crate::harness::members::NO_EXECUTOR;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 use std::time::{Duration, Instant};
 
 const HOUR_SECS: i64 = 3600;
 /// Observation time per jump. A timer that used the wall clock would fire on the next tick. The
 /// total exceeds both the election timeout and the heartbeat timeout.
-const WATCH: Duration = Duration::from_secs(1);
+const OBSERVATION_TIME: Duration = Duration::from_secs(1);
 
 /// Returns all node states as listed by `node`.
-fn states(node: &Swarmd) -> Vec<String> {
+fn node_states(node: &Swarmd) -> Vec<String> {
     let nodes = node.ctl_json(&["node", "ls"]);
     let nodes = nodes.as_array().expect("a list").iter();
     nodes
@@ -22,17 +24,19 @@ fn states(node: &Swarmd) -> Vec<String> {
 }
 
 /// Asserts that every manager accepts writes, no election occurs, and all nodes stay ready.
-async fn watch(group: &Group, label: &str) {
+async fn assert_stable(group: &Group, label: &str) {
     let leader = group.wait_leader().await;
     let term = group.wait_status(leader).await.term;
-    let (begin, mut number) = (Instant::now(), 0);
-    while begin.elapsed() < WATCH {
-        for (at, node) in group.nodes.iter().enumerate() {
+    let (started, mut number) = (Instant::now(), 0);
+    while started.elapsed() < OBSERVATION_TIME {
+        for (index, node) in group.nodes.iter().enumerate() {
             number += 1;
             let mut control = node.control().await;
-            let name = format!("{label}-{at}-{number}");
-            create(&mut control, &name).await.expect("a write");
-            let states = tokio::task::block_in_place(|| states(node));
+            let name = format!("{label}-{index}-{number}");
+            try_create_config(&mut control, &name)
+                .await
+                .expect("a write");
+            let states = tokio::task::block_in_place(|| node_states(node));
             assert!(states.iter().all(|state| state == "READY"), "{states:?}");
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -40,20 +44,6 @@ async fn watch(group: &Group, label: &str) {
     assert_eq!(group.leader().await, Some(leader), "{label}");
     let after = group.wait_status(leader).await.term;
     assert_eq!(after, term, "{label}: an election");
-}
-
-/// Joins a worker through `manager` and waits until it is ready.
-fn join(manager: &Swarmd) -> Swarmd {
-    let (address, token) = (manager.remote(), manager.token("worker"));
-    let flags = [
-        "--executor",
-        "none",
-        "--join-addr",
-        &address,
-        "--join-token",
-        &token,
-    ];
-    Swarmd::start(&flags)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,26 +58,28 @@ async fn clock_jumps_cause_no_disruption() {
     group.nodes[leader].ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let follower = (leader + 1) % 3;
     let mut workers = Vec::new();
-    for (case, offset_secs) in [
+    for (skewed, offset_secs) in [
         (follower, HOUR_SECS),
         (follower, -HOUR_SECS),
         (leader, HOUR_SECS),
         (leader, -HOUR_SECS),
     ] {
-        group.nodes[case].set_clock(offset_secs);
+        group.nodes[skewed].set_clock(offset_secs);
         // A certificate issued now is immediately valid on nodes with a correct clock.
-        workers.push(tokio::task::block_in_place(|| join(&group.nodes[case])));
-        wait_for("all nodes are ready", SOON, || {
-            match states(&group.nodes[follower]) {
+        workers.push(tokio::task::block_in_place(|| {
+            join_worker(&group.nodes[skewed], NO_EXECUTOR)
+        }));
+        wait_for("all nodes are ready", TIMEOUT, || {
+            match node_states(&group.nodes[follower]) {
                 states if states.iter().all(|state| state == "READY") => Ok(()),
                 states => Err(format!("{states:?}")),
             }
         });
-        watch(&group, &format!("{case}-{offset_secs}")).await;
+        assert_stable(&group, &format!("{skewed}-{offset_secs}")).await;
         // Reset the clock unless the next jump replaces this one.
         if offset_secs < 0 {
-            group.nodes[case].set_clock(0);
-            watch(&group, &format!("{case}-back")).await;
+            group.nodes[skewed].set_clock(0);
+            assert_stable(&group, &format!("{skewed}-back")).await;
         }
     }
     // The same certificates work for new connections.
@@ -96,9 +88,9 @@ async fn clock_jumps_cause_no_disruption() {
     group.nodes[leader].set_clock(-HOUR_SECS);
     group.kill_and_restart(leader).await;
     group.wait_converged().await;
-    let expected = names(&group.nodes[leader]).await;
+    let expected = config_names(&group.nodes[leader]).await;
     assert!(!expected.is_empty());
     for node in &group.nodes {
-        assert_eq!(names(node).await, expected);
+        assert_eq!(config_names(node).await, expected);
     }
 }

@@ -73,8 +73,8 @@ async fn acknowledged_creates_survive_a_kill() {
             })
             .collect();
         // Vary the kill point per round, by acknowledged creates rather than by time.
-        let moment = before + 1 + (round * 997) % (CREATES * 3 / 4);
-        while acknowledged.lock().unwrap().len() < moment
+        let kill_after = before + 1 + (round * 997) % (CREATES * 3 / 4);
+        while acknowledged.lock().unwrap().len() < kill_after
             && callers.iter().any(|caller| !caller.is_finished())
         {
             tokio::time::sleep(Duration::from_millis(1)).await;

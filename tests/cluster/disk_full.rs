@@ -1,6 +1,6 @@
 //! Managers on a full disk reject writes, serve reads, and resume when space is freed.
 
-use crate::harness::SOON;
+use crate::harness::TIMEOUT;
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
 use swarm_manager::api::types::control_client::ControlClient;
@@ -11,7 +11,10 @@ use tonic::transport::Channel;
 /// Fits the 96 MiB reserve and a manager's files.
 const DISK_SIZE: &str = "256m";
 
-async fn create(client: &mut ControlClient<Channel>, name: &str) -> Result<(), tonic::Status> {
+async fn try_create_config(
+    client: &mut ControlClient<Channel>,
+    name: &str,
+) -> Result<(), tonic::Status> {
     let spec = ConfigSpec {
         annotations: Some(Annotations {
             name: name.into(),
@@ -25,9 +28,9 @@ async fn create(client: &mut ControlClient<Channel>, name: &str) -> Result<(), t
     client.create_config(request).await.map(drop)
 }
 
-async fn names(client: &mut ControlClient<Channel>) -> Vec<String> {
+async fn config_names(client: &mut ControlClient<Channel>) -> Vec<String> {
     let configs = client.list_configs(ListConfigsRequest::default()).await;
-    let configs = configs.expect("reads go on").into_inner().configs;
+    let configs = configs.expect("reads still work").into_inner().configs;
     configs
         .into_iter()
         .filter_map(|config| Some(config.spec?.annotations?.name))
@@ -37,7 +40,7 @@ async fn names(client: &mut ControlClient<Channel>) -> Vec<String> {
 /// Creates configs until the disk is reported full, and returns their number.
 async fn create_until_refused(client: &mut ControlClient<Channel>, prefix: &str) -> usize {
     for number in 0..10_000 {
-        if let Err(status) = create(client, &format!("{prefix}{number}")).await {
+        if let Err(status) = try_create_config(client, &format!("{prefix}{number}")).await {
             assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
             assert!(status.message().contains("free"), "{status:?}");
             return number;
@@ -47,10 +50,10 @@ async fn create_until_refused(client: &mut ControlClient<Channel>, prefix: &str)
 }
 
 /// Waits until writes are accepted again.
-async fn accepted(client: &mut ControlClient<Channel>, prefix: &str) {
-    let deadline = std::time::Instant::now() + SOON;
+async fn wait_until_writable(client: &mut ControlClient<Channel>, prefix: &str) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
     for number in 0.. {
-        match create(client, &format!("{prefix}{number}")).await {
+        match try_create_config(client, &format!("{prefix}{number}")).await {
             Ok(()) => return,
             Err(status) => {
                 assert!(std::time::Instant::now() < deadline, "{status:?}");
@@ -61,7 +64,7 @@ async fn accepted(client: &mut ControlClient<Channel>, prefix: &str) {
     }
 }
 
-fn prepared() -> Option<(Swarmd, SmallDisk)> {
+fn prepare_on_small_disk() -> Option<(Swarmd, SmallDisk)> {
     let node = Swarmd::prepare(&["--executor", "none"]);
     let disk = SmallDisk::mount(&node.state_dir(), DISK_SIZE)?;
     Some((node, disk))
@@ -69,25 +72,37 @@ fn prepared() -> Option<(Swarmd, SmallDisk)> {
 
 #[tokio::test]
 async fn writes_stop_at_the_reserve_and_resume() {
-    let Some((mut node, disk)) = prepared() else {
+    let Some((mut node, disk)) = prepare_on_small_disk() else {
         return;
     };
     node.spawn();
     node.wait_ready();
     let mut client = node.control().await;
-    create(&mut client, "before").await.expect("a write");
-    create(&mut client, "obsolete").await.expect("a write");
+    try_create_config(&mut client, "before")
+        .await
+        .expect("a write");
+    try_create_config(&mut client, "obsolete")
+        .await
+        .expect("a write");
     // Below the reserve, only deletions are accepted.
     disk.fill(90 << 20);
     create_until_refused(&mut client, "refused").await;
     node.ctl(&["config", "rm", "obsolete"]);
-    assert!(names(&mut client).await.contains(&"before".to_owned()));
+    assert!(
+        config_names(&mut client)
+            .await
+            .contains(&"before".to_owned())
+    );
     disk.fill(0);
     assert_eq!(create_until_refused(&mut client, "full").await, 0);
-    assert!(names(&mut client).await.contains(&"before".to_owned()));
+    assert!(
+        config_names(&mut client)
+            .await
+            .contains(&"before".to_owned())
+    );
     assert!(node.is_running());
     disk.clear();
-    accepted(&mut client, "after").await;
+    wait_until_writable(&mut client, "after").await;
     assert!(node.is_running());
     let (status, _) = node.stop();
     assert!(status.success());
@@ -97,7 +112,7 @@ async fn writes_stop_at_the_reserve_and_resume() {
 
 #[tokio::test]
 async fn kill_on_a_full_disk_loses_nothing() {
-    let Some((mut node, disk)) = prepared() else {
+    let Some((mut node, disk)) = prepare_on_small_disk() else {
         return;
     };
     node.spawn();
@@ -116,11 +131,11 @@ async fn kill_on_a_full_disk_loses_nothing() {
     disk.clear();
     node.wait_ready();
     let mut client = node.control().await;
-    let found = names(&mut client).await;
+    let found = config_names(&mut client).await;
     for number in 0..written {
         assert!(found.contains(&format!("config{number}")), "config{number}");
     }
-    accepted(&mut client, "after").await;
+    wait_until_writable(&mut client, "after").await;
     drop(node);
     drop(disk);
 }

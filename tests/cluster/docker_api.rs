@@ -16,9 +16,9 @@ use tokio::sync::watch;
 
 use crate::harness::group::Group;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 
-const NO_EXECUTOR: &[&str] = &["--executor", "none", "--hostname", "node1"];
+const MANAGER_FLAGS: &[&str] = &["--executor", "none", "--hostname", "node1"];
 
 /// A blocking client of an API handler that is connected to one manager.
 struct Client {
@@ -63,7 +63,7 @@ impl Client {
             let (object, _) = line.split_once("/update").unwrap();
             return wait_for(
                 "an update that does not race with the allocator",
-                SOON,
+                TIMEOUT,
                 || {
                     let version =
                         self.ok(&object.replace("POST", "GET"))["Version"]["Index"].take();
@@ -93,14 +93,14 @@ impl Client {
     }
 
     fn next_event(&self, stream: &mut Body) -> Option<Value> {
-        let next = async { tokio::time::timeout(SOON, stream.frame()).await };
+        let next = async { tokio::time::timeout(TIMEOUT, stream.frame()).await };
         let frame = self.runtime.block_on(next).expect("an event")?.unwrap();
         Some(serde_json::from_slice(frame.data_ref().unwrap()).unwrap())
     }
 
     /// Waits until the handler's watch on the manager is established.
     fn wait_recording(&self) {
-        wait_for("a recorded event", SOON, || {
+        wait_for("a recorded event", TIMEOUT, || {
             self.ok(r#"POST /configs/create {"Name":"probe","Data":"eA=="}"#);
             self.ok("DELETE /configs/probe");
             self.next_event(&mut self.past_events("{}"))
@@ -147,9 +147,9 @@ impl goldenscript::Runner for Client {
 fn responses_match_golden_scripts() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/docker-api/scripts");
     for script in std::fs::read_dir(dir).unwrap() {
-        let manager = Swarmd::start(NO_EXECUTOR);
+        let manager = Swarmd::start(MANAGER_FLAGS);
         let mut client = Client::new(&manager);
-        wait_for("the node to register", SOON, || {
+        wait_for("the node to register", TIMEOUT, || {
             match client.send("GET /nodes/node1") {
                 (200, _) => Ok(()),
                 (_, body) => Err(body.to_string()),
@@ -169,7 +169,7 @@ fn service(image: &str, replicas: u32) -> Value {
 
 #[test]
 fn registry_credentials_survive_updates_and_are_never_returned() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(MANAGER_FLAGS);
     let mut client = Client::new(&manager);
     for (header, route, expected) in [
         ("auth-1", "create", "auth-1"),
@@ -211,7 +211,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
 
 #[test]
 fn update_keeps_fields_that_exist_only_in_grpc() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     let spec = |image: &str| types::ServiceSpec {
         annotations: Some(types::Annotations {
@@ -264,10 +264,10 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
 
 #[test]
 fn streamed_list_contains_every_object() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     client.ok(&format!("POST /services/create {}", service("a:1", 200)));
-    wait_for("200 tasks", SOON, || {
+    wait_for("200 tasks", TIMEOUT, || {
         match client.ok("GET /tasks").as_array().unwrap().len() {
             200 => Ok(()),
             count => Err(count.to_string()),
@@ -316,7 +316,7 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
 
     assert_eq!(client.ok("GET /info")["Swarm"]["Managers"], 2);
     group.nodes[leader].kill();
-    wait_for("the no-leader error", SOON, || {
+    wait_for("the no-leader error", TIMEOUT, || {
         let (status, body) = client.send(&format!("POST /services/create {}", service("a:1", 0)));
         let text = format!("{status} {body}");
         if text.contains("The swarm does not have a leader") {
@@ -330,7 +330,7 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
 
 #[test]
 fn past_events_survive_a_crash() {
-    let mut manager = Swarmd::start(NO_EXECUTOR);
+    let mut manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     client.ok(&format!("POST /services/create {}", service("a:1", 0)));
     client.ok(&format!(
@@ -382,7 +382,7 @@ fn past_events_survive_a_crash() {
 
 #[test]
 fn event_stream_continues_across_a_manager_restart() {
-    let mut manager = Swarmd::start(NO_EXECUTOR);
+    let mut manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
     client.wait_recording();
     let mut live = client
@@ -435,7 +435,7 @@ async fn registry(request: Request<Body>) -> Response<Body> {
 
 #[test]
 fn digest_lookup_authenticates_and_distrusts_the_registry() {
-    let manager = Swarmd::start(NO_EXECUTOR);
+    let manager = Swarmd::start(MANAGER_FLAGS);
     let mut client = Client::new(&manager);
     let listener = client
         .runtime

@@ -1,12 +1,12 @@
 //! Recovery from expired certificates and wrong clocks.
 
-use super::autolock::{key_flags, lock};
-use super::forced::refused;
+use super::autolock::{enable_autolock, key_flags};
+use super::forced::start_error;
 use super::handbook::run_recipe;
 use super::leave::error_of;
-use super::nodes::{join, wait_state};
+use super::nodes::{join_worker, wait_state};
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, config_count, create, id_of};
+use crate::harness::members::{NO_EXECUTOR, config_count, create_config, id_of};
 use crate::harness::swarmd::Swarmd;
 use std::process::Output;
 
@@ -18,7 +18,7 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
         .arg(node.state_dir())
         .args(flags)
         .env_remove("SWARM_UNLOCK_KEY")
-        .envs(node.variables.iter().map(|(name, value)| (name, value)))
+        .envs(node.env.iter().map(|(name, value)| (name, value)))
         .output()
         .expect("swarm-db runs")
 }
@@ -28,41 +28,41 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn manager_reissues_its_own_certificate() {
-    let mut node = Swarmd::prepare(IDLE);
-    node.with_clock();
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    node.enable_test_clock();
     node.set_clock(0);
     let passphrase = ("SWARM_ROOT_CA_PASSPHRASE".to_owned(), "secret".to_owned());
-    node.variables.push(passphrase.clone());
+    node.env.push(passphrase.clone());
     node.restart();
     let id = id_of(&node);
-    create(&node, "kept").await;
-    let flags = key_flags(&node, &lock(std::slice::from_ref(&node)));
+    create_config(&node, "kept").await;
+    let flags = key_flags(&node, &enable_autolock(std::slice::from_ref(&node)));
     assert!(error_of(&renew_certs(&node, &flags)).contains("in use by"));
     node.stop();
-    node.extra.extend(flags.clone());
+    node.flags.extend(flags.clone());
 
     node.set_clock(120 * DAY);
-    let reason = refused(&mut node);
+    let reason = start_error(&mut node);
     assert!(
         reason.contains("expired") && reason.contains("swarm-db renew-certs"),
         "{reason}"
     );
     assert!(error_of(&renew_certs(&node, &[])).contains("--unlock-key-file"));
-    node.variables.pop();
+    node.env.pop();
     let reason = error_of(&renew_certs(&node, &flags));
     assert!(
         reason.contains("cannot decrypt the root CA key"),
         "{reason}"
     );
-    node.variables.push(passphrase);
-    let done = renew_certs(&node, &flags);
-    assert!(done.status.success(), "{done:?}");
+    node.env.push(passphrase);
+    let output = renew_certs(&node, &flags);
+    assert!(output.status.success(), "{output:?}");
     node.restart();
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
     node.set_clock(0);
-    let reason = refused(&mut node);
+    let reason = start_error(&mut node);
     assert!(
         reason.contains("not valid before") && reason.contains("swarm-db renew-certs"),
         "{reason}"
@@ -74,13 +74,13 @@ async fn manager_reissues_its_own_certificate() {
 
     // A truncated file, then a missing one. The Raft log also records the node's identity.
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
-    let whole = std::fs::read(&certificate).expect("a certificate");
-    std::fs::write(&certificate, &whole[..whole.len() / 2]).expect("half a file");
-    let reason = refused(&mut node);
+    let pem = std::fs::read(&certificate).expect("a certificate");
+    std::fs::write(&certificate, &pem[..pem.len() / 2]).expect("half a file");
+    let reason = start_error(&mut node);
     assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());
     std::fs::remove_file(&certificate).expect("a certificate");
-    let reason = refused(&mut node);
+    let reason = start_error(&mut node);
     assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());
     node.restart();
@@ -90,8 +90,8 @@ async fn manager_reissues_its_own_certificate() {
 // A worker that was removed by mistake reconnects automatically once readmitted.
 #[test]
 fn removed_worker_is_readmitted() {
-    let manager = Swarmd::start(IDLE);
-    let mut worker = join(&manager, IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let mut worker = join_worker(&manager, NO_EXECUTOR);
     let id = id_of(&worker);
     manager.ctl(&["node", "update", &id, "--label-add", "zone=a"]);
     manager.ctl(&["node", "rm", "--force", &id]);
@@ -115,8 +115,8 @@ fn removed_worker_is_readmitted() {
 fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     let address = manager.remote();
     let join = ["--join-addr", &address, "--join-token", token];
-    let mut node = Swarmd::prepare(&[IDLE, &join].concat());
-    node.with_clock();
+    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &join].concat());
+    node.enable_test_clock();
     node.set_clock(clock_secs);
     node.restart();
     node
@@ -126,26 +126,26 @@ fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn cluster_restarts_after_a_year() {
-    const OFF: i64 = 400 * DAY;
+    const DOWNTIME: i64 = 400 * DAY;
     let mut group = Group::start(3).await;
-    create(&group.nodes[0], "kept").await;
-    let about = |node: &Swarmd| {
+    create_config(&group.nodes[0], "kept").await;
+    let ca_and_tokens = |node: &Swarmd| {
         let ca = node.ctl_json(&["ca", "show"])["digest"].clone();
         (ca, node.token("worker"), node.token("manager"))
     };
-    let before = about(&group.nodes[0]);
+    let before = ca_and_tokens(&group.nodes[0]);
     let ids: Vec<String> = group.nodes.iter().map(id_of).collect();
-    let mut workers = [0, 1].map(|at| worker(&group.nodes[at], &before.1, 0));
+    let mut workers = [0, 1].map(|index| worker(&group.nodes[index], &before.1, 0));
     let old = id_of(&workers[0]);
     group.nodes[0].ctl(&["node", "update", &old, "--label-add", "zone=a"]);
     for node in group.nodes.iter_mut().chain(&mut workers) {
         node.stop();
-        node.set_clock(OFF);
+        node.set_clock(DOWNTIME);
     }
 
-    assert!(refused(&mut workers[0]).contains("A worker must rejoin"));
+    assert!(start_error(&mut workers[0]).contains("A worker must rejoin"));
     assert!(error_of(&renew_certs(&workers[0], &[])).contains("is a worker"));
-    assert!(refused(&mut group.nodes[0]).contains("swarm-db renew-certs"));
+    assert!(start_error(&mut group.nodes[0]).contains("swarm-db renew-certs"));
     for node in &group.nodes {
         run_recipe("expired", node, &[]);
     }
@@ -155,13 +155,13 @@ async fn cluster_restarts_after_a_year() {
     group.wait_converged().await;
     for (node, id) in group.nodes.iter().zip(ids) {
         assert_eq!((id_of(node), config_count(node).await), (id, 1));
-        assert_eq!(about(node), before);
+        assert_eq!(ca_and_tokens(node), before);
     }
 
-    let again = [1, 2].map(|at| worker(&group.nodes[at], &before.1, OFF));
-    let new = id_of(&again[0]);
-    let both = [("FORMER", old.clone()), ("NODE", new.clone())];
-    run_recipe("replace-worker", &group.nodes[1], &both);
+    let new_workers = [1, 2].map(|index| worker(&group.nodes[index], &before.1, DOWNTIME));
+    let new = id_of(&new_workers[0]);
+    let node_ids = [("FORMER", old.clone()), ("NODE", new.clone())];
+    run_recipe("replace-worker", &group.nodes[1], &node_ids);
     let node = group.nodes[0].ctl_json(&["node", "inspect", "--raw", &new]);
     assert_eq!(node["spec"]["annotations"]["labels"]["zone"], "a", "{node}");
     assert!(!group.nodes[0].ctl(&["node", "ls", "-q"]).contains(&old));

@@ -1,12 +1,12 @@
 //! Explanations of why a task is not running.
 
-use crate::harness::members::{group, status};
-use crate::harness::{SOON, wait_for};
+use crate::harness::members::{start_managers, status};
+use crate::harness::{TIMEOUT, wait_for};
 
 // Followers forward the request to the leader.
 #[test]
 fn any_manager_explains_pending_tasks() {
-    let managers = group(2);
+    let managers = start_managers(2);
     let follower = managers
         .iter()
         .find(|node| status(node)["isLeader"] != true);
@@ -22,7 +22,7 @@ fn any_manager_explains_pending_tasks() {
         "2",
     ];
     follower.ctl(&[&create[..], &spec].concat());
-    let report = wait_for("the task needs a node", SOON, || {
+    let report = wait_for("the task needs a node", TIMEOUT, || {
         let report = follower.ctl_json(&["task", "explain", "web.1"]);
         if report["stage"] == "scheduling" {
             Ok(report)
@@ -44,9 +44,9 @@ fn any_manager_explains_pending_tasks() {
     let services = follower.ctl_json(&["service", "ls"]);
     assert_eq!(services.as_array().map(Vec::len), Some(1), "{services}");
 
-    let near = follower.ctl_output(&["service", "explain", "webb"]);
-    let near = String::from_utf8_lossy(&near.stderr).into_owned();
-    assert!(near.contains("did you mean web?"), "{near}");
+    let typo = follower.ctl_output(&["service", "explain", "webb"]);
+    let typo = String::from_utf8_lossy(&typo.stderr).into_owned();
+    assert!(typo.contains("did you mean web?"), "{typo}");
     // The node has no tasks, so the drain returns immediately.
     follower.ctl(&["node", "drain", "self", "--wait"]);
 }

@@ -1,10 +1,12 @@
 //! Killing, freezing or stopping managers under load loses no acknowledged write, and the cluster
 //! recovers.
 
-use super::nodes::{create_sleep_service, join, wait_state};
-use crate::harness::members::{id_of, kill_together, leader_of, wait_acknowledged, wait_converged};
+use super::nodes::{create_sleep_service, join_worker, wait_state};
+use crate::harness::members::{
+    NO_EXECUTOR, id_of, kill_together, leader_of, wait_acknowledged, wait_converged,
+};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, eventually, pace_writer, scaled, wait_for};
+use crate::harness::{TIMEOUT, assert_within, eventually, pace_writer, scaled, wait_for};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,23 +15,21 @@ use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, ListConfigsRequest};
 use tonic::transport::Channel;
 
-const IDLE: &[&str] = &["--executor", "none"];
-
 fn three_managers() -> Vec<Swarmd> {
-    let first = Swarmd::start(IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
     let address = first.remote();
     let mut nodes = vec![first];
     for _ in 0..2 {
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(IDLE);
+        flags.extend_from_slice(NO_EXECUTOR);
         nodes.push(Swarmd::start(&flags));
     }
     wait_converged(&nodes);
     nodes
 }
 
-fn reachable(node: &Swarmd) -> usize {
+fn reachable_voters(node: &Swarmd) -> usize {
     let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -39,7 +39,10 @@ fn reachable(node: &Swarmd) -> usize {
     up.count()
 }
 
-pub async fn create(control: &mut ControlClient<Channel>, name: &str) -> Result<(), tonic::Status> {
+pub async fn try_create_config(
+    control: &mut ControlClient<Channel>,
+    name: &str,
+) -> Result<(), tonic::Status> {
     let spec = ConfigSpec {
         annotations: Some(Annotations {
             name: name.to_owned(),
@@ -53,7 +56,7 @@ pub async fn create(control: &mut ControlClient<Channel>, name: &str) -> Result<
     control.create_config(request).await.map(drop)
 }
 
-pub async fn names(node: &Swarmd) -> BTreeSet<String> {
+pub async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     let response = eventually("list configs", || async {
         let response = node
             .control()
@@ -73,33 +76,33 @@ pub async fn names(node: &Swarmd) -> BTreeSet<String> {
 /// Writes through one control socket, reconnecting as needed.
 pub struct Writer {
     stop: Arc<AtomicBool>,
-    acknowledged: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
+    task: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
     /// Time of the last acknowledgement, in milliseconds since the start.
     last_ms: Arc<AtomicU64>,
 }
 
 impl Writer {
-    pub fn start(node: &Swarmd, label: &str, begin: Instant) -> Writer {
+    pub fn start(node: &Swarmd, label: &str, started: Instant) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         let last_ms = Arc::new(AtomicU64::new(0));
         let (socket, label) = (node.socket(), label.to_owned());
-        let (ending, last) = (stop.clone(), last_ms.clone());
-        let acknowledged = tokio::spawn(async move {
-            let mut done = Vec::new();
+        let (stopping, last) = (stop.clone(), last_ms.clone());
+        let task = tokio::spawn(async move {
+            let mut written = Vec::new();
             let (mut number, mut failures) = (0, Vec::new());
-            while !ending.load(Ordering::Relaxed) {
+            while !stopping.load(Ordering::Relaxed) {
                 let Ok(channel) = swarm_manager::cli::connect::control_socket(&socket).await else {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     continue;
                 };
                 let mut control = ControlClient::new(channel);
-                while !ending.load(Ordering::Relaxed) {
+                while !stopping.load(Ordering::Relaxed) {
                     number += 1;
                     let name = format!("{label}-{number}");
-                    match create(&mut control, &name).await {
+                    match try_create_config(&mut control, &name).await {
                         Ok(()) => {
-                            done.push(name);
-                            let now = begin.elapsed().as_millis() as u64;
+                            written.push(name);
+                            let now = started.elapsed().as_millis() as u64;
                             last.store(now, Ordering::Relaxed);
                             pace_writer(1).await;
                         }
@@ -110,31 +113,32 @@ impl Writer {
                     }
                 }
             }
-            (done, failures)
+            (written, failures)
         });
         Writer {
             stop,
-            acknowledged,
+            task,
             last_ms,
         }
     }
 
-    pub async fn end(self) -> (Vec<String>, Vec<String>) {
+    /// Stops writing and returns the acknowledged names and the errors.
+    pub async fn finish(self) -> (Vec<String>, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
-        self.acknowledged.await.expect("a writer")
+        self.task.await.expect("a writer")
     }
 }
 
 /// Waits for a write acknowledged after `since`, and returns the delay.
-pub async fn next_write(writer: &Writer, begin: Instant, since: Instant) -> Duration {
-    let since_ms = since.duration_since(begin).as_millis() as u64;
+pub async fn next_write(writer: &Writer, started: Instant, since: Instant) -> Duration {
+    let since_ms = since.duration_since(started).as_millis() as u64;
     loop {
         let last = writer.last_ms.load(Ordering::Relaxed);
         if last > since_ms {
             return Duration::from_millis(last - since_ms);
         }
         assert!(
-            since.elapsed() < SOON,
+            since.elapsed() < TIMEOUT,
             "no write after {:?}",
             since.elapsed()
         );
@@ -145,12 +149,12 @@ pub async fn next_write(writer: &Writer, begin: Instant, since: Instant) -> Dura
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_members_lose_nothing() {
     let mut nodes = three_managers();
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut writers = Vec::new();
-    for (at, node) in nodes.iter().enumerate() {
-        writers.push(Writer::start(node, &format!("w{at}"), begin));
+    for (index, node) in nodes.iter().enumerate() {
+        writers.push(Writer::start(node, &format!("w{index}"), started));
     }
-    let mut waits = Vec::new();
+    let mut write_gaps = Vec::new();
     for round in 0..scaled(40) {
         let leader = leader_of(&nodes);
         // Kill the leader in two rounds out of three.
@@ -161,10 +165,10 @@ async fn killed_members_lose_nothing() {
         let witness = (victim + 1) % 3;
         let killed = Instant::now();
         nodes[victim].kill();
-        waits.push(next_write(&writers[witness], begin, killed).await);
+        write_gaps.push(next_write(&writers[witness], started, killed).await);
         nodes[victim].restart_manager();
-        wait_for("it is a member again", SOON, || {
-            match nodes.iter().map(reachable).collect::<Vec<_>>() {
+        wait_for("it is a member again", TIMEOUT, || {
+            match nodes.iter().map(reachable_voters).collect::<Vec<_>>() {
                 up if up == [3, 3, 3] => Ok(()),
                 up => Err(format!("{up:?}")),
             }
@@ -172,21 +176,21 @@ async fn killed_members_lose_nothing() {
     }
     let mut acknowledged = Vec::new();
     for writer in writers {
-        acknowledged.extend(writer.end().await.0);
+        acknowledged.extend(writer.finish().await.0);
     }
     println!(
-        "{} writes; next write after each kill: {waits:?}",
+        "{} writes; next write after each kill: {write_gaps:?}",
         acknowledged.len()
     );
     for node in &nodes {
-        let found = names(node).await;
+        let found = config_names(node).await;
         let lost: Vec<&String> = acknowledged
             .iter()
             .filter(|name| !found.contains(*name))
             .collect();
         assert!(lost.is_empty(), "lost: {lost:?}");
     }
-    let slowest = waits.iter().max().expect("a round");
+    let slowest = write_gaps.iter().max().expect("a round");
     assert_within(*slowest, Duration::from_secs(6));
 }
 
@@ -194,49 +198,53 @@ async fn killed_members_lose_nothing() {
 async fn graceful_leader_shutdown_fails_no_write() {
     let mut nodes = three_managers();
     let leader = leader_of(&nodes);
-    let begin = Instant::now();
+    let started = Instant::now();
     let others: Vec<Writer> = (0..3)
-        .filter(|at| *at != leader)
-        .map(|at| Writer::start(&nodes[at], &format!("w{at}"), begin))
+        .filter(|index| *index != leader)
+        .map(|index| Writer::start(&nodes[index], &format!("w{index}"), started))
         .collect();
-    next_write(&others[0], begin, begin).await;
-    let (status, took) = nodes[leader].stop();
+    next_write(&others[0], started, started).await;
+    let (status, elapsed) = nodes[leader].stop();
     assert!(status.success(), "{status}");
-    assert_within(took, Duration::from_secs(10));
+    assert_within(elapsed, Duration::from_secs(10));
     let stopped = Instant::now();
     for writer in &others {
-        next_write(writer, begin, stopped).await;
+        next_write(writer, started, stopped).await;
     }
     for writer in others {
-        let (done, failures) = writer.end().await;
-        assert!(!done.is_empty());
+        let (written, failures) = writer.finish().await;
+        assert!(!written.is_empty());
         assert!(failures.is_empty(), "{failures:?}");
     }
 }
 
-// Requests fail immediately.
+/// Without a quorum, requests fail promptly instead of waiting for a leader.
 #[test]
 fn quorum_loss_error_lists_missing_members() {
     let mut nodes = three_managers();
     let survivor = nodes.remove(0);
-    let gone: Vec<String> = nodes.iter().map(Swarmd::remote).collect();
+    let stopped_addrs: Vec<String> = nodes.iter().map(Swarmd::remote).collect();
     nodes[0].kill();
-    wait_for("its end is noticed", SOON, || match reachable(&nodes[1]) {
-        2 => Ok(()),
-        up => Err(up.to_string()),
-    });
+    wait_for(
+        "the killed manager is unreachable",
+        TIMEOUT,
+        || match reachable_voters(&nodes[1]) {
+            2 => Ok(()),
+            up => Err(up.to_string()),
+        },
+    );
     // Stopping this manager loses quorum, so it logs a warning first.
     nodes[1].stop();
-    let printed = nodes[1].drain().join("\n");
+    let printed = nodes[1].read_log().join("\n");
     assert!(
         printed.contains("3 managers, 1 reachable, 2 needed"),
         "{printed}"
     );
     let mut text = String::new();
-    wait_for("the loss is noticed", SOON, || {
-        let begin = Instant::now();
+    wait_for("the loss is noticed", TIMEOUT, || {
+        let started = Instant::now();
         let output = survivor.ctl_output(&["node", "ls"]);
-        assert_within(begin.elapsed(), Duration::from_secs(8));
+        assert_within(started.elapsed(), Duration::from_secs(8));
         text = String::from_utf8_lossy(&output.stderr).into_owned();
         // The loss of the leader may be detected before the last peer is marked unreachable.
         let report = [
@@ -251,7 +259,7 @@ fn quorum_loss_error_lists_missing_members() {
             Err(output.status.to_string())
         }
     });
-    for address in gone {
+    for address in stopped_addrs {
         assert!(text.contains(&address), "{text}");
     }
     assert!(text.contains("--force-new-cluster"), "{text}");
@@ -265,12 +273,14 @@ fn quorum_loss_error_lists_missing_members() {
     for node in &mut nodes {
         node.restart_manager();
     }
-    wait_for("the group has converged again", SOON, || {
-        match reachable(&survivor) {
+    wait_for(
+        "the group has converged again",
+        TIMEOUT,
+        || match reachable_voters(&survivor) {
             3 => Ok(()),
             up => Err(up.to_string()),
-        }
-    });
+        },
+    );
 }
 
 // The survivor keeps its state, workers reconnect, and the flag takes effect only once.
@@ -279,12 +289,12 @@ async fn last_survivor_forces_new_cluster() {
     let mut nodes = three_managers();
     let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
-    for at in 0..20 {
-        create(&mut control, &format!("kept-{at}"))
+    for index in 0..20 {
+        try_create_config(&mut control, &format!("kept-{index}"))
             .await
             .expect("a write");
     }
-    let worker = join(&nodes[leader], &[]);
+    let worker = join_worker(&nodes[leader], &[]);
     create_sleep_service(&nodes[leader], "3");
     let tasks = ["service", "ps", "web", "--quiet"];
     let before = nodes[leader].ctl(&tasks);
@@ -294,13 +304,15 @@ async fn last_survivor_forces_new_cluster() {
     survivor.freeze();
     kill_together(&mut nodes);
     survivor.kill();
-    survivor.extra.push("--force-new-cluster".to_string());
-    let begin = Instant::now();
+    survivor.flags.push("--force-new-cluster".to_string());
+    let started = Instant::now();
     survivor.restart();
     let mut control = survivor.control().await;
-    create(&mut control, "after").await.expect("a write");
-    assert_within(begin.elapsed(), Duration::from_secs(20));
-    let found = names(&survivor).await;
+    try_create_config(&mut control, "after")
+        .await
+        .expect("a write");
+    assert_within(started.elapsed(), Duration::from_secs(20));
+    let found = config_names(&survivor).await;
     assert_eq!(found.len(), 21, "{found:?}");
     let status = survivor.ctl_json(&["cluster", "status"]);
     assert_eq!(
@@ -315,23 +327,29 @@ async fn last_survivor_forces_new_cluster() {
     // A newly joined manager remains a member although the flag is still set.
     let (address, token) = (survivor.remote(), survivor.token("manager"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(IDLE);
-    let fresh = Swarmd::start(&flags);
-    wait_for("two managers", SOON, || match reachable(&fresh) {
-        2 => Ok(()),
-        up => Err(up.to_string()),
+    flags.extend_from_slice(NO_EXECUTOR);
+    let joiner = Swarmd::start(&flags);
+    wait_for("two managers", TIMEOUT, || {
+        match reachable_voters(&joiner) {
+            2 => Ok(()),
+            up => Err(up.to_string()),
+        }
     });
     survivor.kill();
     survivor.restart();
-    wait_for("still two managers", SOON, || match reachable(&survivor) {
-        2 => Ok(()),
-        up => Err(up.to_string()),
+    wait_for("still two managers", TIMEOUT, || {
+        match reachable_voters(&survivor) {
+            2 => Ok(()),
+            up => Err(up.to_string()),
+        }
     });
     // A lost manager returns. It was removed, so it rejoins as if its disk were empty.
     nodes[0].restart_manager();
-    wait_for("three managers", SOON, || match reachable(&survivor) {
-        3 => Ok(()),
-        up => Err(up.to_string()),
+    wait_for("three managers", TIMEOUT, || {
+        match reachable_voters(&survivor) {
+            3 => Ok(()),
+            up => Err(up.to_string()),
+        }
     });
-    assert_eq!(names(&nodes[0]).await.len(), 21);
+    assert_eq!(config_names(&nodes[0]).await.len(), 21);
 }

@@ -3,7 +3,7 @@
 
 use crate::harness::members::status;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, pace_writer, scaled, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, pace_writer, scaled, short_or_full, wait_for};
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::{Arc, Mutex};
@@ -20,8 +20,8 @@ const CALLERS: usize = 8;
 /// Per-caller limit, far more than any failpoint needs.
 const CREATES_MAX: usize = 5_000;
 /// A failpoint, its maximum hit count (1 if it is hit once per round), and its trigger.
-type Point = (&'static str, usize, Trigger);
-const WRITE_POINTS: [Point; 6] = [
+type Failpoint = (&'static str, usize, Trigger);
+const WRITE_POINTS: [Failpoint; 6] = [
     ("log::before_append", 150, Trigger::Nothing),
     ("log::after_append", 150, Trigger::Nothing),
     ("db::before_write", 150, Trigger::Nothing),
@@ -29,7 +29,7 @@ const WRITE_POINTS: [Point; 6] = [
     ("log::before_compact", 3, Trigger::Nothing),
     ("log::after_compact", 3, Trigger::Nothing),
 ];
-const ROTATION_POINTS: [Point; 6] = [
+const ROTATION_POINTS: [Failpoint; 6] = [
     ("rotation::pending", 1, Trigger::Rotate),
     ("rotation::switched", 1, Trigger::Rotate),
     ("rotation::rows", 1, Trigger::Rotate),
@@ -37,7 +37,7 @@ const ROTATION_POINTS: [Point; 6] = [
     ("rotation::finishing", 1, Trigger::Rotate),
     ("rotation::done", 1, Trigger::Rotate),
 ];
-const BACKUP_POINTS: [Point; 5] = [
+const BACKUP_POINTS: [Failpoint; 5] = [
     ("backup::after_checkpoint", 1, Trigger::BackUp),
     ("backup::after_file", 3, Trigger::BackUp),
     ("backup::before_manifest", 1, Trigger::BackUp),
@@ -61,9 +61,10 @@ enum Trigger {
     BackUp,
 }
 
-pub fn arm(node: &mut Swarmd, point: &str, pass: usize) {
-    let value = format!("{point}:{pass}");
-    node.variables.push(("SWARM_TEST_KILL_AT".into(), value));
+/// Makes the node kill itself when it reaches the failpoint for the `hit`-th time.
+pub fn kill_at_failpoint(node: &mut Swarmd, point: &str, hit: usize) {
+    let value = format!("{point}:{hit}");
+    node.env.push(("SWARM_TEST_KILL_AT".into(), value));
 }
 
 async fn create_until_error(
@@ -91,7 +92,7 @@ async fn create_until_error(
     }
 }
 
-async fn names(node: &Swarmd) -> BTreeSet<String> {
+async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     let configs = node
         .control()
         .await
@@ -104,7 +105,7 @@ async fn names(node: &Swarmd) -> BTreeSet<String> {
     configs.into_iter().map(name).collect()
 }
 
-pub fn check(node: &Swarmd, when: &str) {
+pub fn assert_store_consistent(node: &Swarmd, context: &str) {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("check")
         .arg(node.state_dir())
@@ -112,7 +113,7 @@ pub fn check(node: &Swarmd, when: &str) {
         .expect("swarm-db runs");
     assert!(
         output.status.success(),
-        "{when}: {}{}",
+        "{context}: {}{}",
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     );
@@ -134,13 +135,13 @@ async fn crash_during_backup_keeps_acknowledged_writes() {
 }
 
 /// Runs a proportional share of the rounds, with a new manager for each pass over `points`.
-async fn kill_at_each(points: &[Point]) {
+async fn kill_at_each(points: &[Failpoint]) {
     let all = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
     let rounds = (short_or_full(all, ROUNDS) * points.len()).div_ceil(all);
     for first in (0..rounds).step_by(points.len()) {
-        let mut target = CrashTarget::begin().await;
-        for (turn, point) in points.iter().enumerate() {
-            target.round(first + turn, point).await;
+        let mut target = CrashTarget::start().await;
+        for (offset, point) in points.iter().enumerate() {
+            target.round(first + offset, point).await;
         }
     }
 }
@@ -152,18 +153,18 @@ struct CrashTarget {
 }
 
 impl CrashTarget {
-    async fn begin() -> CrashTarget {
+    async fn start() -> CrashTarget {
         let node = Swarmd::start(&["--executor", "none"]);
         node.compact_often().await;
         let acknowledged = Arc::default();
         CrashTarget { node, acknowledged }
     }
 
-    async fn round(&mut self, round: usize, (point, passes, trigger): &Point) {
-        let pass = 1 + round * 37 % passes;
-        let when = format!("round {round}, {point} at pass {pass}");
+    async fn round(&mut self, round: usize, (point, max_hits, trigger): &Failpoint) {
+        let hit = 1 + round * 37 % max_hits;
+        let context = format!("round {round}, {point} at hit {hit}");
         self.node.kill();
-        arm(&mut self.node, point, pass);
+        kill_at_failpoint(&mut self.node, point, hit);
         self.node.spawn();
         // The failpoint may fire during startup, or just after it.
         if self.node.wait_ready_or_exit()
@@ -176,14 +177,19 @@ impl CrashTarget {
             }
         }
         let status = self.node.wait_exit();
-        assert_eq!(status.signal(), Some(9), "{when}: {:#?}", self.node.drain());
-        check(&self.node, &when);
-        self.node.variables.clear();
+        assert_eq!(
+            status.signal(),
+            Some(9),
+            "{context}: {:#?}",
+            self.node.read_log()
+        );
+        assert_store_consistent(&self.node, &context);
+        self.node.env.clear();
         self.node.restart();
-        let there = names(&self.node).await;
+        let stored = config_names(&self.node).await;
         let acknowledged = self.acknowledged.lock().unwrap();
-        let lost = acknowledged.difference(&there).next();
-        assert!(lost.is_none(), "{when}: {lost:?} is lost");
+        let lost = acknowledged.difference(&stored).next();
+        assert!(lost.is_none(), "{context}: {lost:?} is lost");
     }
 
     fn load(&self, round: usize, client: ControlClient<Channel>) -> Vec<JoinHandle<()>> {
@@ -235,27 +241,32 @@ async fn crash_during_snapshot_install_recovers() {
             &token,
         ];
         let mut joiner = Swarmd::prepare(&flags);
-        arm(&mut joiner, point, 1);
+        kill_at_failpoint(&mut joiner, point, 1);
         joiner.spawn();
         let status = joiner.wait_exit();
-        assert_eq!(status.signal(), Some(9), "{point}: {:#?}", joiner.drain());
-        joiner.variables.clear();
+        assert_eq!(
+            status.signal(),
+            Some(9),
+            "{point}: {:#?}",
+            joiner.read_log()
+        );
+        joiner.env.clear();
         joiner.restart();
         wait_compacted(&joiner, point);
         let expected = acknowledged.lock().unwrap().clone();
-        assert_eq!(names(&joiner).await, expected, "{point}");
+        assert_eq!(config_names(&joiner).await, expected, "{point}");
         joiner.kill();
-        check(&joiner, point);
+        assert_store_consistent(&joiner, point);
     }
 }
 
 /// Waits until the node has compacted its log.
-fn wait_compacted(node: &Swarmd, when: &str) {
-    wait_for("a compacted log", SOON, || {
+fn wait_compacted(node: &Swarmd, context: &str) {
+    wait_for("a compacted log", TIMEOUT, || {
         // Status is unavailable while the manager restarts.
         match status(node)["firstIndex"].as_u64() {
             Some(index) if index > 1 => Ok(()),
-            index => Err(format!("{when}: first index {index:?}")),
+            index => Err(format!("{context}: first index {index:?}")),
         }
     });
 }

@@ -1,12 +1,12 @@
 //! Forced recovery, and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
-    IDLE, clone_node, config_count, content, create, group, id_of, kill_together, leader_of,
-    raft_ids, rearm, status, wait_acknowledged, wait_applied, wait_converged,
+    NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, leader_of,
+    raft_ids, read_files, rearm, start_managers, status, wait_acknowledged, wait_applied,
+    wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, free_port, scaled, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::harness::{TIMEOUT, assert_within, free_port, scaled, wait_for};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::api::types::{
@@ -51,45 +51,44 @@ async fn counts(node: &Swarmd) -> [usize; 3] {
 }
 
 /// Returns the output of a dry run, and asserts that it wrote nothing.
-fn dry_run(node: &Swarmd, more: &[&str]) -> String {
-    let before = content(&node.state_dir());
+fn dry_run(node: &Swarmd, flags: &[&str]) -> String {
+    let before = read_files(&node.state_dir());
     let output = node
         .command()
         .args([FORCE, "--dry-run"])
-        .args(more)
+        .args(flags)
         .output();
-    let output = output.expect("it runs");
+    let output = output.expect("swarmd runs");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{error}");
-    assert!(content(&node.state_dir()) == before, "a dry run wrote");
+    assert!(read_files(&node.state_dir()) == before, "a dry run wrote");
     text
-}
-
-fn freeze(node: &Swarmd, signal: Signal) {
-    let pid = i32::try_from(node.pid()).expect("a process ID");
-    kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("a signal");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_at_a_new_address_survives_kills() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     let mut control = nodes[0].control().await;
     for name in ["s1", "s2", "s3"] {
         create_secret(&mut control, name).await;
     }
-    create(&nodes[0], "config").await;
+    create_config(&nodes[0], "config").await;
     create_service(&nodes[0], "web");
     create_service(&nodes[0], "db");
     wait_applied(&nodes);
-    let gone: Vec<String> = nodes[..2].iter().map(id_of).collect();
+    let lost_ids: Vec<String> = nodes[..2].iter().map(id_of).collect();
     kill_together(&mut nodes);
     let mut survivor = nodes.pop().expect("a survivor");
     let text = dry_run(&survivor, &[]);
     assert!(text.contains("Managers to remove: 2"), "{text}");
-    assert!(gone.iter().all(|id| text.contains(id.as_str())), "{text}");
+    assert!(
+        lost_ids.iter().all(|id| text.contains(id.as_str())),
+        "{text}"
+    );
+    // Interrupt the recovery at different times, then let it finish.
     survivor.port = free_port();
-    survivor.extra.push(FORCE.to_owned());
+    survivor.flags.push(FORCE.to_owned());
     let kills = scaled(60).max(6) as u64;
     for kill in 0..kills {
         survivor.spawn();
@@ -97,18 +96,19 @@ async fn recovery_at_a_new_address_survives_kills() {
         tokio::time::sleep(Duration::from_millis(kill * 600 / kills)).await;
         survivor.kill();
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     survivor.restart();
     wait_converged(std::slice::from_ref(&survivor));
-    assert_within(begin.elapsed(), Duration::from_secs(10));
+    assert_within(started.elapsed(), Duration::from_secs(10));
     assert_eq!(counts(&survivor).await, [2, 3, 1]);
     assert_eq!(status(&survivor)["members"][0]["addr"], survivor.remote());
     create_service(&survivor, "after");
 
+    // The flag does not act again on later starts.
     survivor.stop();
-    survivor.extra.retain(|flag| flag != FORCE);
+    survivor.flags.retain(|flag| flag != FORCE);
     assert!(dry_run(&survivor, &[]).contains("already used"));
-    survivor.extra.push(FORCE.to_owned());
+    survivor.flags.push(FORCE.to_owned());
     for _ in 0..2 {
         survivor.restart();
         survivor.kill();
@@ -117,15 +117,15 @@ async fn recovery_at_a_new_address_survives_kills() {
     assert_eq!(counts(&survivor).await, [3, 3, 1]);
     let (address, token) = (survivor.remote(), survivor.token("manager"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(IDLE);
-    let fresh = Swarmd::start(&flags);
-    wait_converged(&[survivor, fresh]);
+    flags.extend_from_slice(NO_EXECUTOR);
+    let joiner = Swarmd::start(&flags);
+    wait_converged(&[survivor, joiner]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entries_are_kept_unless_discarded() {
-    let mut nodes = group(3);
-    create(&nodes[0], "known").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "known").await;
     let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
     let spec = ConfigSpec {
@@ -134,14 +134,14 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
         ..Default::default()
     };
     wait_acknowledged(&nodes);
-    for (at, node) in nodes.iter().enumerate() {
-        if at != leader {
-            freeze(node, Signal::STOP);
+    for (index, node) in nodes.iter().enumerate() {
+        if index != leader {
+            node.freeze();
         }
     }
     let request = CreateConfigRequest { spec: Some(spec) };
     let response = tokio::spawn(async move { control.create_config(request).await });
-    wait_for("its entry is in the log", SOON, || {
+    wait_for("its entry is in the log", TIMEOUT, || {
         let status = status(&nodes[leader]);
         if status["lastIndex"].as_u64() > status["commitIndex"].as_u64() {
             Ok(())
@@ -162,14 +162,14 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     assert!(text.contains("are dropped"), "{text}");
 
     let mut copy = clone_node(&survivor);
-    survivor.extra.push(FORCE.to_owned());
-    copy.extra
+    survivor.flags.push(FORCE.to_owned());
+    copy.flags
         .extend([FORCE.to_owned(), "--discard-uncommitted".to_owned()]);
     for (node, configs) in [(&mut survivor, 2), (&mut copy, 1)] {
         node.restart();
         wait_converged(std::slice::from_ref(node));
         assert_eq!(config_count(node).await, configs);
-        create(node, "after").await;
+        create_config(node, "after").await;
         node.kill();
         node.restart();
         assert_eq!(config_count(node).await, configs + 1);
@@ -179,12 +179,12 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
 
 #[test]
 fn demotion_that_costs_the_quorum_needs_force() {
-    let mut nodes = group(4);
+    let mut nodes = start_managers(4);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     nodes[3].kill();
     // Two of the three remaining members are up.
     nodes[0].ctl(&["node", "demote", &ids[1]]);
-    wait_for("the demoted one is out", SOON, || {
+    wait_for("the demoted manager has left the group", TIMEOUT, || {
         let status = status(&nodes[0]);
         match status["members"].as_array().map(Vec::len) {
             Some(3) => Ok(()),
@@ -193,7 +193,7 @@ fn demotion_that_costs_the_quorum_needs_force() {
     });
     let output = nodes[0].ctl_output(&["node", "demote", &ids[2]]);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success(), "a needed manager was let go");
+    assert!(!output.status.success(), "the demotion was accepted");
     assert!(
         text.contains("1 managers are reachable, 2 are needed"),
         "{text}"
@@ -209,37 +209,37 @@ fn demotion_that_costs_the_quorum_needs_force() {
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
-pub fn refused(node: &mut Swarmd) -> String {
+pub fn start_error(node: &mut Swarmd) -> String {
     node.spawn();
     assert!(!node.wait_ready_or_exit(), "it started");
     assert!(!node.wait_exit().success());
-    node.drain().join("\n")
+    node.read_log().join("\n")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn recovery_accepts_and_renews_an_expired_certificate() {
     const DAY: i64 = 24 * 3600;
-    let mut node = Swarmd::prepare(IDLE);
-    node.with_clock();
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    node.enable_test_clock();
     node.set_clock(0);
     node.restart();
-    create(&node, "kept").await;
+    create_config(&node, "kept").await;
     node.stop();
     let file = node.state_dir().join("certificates/swarm-node.crt");
     let certificate = || std::fs::read(&file).expect("a certificate");
     let before = certificate();
     node.set_clock(100 * DAY);
-    assert!(refused(&mut node).contains("expired"));
-    node.extra.push(FORCE.to_owned());
+    assert!(start_error(&mut node).contains("expired"));
+    node.flags.push(FORCE.to_owned());
     node.set_clock(-DAY);
-    assert!(refused(&mut node).contains("not valid before"));
+    assert!(start_error(&mut node).contains("not valid before"));
     assert_eq!(certificate(), before);
     rearm(&node, "force-new-cluster");
     node.set_clock(100 * DAY);
     node.restart();
     assert_eq!(config_count(&node).await, 1);
-    wait_for("another certificate", SOON, || {
+    wait_for("another certificate", TIMEOUT, || {
         if certificate() == before {
             Err("the old one".to_owned())
         } else {
@@ -247,28 +247,29 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
         }
     });
     node.stop();
-    node.extra.retain(|flag| flag != FORCE);
+    node.flags.retain(|flag| flag != FORCE);
     node.restart();
     assert_eq!(config_count(&node).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_recovery_is_refused_or_raises_the_alarm() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+async fn second_recovery_is_refused_or_reported_as_split_brain() {
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
     kill_together(&mut nodes);
     for node in &mut nodes {
-        node.extra.push(FORCE.to_owned());
+        node.flags.push(FORCE.to_owned());
     }
+    // Two managers are forced while they cannot reach each other. Both report it afterwards.
     nodes[0].restart_manager();
     nodes[0].freeze();
     nodes[1].restart_manager();
-    create(&nodes[1], "elsewhere").await;
+    create_config(&nodes[1], "elsewhere").await;
     nodes[0].thaw();
     for node in &mut nodes[..2] {
         node.wait_line("split brain detected");
-        wait_for("doctor reports the split brain", SOON, || {
+        wait_for("doctor reports the split brain", TIMEOUT, || {
             let text = format!("{:?}", node.ctl_output(&["doctor"]));
             text.contains("CRITICAL split_brain")
                 .then_some(())
@@ -276,18 +277,23 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
         });
     }
 
+    // A third attempt finds a leader and is refused.
     let log = nodes[2].state_dir().join("raft/log");
-    let before = content(&log).len();
-    let output = refused(&mut nodes[2]);
+    let before = read_files(&log).len();
+    let output = start_error(&mut nodes[2]);
     assert!(output.contains("has a leader"), "{output}");
-    assert_eq!(content(&log).len(), before);
+    assert_eq!(read_files(&log).len(), before);
 
-    create(&nodes[0], "after").await;
+    create_config(&nodes[0], "after").await;
+    // `--rejoin` resolves the split brain.
     nodes[1].stop();
     let address = nodes[0].remote();
     let rejoin = ["--rejoin", "--join-addr", &address];
-    let flags = rejoin.iter().chain(IDLE).map(|flag| flag.to_string());
-    nodes[1].extra = flags.collect();
+    let flags = rejoin
+        .iter()
+        .chain(NO_EXECUTOR)
+        .map(|flag| flag.to_string());
+    nodes[1].flags = flags.collect();
     nodes[1].restart_manager();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
@@ -296,17 +302,17 @@ async fn second_recovery_is_refused_or_raises_the_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn covered_members_rejoin_by_themselves() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+async fn former_members_without_newer_entries_rejoin_automatically() {
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
-    nodes[0].extra.push(FORCE.to_owned());
+    nodes[0].flags.push(FORCE.to_owned());
     nodes[0].restart_manager();
     wait_converged(&nodes[..1]);
-    create(&nodes[0], "after").await;
+    create_config(&nodes[0], "after").await;
     for node in &mut nodes[1..] {
         node.spawn();
     }
@@ -316,11 +322,11 @@ async fn covered_members_rejoin_by_themselves() {
     wait_converged(&nodes);
     assert_eq!(status(&nodes[0])["isLeader"], true);
     let after = raft_ids(&nodes[0]);
-    for (at, id) in ids.iter().enumerate() {
-        assert_ne!(after[id], before[id], "node {at}");
-        assert_eq!(config_count(&nodes[at]).await, 2, "node {at}");
-        let quarantined = nodes[at].state_dir().join("quarantine").exists();
-        assert_eq!(quarantined, at > 0, "node {at}");
+    for (index, id) in ids.iter().enumerate() {
+        assert_ne!(after[id], before[id], "node {index}");
+        assert_eq!(config_count(&nodes[index]).await, 2, "node {index}");
+        let quarantined = nodes[index].state_dir().join("quarantine").exists();
+        assert_eq!(quarantined, index > 0, "node {index}");
     }
     // The flag is still in the unit file.
     nodes[0].kill();

@@ -1,8 +1,8 @@
 //! Forced recovery with a crash at each durable write.
 
-use crate::failpoints::{arm, check};
+use crate::failpoints::{assert_store_consistent, kill_at_failpoint};
 use crate::harness::members::{
-    clone_node, config_count, create, group, id_of, wait_applied, wait_converged,
+    clone_node, config_count, create_config, id_of, start_managers, wait_applied, wait_converged,
 };
 use crate::harness::scaled;
 use std::os::unix::process::ExitStatusExt as _;
@@ -16,13 +16,13 @@ const POINTS: [&str; 4] = [
     "db::after_write",
 ];
 /// The number of writes to crash at in a full run.
-const PASSES: usize = 20;
+const HITS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_is_atomic() {
-    let mut nodes = group(3);
-    for at in 0..10 {
-        create(&nodes[0], &format!("kept-{at}")).await;
+    let mut nodes = start_managers(3);
+    for index in 0..10 {
+        create_config(&nodes[0], &format!("kept-{index}")).await;
     }
     wait_applied(&nodes);
     for node in &mut nodes {
@@ -30,29 +30,34 @@ async fn recovery_is_atomic() {
     }
     let id = id_of(&nodes[2]);
     for point in POINTS {
-        for pass in 1..=scaled(PASSES).max(3) {
-            let when = format!("{point} at pass {pass}");
+        for hit in 1..=scaled(HITS).max(3) {
+            let context = format!("{point} at hit {hit}");
             let mut copy = clone_node(&nodes[2]);
-            copy.extra.push(FORCE.to_owned());
-            arm(&mut copy, point, pass);
+            copy.flags.push(FORCE.to_owned());
+            kill_at_failpoint(&mut copy, point, hit);
             copy.spawn();
             let was_ready = copy.wait_ready_or_exit();
             if was_ready {
                 copy.kill();
             } else {
                 let status = copy.wait_exit();
-                assert_eq!(status.signal(), Some(9), "{when}: {:#?}", copy.drain());
+                assert_eq!(
+                    status.signal(),
+                    Some(9),
+                    "{context}: {:#?}",
+                    copy.read_log()
+                );
             }
-            check(&copy, &when);
-            copy.variables.clear();
+            assert_store_consistent(&copy, &context);
+            copy.env.clear();
             copy.restart();
             wait_converged(std::slice::from_ref(&copy));
             assert_eq!(
                 (id_of(&copy), config_count(&copy).await),
                 (id.clone(), 10),
-                "{when}"
+                "{context}"
             );
-            create(&copy, "after").await;
+            create_config(&copy, "after").await;
             // Later writes are not part of the recovery.
             if was_ready {
                 break;

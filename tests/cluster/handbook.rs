@@ -1,12 +1,13 @@
 //! Runs the command blocks of `docs/operations.md` and `README.md`.
 
 use crate::harness::members::{
-    config_count, create, group, id_of, kill_together, leader_of, raft_ids, status, wait_applied,
-    wait_converged,
+    config_count, create_config, id_of, kill_together, leader_of, raft_ids, start_managers, status,
+    wait_applied, wait_converged,
 };
 use crate::harness::recipe::{self, BackgroundJobs};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, cleanup, free_port, wait_for};
+use crate::harness::{TIMEOUT, assert_within, cleanup, free_port, wait_for};
+use crate::rejoin::corrupt_log;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -37,22 +38,22 @@ fn flags(node: &Swarmd, with_address: bool) -> String {
 }
 
 /// Runs a recipe with the paths and flags of `node`.
-pub fn run_recipe(name: &str, node: &Swarmd, more: &[(&str, String)]) -> BackgroundJobs {
+pub fn run_recipe(name: &str, node: &Swarmd, extra_variables: &[(&str, String)]) -> BackgroundJobs {
     let mut variables = vec![
         ("STATE", node.state_dir().display().to_string()),
         ("SWARM_SOCKET", node.socket().display().to_string()),
         ("FLAGS", flags(node, true)),
     ];
-    let own = node.variables.iter();
-    variables.extend(own.map(|(name, value)| (name.as_str(), value.clone())));
-    variables.extend_from_slice(more);
+    let env = node.env.iter();
+    variables.extend(env.map(|(name, value)| (name.as_str(), value.clone())));
+    variables.extend_from_slice(extra_variables);
     recipe::run(&commands(name), node.dir.path(), &variables)
 }
 
 /// Kills the process that a recipe started, and restarts the node in the harness.
-fn restart_in_harness(node: &mut Swarmd, ran: BackgroundJobs) {
-    drop(ran);
-    wait_for("the directory is free", SOON, || {
+fn restart_in_harness(node: &mut Swarmd, jobs: BackgroundJobs) {
+    drop(jobs);
+    wait_for("the directory is free", TIMEOUT, || {
         node.spawn();
         if node.wait_ready_or_exit() {
             Ok(())
@@ -60,17 +61,6 @@ fn restart_in_harness(node: &mut Swarmd, ran: BackgroundJobs) {
             Err(format!("{}", node.wait_exit()))
         }
     });
-}
-
-/// Corrupts the newest log file of a stopped node.
-fn corrupt_log(node: &Swarmd) {
-    let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("a log");
-    let files = entries.flatten().map(|entry| entry.path());
-    let is_log = |path: &PathBuf| path.extension().is_some_and(|end| end == "raftlog");
-    let newest = files.filter(is_log).max().expect("a log file");
-    let mut bytes = std::fs::read(&newest).expect("a log file");
-    bytes[100..300].fill(0xa5);
-    std::fs::write(&newest, bytes).expect("a corrupt file");
 }
 
 #[test]
@@ -89,30 +79,30 @@ fn every_recipe_is_tested() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recover_from_a_lost_majority() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
-    let [mut lost, mut late] = [nodes.remove(0), nodes.remove(0)];
+    let [mut lost, mut returning] = [nodes.remove(0), nodes.remove(0)];
     let mut survivor = nodes.remove(0);
     lost.kill();
-    late.kill();
-    wait_for("the loss is noticed", SOON, || {
-        let seen = run_recipe("look", &survivor, &[]);
-        if seen.output.contains("have no quorum") {
+    returning.kill();
+    wait_for("the loss is noticed", TIMEOUT, || {
+        let jobs = run_recipe("look", &survivor, &[]);
+        if jobs.output.contains("have no quorum") {
             Ok(())
         } else {
-            Err(seen.output.clone())
+            Err(jobs.output.clone())
         }
     });
     survivor.stop();
-    let ran = run_recipe("lost-majority", &survivor, &[]);
+    let jobs = run_recipe("lost-majority", &survivor, &[]);
     assert!(
-        ran.output.contains("Managers to remove: 2"),
+        jobs.output.contains("Managers to remove: 2"),
         "{}",
-        ran.output
+        jobs.output
     );
     assert_eq!(config_count(&survivor).await, 1);
-    create(&survivor, "after").await;
+    create_config(&survivor, "after").await;
 
     // A new manager joins, and a former member returns.
     drop(lost);
@@ -122,28 +112,28 @@ async fn recover_from_a_lost_majority() {
         ("TOKEN", survivor.token("manager")),
     ];
     let joined = run_recipe("new-manager", &new, &join);
-    late.spawn();
-    let all = [survivor, new, late];
+    returning.spawn();
+    let all = [survivor, new, returning];
     wait_converged(&all);
     for node in &all {
         assert_eq!(config_count(node).await, 2);
     }
-    let [mut survivor, mut new, late] = all;
+    let [mut survivor, mut new, returning] = all;
     // Later starts need no extra flags.
-    survivor.extra = vec!["--executor".to_owned(), "none".to_owned()];
-    new.extra = survivor.extra.clone();
-    restart_in_harness(&mut survivor, ran);
+    survivor.flags = vec!["--executor".to_owned(), "none".to_owned()];
+    new.flags = survivor.flags.clone();
+    restart_in_harness(&mut survivor, jobs);
     restart_in_harness(&mut new, joined);
-    wait_converged(&[survivor, new, late]);
+    wait_converged(&[survivor, new, returning]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replace_lost_and_corrupt_disks() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     // The leader sees membership changes first.
     let leader = leader_of(&nodes);
     nodes.swap(0, leader);
-    create(&nodes[0], "kept").await;
+    create_config(&nodes[0], "kept").await;
     let mut lost = nodes.pop().expect("a manager");
     lost.kill();
     let id = id_of(&lost);
@@ -182,25 +172,25 @@ async fn replace_lost_and_corrupt_disks() {
 // Moves one manager at a time, then all at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn change_addresses() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     let before = raft_ids(&nodes[0]);
     let leader = leader_of(&nodes);
-    for at in [(leader + 1) % 3, leader] {
-        let node = &mut nodes[at];
+    for index in [(leader + 1) % 3, leader] {
+        let node = &mut nodes[index];
         node.stop();
         node.port = free_port();
         let variables = [("FLAGS", flags(node, false)), ("ADDRESS", node.remote())];
-        let begin = std::time::Instant::now();
-        let ran = run_recipe("new-address", node, &variables);
+        let started = std::time::Instant::now();
+        let jobs = run_recipe("new-address", node, &variables);
         wait_converged(&nodes);
         wait_addresses(&nodes);
-        assert_within(begin.elapsed(), std::time::Duration::from_secs(30));
+        assert_within(started.elapsed(), std::time::Duration::from_secs(30));
         assert_eq!(raft_ids(&nodes[0]), before, "no member rejoined");
-        restart_in_harness(&mut nodes[at], ran);
+        restart_in_harness(&mut nodes[index], jobs);
         wait_converged(&nodes);
     }
-    create(&nodes[leader], "moved").await;
+    create_config(&nodes[leader], "moved").await;
     wait_applied(&nodes);
 
     kill_together(&mut nodes);
@@ -208,13 +198,13 @@ async fn change_addresses() {
         node.port = free_port();
     }
     let mut survivor = nodes.remove(0);
-    let ran = run_recipe("lost-majority", &survivor, &[]);
+    let jobs = run_recipe("lost-majority", &survivor, &[]);
     let manager = [("MANAGER", survivor.remote())];
     let mut rejoined = Vec::new();
     for node in &nodes {
         rejoined.push(run_recipe("split-brain", node, &manager));
     }
-    restart_in_harness(&mut survivor, ran);
+    restart_in_harness(&mut survivor, jobs);
     nodes.push(survivor);
     wait_converged(&nodes);
     wait_addresses(&nodes);
@@ -225,7 +215,7 @@ async fn change_addresses() {
 
 /// Waits until every node lists the current address of every other.
 fn wait_addresses(nodes: &[Swarmd]) {
-    wait_for("the addresses are known", SOON, || {
+    wait_for("the addresses are known", TIMEOUT, || {
         for node in nodes {
             let members = status(node)["members"].to_string();
             if let Some(unknown) = nodes
@@ -241,13 +231,13 @@ fn wait_addresses(nodes: &[Swarmd]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_a_backup_at_a_new_address() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
     let backups = nodes[1].dir.path().join("backups");
     let dir = ("BACKUPS", backups.display().to_string());
     run_recipe("prepare", &nodes[1], std::slice::from_ref(&dir));
-    create(&nodes[0], "later").await;
+    create_config(&nodes[0], "later").await;
     kill_together(&mut nodes);
     let machine = Swarmd::prepare(&[]);
     let backup = only_entry(&backups);
@@ -257,7 +247,7 @@ async fn restore_a_backup_at_a_new_address() {
     let status = status(&machine);
     assert_eq!(status["members"].as_array().map(Vec::len), Some(1));
     assert_eq!(status["members"][0]["addr"], machine.remote());
-    create(&machine, "after").await;
+    create_config(&machine, "after").await;
     let join = ("MANAGER", machine.remote());
     let token = ("TOKEN", machine.token("manager"));
     let new = Swarmd::prepare(&[]);
@@ -275,8 +265,8 @@ fn change_passphrase_and_show_unlock_key() {
     ] {
         let path = secrets.join(file);
         std::fs::write(&path, content).expect("a file");
-        let named = (variable.to_owned(), path.display().to_string());
-        node.variables.push(named);
+        let entry = (variable.to_owned(), path.display().to_string());
+        node.env.push(entry);
     }
     node.spawn();
     node.wait_ready();
@@ -312,8 +302,7 @@ fn only_entry(dir: &Path) -> PathBuf {
     backup
 }
 
-/// The section "Three managers on one machine", with other ports than the ones that are printed: they may be
-/// in use here.
+/// Runs this section of the README, with free ports in place of the printed ones.
 #[test]
 fn three_managers_on_one_machine_as_typed() {
     let (_, section) = README
@@ -328,9 +317,9 @@ fn three_managers_on_one_machine_as_typed() {
     let commands = format!("set -m\n{commands}");
     let dir = cleanup::directory();
     let _cleanup = Cleanup(dir.path());
-    let ran = recipe::run(&commands, dir.path(), &[]);
-    assert!(ran.output.contains("5/5 running"), "{}", ran.output);
-    assert!(ran.output.contains("3 of 3 reachable"), "{}", ran.output);
+    let jobs = recipe::run(&commands, dir.path(), &[]);
+    assert!(jobs.output.contains("5/5 running"), "{}", jobs.output);
+    assert!(jobs.output.contains("3 of 3 reachable"), "{}", jobs.output);
 }
 
 /// A guard that kills the managers and tasks that outlive the shell.

@@ -1,9 +1,11 @@
 //! A leader that stalls but keeps sending heartbeats is replaced, and reports the stalled
 //! component.
 
-use crate::harness::members::{IDLE, create, leader_of, status, wait_applied, wait_converged};
+use crate::harness::members::{
+    NO_EXECUTOR, create_config, leader_of, status, wait_applied, wait_converged,
+};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, free_port, wait_for};
+use crate::harness::{TIMEOUT, assert_within, free_port, wait_for};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -17,11 +19,11 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn manager(flags: &[&str]) -> Swarmd {
-    let mut node = Swarmd::prepare(IDLE);
-    node.extra.extend(flags.iter().map(|flag| flag.to_string()));
-    let after = STALL_THRESHOLD.as_millis().to_string();
-    node.variables
-        .push(("SWARM_TEST_WEDGED_AFTER_MS".into(), after));
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    node.flags.extend(flags.iter().map(|flag| flag.to_string()));
+    let threshold_ms = STALL_THRESHOLD.as_millis().to_string();
+    node.env
+        .push(("SWARM_TEST_WEDGED_AFTER_MS".into(), threshold_ms));
     node
 }
 
@@ -42,13 +44,13 @@ fn healthz(address: &str) -> Result<String, String> {
 }
 
 fn wait_healthy(address: &str) {
-    wait_for("it is healthy", SOON, || match healthz(address)? {
-        page if page.starts_with("HTTP/1.1 200") => Ok(()),
-        page => Err(page),
+    wait_for("it is healthy", TIMEOUT, || match healthz(address)? {
+        response if response.starts_with("HTTP/1.1 200") => Ok(()),
+        response => Err(response),
     });
 }
 
-async fn serves(node: &Swarmd) -> ServingStatus {
+async fn serving_status(node: &Swarmd) -> ServingStatus {
     let request = HealthCheckRequest {
         service: "ControlAPI".to_owned(),
     };
@@ -56,16 +58,16 @@ async fn serves(node: &Swarmd) -> ServingStatus {
     response.expect("a response").into_inner().status()
 }
 
-/// Blocks the leader at a failpoint. `part` is the component it should report as stalled.
-async fn check_stalled_leader(point: &str, part: &str) {
-    let pages = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+/// Blocks the leader at a failpoint. `component` is the component it should report as stalled.
+async fn check_stalled_leader(point: &str, component: &str) {
+    let metrics_addrs = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes: Vec<Swarmd> = Vec::new();
-    for page in &pages {
-        let mut node = manager(&["--listen-metrics", page]);
+    for addr in &metrics_addrs {
+        let mut node = manager(&["--listen-metrics", addr]);
         if let Some(first) = nodes.first() {
             let (address, token) = (first.remote(), first.token("manager"));
             let join = ["--join-addr", &address, "--join-token", &token];
-            node.extra.extend(join.map(str::to_owned));
+            node.flags.extend(join.map(str::to_owned));
         }
         node.hold_at(point);
         node.release();
@@ -73,15 +75,15 @@ async fn check_stalled_leader(point: &str, part: &str) {
         nodes.push(node);
     }
     wait_converged(&nodes);
-    create(&nodes[1], "before").await;
+    create_config(&nodes[1], "before").await;
     // A two-second disk stall can also move leadership.
     let leader = leader_of(&nodes);
     nodes.swap(0, leader);
-    let metrics = &pages[leader];
+    let metrics = &metrics_addrs[leader];
     wait_healthy(metrics);
-    assert_eq!(serves(&nodes[0]).await, ServingStatus::Serving);
+    assert_eq!(serving_status(&nodes[0]).await, ServingStatus::Serving);
 
-    let begin = Instant::now();
+    let started = Instant::now();
     nodes[0].hold();
     // Trigger a write on the leader. No response is expected.
     let mut control = nodes[0].control().await;
@@ -96,7 +98,7 @@ async fn check_stalled_leader(point: &str, part: &str) {
         }),
     };
     let stuck = tokio::spawn(async move { control.create_config(request).await });
-    wait_for("another manager leads", SOON, || {
+    wait_for("another manager leads", TIMEOUT, || {
         if nodes[1..]
             .iter()
             .any(|node| status(node)["isLeader"] == true)
@@ -106,19 +108,19 @@ async fn check_stalled_leader(point: &str, part: &str) {
             Err(status(&nodes[1]).to_string())
         }
     });
-    println!("{part}: taken over after {:?}", begin.elapsed());
-    assert_within(begin.elapsed(), STALL_THRESHOLD + FAILOVER_TIMEOUT);
-    create(&nodes[1], "meanwhile").await;
+    println!("{component}: taken over after {:?}", started.elapsed());
+    assert_within(started.elapsed(), STALL_THRESHOLD + FAILOVER_TIMEOUT);
+    create_config(&nodes[1], "meanwhile").await;
     stuck.abort();
 
-    let named = format!("{part}: ");
-    let page = healthz(metrics).expect("a response");
-    assert!(page.starts_with("HTTP/1.1 503"), "{page}");
-    assert!(page.contains(&named), "{page}");
-    assert_eq!(serves(&nodes[0]).await, ServingStatus::NotServing);
+    let prefix = format!("{component}: ");
+    let response = healthz(metrics).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.contains(&prefix), "{response}");
+    assert_eq!(serving_status(&nodes[0]).await, ServingStatus::NotServing);
     let text = nodes[0].ctl(&["cluster", "status"]);
     let line = text.lines().find(|line| line.starts_with("Unhealthy:"));
-    assert!(line.is_some_and(|line| line.contains(&named)), "{text}");
+    assert!(line.is_some_and(|line| line.contains(&prefix)), "{text}");
 
     nodes[0].release();
     wait_healthy(metrics);

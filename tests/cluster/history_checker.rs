@@ -9,19 +9,25 @@ use std::time::{Duration, Instant};
 
 /// Builds calls from `(op, outcome, begin, end)` tuples.
 fn calls(steps: &[(Op, OpResult, u64, u64)]) -> Vec<Call> {
-    let call = |&(op, outcome, begin_ns, end_ns): &(Op, OpResult, u64, u64)| Call {
+    let call = |&(op, outcome, start_ns, end_ns): &(Op, OpResult, u64, u64)| Call {
         op,
         outcome,
-        begin_ns,
+        start_ns,
         end_ns,
     };
     steps.iter().map(call).collect()
 }
 
 const CREATE: Op = Op::Create { value: 1 };
-const FIRST: Observed = Observed { birth: 1, value: 1 };
-const SECOND: Observed = Observed { birth: 1, value: 2 };
-const CHANGE: Op = Op::Update {
+const FIRST: Observed = Observed {
+    incarnation: 1,
+    value: 1,
+};
+const SECOND: Observed = Observed {
+    incarnation: 1,
+    value: 2,
+};
+const UPDATE: Op = Op::Update {
     seen: FIRST,
     value: 2,
 };
@@ -32,28 +38,28 @@ fn accepts_linearizable_histories() {
         // Sequential calls.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Done, 2, 3),
+            (UPDATE, OpResult::Done, 2, 3),
             (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
-            (Op::Remove { birth: 1 }, OpResult::Done, 6, 7),
+            (Op::Remove { incarnation: 1 }, OpResult::Done, 6, 7),
             (CREATE, OpResult::Done, 8, 9),
         ],
         // A read concurrent with a write sees either value.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Done, 2, 9),
+            (UPDATE, OpResult::Done, 2, 9),
             (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
             (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
         ],
         // One indeterminate write is observed much later, and another never.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (UPDATE, OpResult::Unknown, 2, u64::MAX),
             (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
             (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
         ],
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (UPDATE, OpResult::Unknown, 2, u64::MAX),
             (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
         ],
     ];
@@ -68,40 +74,40 @@ fn unknown_outcomes_do_not_slow_the_check() {
     let mut steps = vec![(CREATE, OpResult::Done, 0, 1)];
     let mut seen = FIRST;
     for round in 0..20 {
-        let at = round * 10 + 2;
+        let index = round * 10 + 2;
         for caller in 0..6 {
             let value = 1_000 + round * 10 + caller;
             let update = Op::Update { seen, value };
-            steps.push((update, OpResult::Unknown, at + caller, u64::MAX));
+            steps.push((update, OpResult::Unknown, index + caller, u64::MAX));
         }
         // One of the writes took effect.
         seen.value = 1_000 + round * 10 + round % 6;
-        steps.push((Op::Read, OpResult::Found(Some(seen)), at + 8, at + 9));
+        steps.push((Op::Read, OpResult::Found(Some(seen)), index + 8, index + 9));
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     assert!(is_linearizable(&calls(&steps)));
     seen.value = 1_000;
     steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
     assert!(!is_linearizable(&calls(&steps)), "a value came back");
-    assert_within(begin.elapsed(), Duration::from_secs(5));
+    assert_within(started.elapsed(), Duration::from_secs(5));
 }
 
 #[test]
 fn rejects_non_linearizable_histories() {
-    let gone = OpResult::Found(None);
+    let absent = OpResult::Found(None);
     let bad: &[&[(Op, OpResult, u64, u64)]] = &[
         // A lost acknowledged write.
-        &[(CREATE, OpResult::Done, 0, 1), (Op::Read, gone, 2, 3)],
+        &[(CREATE, OpResult::Done, 0, 1), (Op::Read, absent, 2, 3)],
         // A stale read.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Done, 2, 3),
+            (UPDATE, OpResult::Done, 2, 3),
             (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
         ],
         // A value is observed and then disappears.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Unknown, 2, u64::MAX),
+            (UPDATE, OpResult::Unknown, 2, u64::MAX),
             (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
             (Op::Read, OpResult::Found(Some(FIRST)), 5, 6),
         ],
@@ -109,12 +115,12 @@ fn rejects_non_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (Op::Read, OpResult::Found(Some(SECOND)), 2, 3),
-            (CHANGE, OpResult::Done, 4, 5),
+            (UPDATE, OpResult::Done, 4, 5),
         ],
         // Two updates of the same version succeed.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Done, 2, 5),
+            (UPDATE, OpResult::Done, 2, 5),
             (
                 Op::Update {
                     seen: FIRST,
@@ -130,13 +136,13 @@ fn rejects_non_linearizable_histories() {
         // A write takes effect but is rejected as a duplicate.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (CHANGE, OpResult::Rejected, 2, 3),
+            (UPDATE, OpResult::Rejected, 2, 3),
             (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
         ],
         // A removed object reappears.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (Op::Remove { birth: 1 }, OpResult::Done, 2, 3),
+            (Op::Remove { incarnation: 1 }, OpResult::Done, 2, 3),
             (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
         ],
     ];
@@ -147,43 +153,48 @@ fn rejects_non_linearizable_histories() {
 
 /// The brute-force reference: tries every order of the calls.
 fn is_linearizable_by_brute_force(calls: &[Call], object: Option<Observed>) -> bool {
-    let known = calls
+    let determinate = calls
         .iter()
         .filter(|call| call.outcome != OpResult::Unknown);
-    let Some(horizon) = known.map(|call| call.end_ns).min() else {
+    let Some(earliest_end) = determinate.map(|call| call.end_ns).min() else {
         return true;
     };
-    calls.iter().enumerate().any(|(at, call)| {
+    calls.iter().enumerate().any(|(index, call)| {
         let next = match effect(call, object) {
             Effect::Impossible => return false,
             Effect::Nothing => object,
             Effect::Change(next) => next,
         };
-        let rest = || [&calls[..at], &calls[at + 1..]].concat();
-        call.begin_ns <= horizon && is_linearizable_by_brute_force(&rest(), next)
+        let rest = || [&calls[..index], &calls[index + 1..]].concat();
+        call.start_ns <= earliest_end && is_linearizable_by_brute_force(&rest(), next)
     })
 }
 
 /// Generates overlapping calls on a linearizable object, then drops or corrupts some results.
 fn random_history(rng: &mut StdRng) -> Vec<Call> {
     let (mut object, mut calls) = (None, Vec::new());
-    let mut states: Vec<Observed> = vec![Observed { birth: 0, value: 0 }];
-    for at in 1..=rng.random_range(2..8_u64) {
+    let mut states: Vec<Observed> = vec![Observed {
+        incarnation: 0,
+        value: 0,
+    }];
+    for index in 1..=rng.random_range(2..8_u64) {
         let seen = match object {
             Some(seen) if rng.random_bool(0.6) => seen,
             _ => states[rng.random_range(0..states.len())],
         };
         let op = match rng.random_range(0..5) {
-            0 => Op::Create { value: at },
-            1 | 2 => Op::Update { seen, value: at },
-            3 => Op::Remove { birth: seen.birth },
+            0 => Op::Create { value: index },
+            1 | 2 => Op::Update { seen, value: index },
+            3 => Op::Remove {
+                incarnation: seen.incarnation,
+            },
             _ => Op::Read,
         };
         let mut call = Call {
             op,
             outcome: OpResult::Done,
-            begin_ns: (at * 10).saturating_sub(rng.random_range(0..25)),
-            end_ns: at * 10 + rng.random_range(0..25),
+            start_ns: (index * 10).saturating_sub(rng.random_range(0..25)),
+            end_ns: index * 10 + rng.random_range(0..25),
         };
         if op == Op::Read {
             call.outcome = OpResult::Found(object);
@@ -202,8 +213,8 @@ fn random_history(rng: &mut StdRng) -> Vec<Call> {
         calls.push(call);
     }
     if rng.random_bool(0.3) {
-        let at = rng.random_range(0..calls.len());
-        calls[at].outcome = match calls[at].outcome {
+        let index = rng.random_range(0..calls.len());
+        calls[index].outcome = match calls[index].outcome {
             OpResult::Found(_) => OpResult::Found(states.last().copied()),
             OpResult::Done => OpResult::Rejected,
             OpResult::Rejected => OpResult::Done,
@@ -218,13 +229,9 @@ fn agrees_with_brute_force_search() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..10_000 {
         let calls = random_history(&mut StdRng::seed_from_u64(seed));
-        let explained = is_linearizable_by_brute_force(&calls, None);
-        assert_eq!(
-            is_linearizable(&calls),
-            explained,
-            "seed {seed}: {calls:#?}"
-        );
-        *(if explained { &mut good } else { &mut bad }) += 1;
+        let expected = is_linearizable_by_brute_force(&calls, None);
+        assert_eq!(is_linearizable(&calls), expected, "seed {seed}: {calls:#?}");
+        *(if expected { &mut good } else { &mut bad }) += 1;
     }
     assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad");
 }
@@ -235,17 +242,17 @@ fn long_history_is_checked_quickly() {
     const CALLERS: u64 = 16;
     let mut rng = StdRng::seed_from_u64(1);
     let (mut object, mut calls) = (FIRST, calls(&[(CREATE, OpResult::Done, 0, 1)]));
-    for at in 1..20_000 {
+    for index in 1..20_000 {
         let mut call = Call {
             op: Op::Read,
             outcome: OpResult::Found(Some(object)),
-            begin_ns: (at * 10_u64)
+            start_ns: (index * 10_u64)
                 .saturating_sub(rng.random_range(0..10 * CALLERS))
                 .max(2),
-            end_ns: at * 10 + rng.random_range(0..10 * CALLERS),
+            end_ns: index * 10 + rng.random_range(0..10 * CALLERS),
         };
         if rng.random_bool(0.5) {
-            let value = at + 10;
+            let value = index + 10;
             call.op = Op::Update {
                 seen: object,
                 value,
@@ -261,16 +268,16 @@ fn long_history_is_checked_quickly() {
         }
         calls.push(call);
     }
-    let begin = Instant::now();
+    let started = Instant::now();
     assert!(is_linearizable(&calls));
-    let last = calls.last().expect("a call").begin_ns + 1_000;
+    let last = calls.last().expect("a call").start_ns + 1_000;
     let stale = OpResult::Found(Some(FIRST));
     calls.push(Call {
         op: Op::Read,
         outcome: stale,
-        begin_ns: last,
+        start_ns: last,
         end_ns: last + 1,
     });
     assert!(!is_linearizable(&calls));
-    assert_within(begin.elapsed(), Duration::from_secs(5));
+    assert_within(started.elapsed(), Duration::from_secs(5));
 }

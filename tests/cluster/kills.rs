@@ -1,7 +1,7 @@
 //! Random kills, cold starts, overload and rolling restarts.
 
-use super::failover::{Writer, create, names, next_write};
-use super::linearizability::check;
+use super::failover::{Writer, config_names, next_write, try_create_config};
+use super::linearizability::assert_linearizable;
 use crate::harness::group::Group;
 use crate::harness::history::Load;
 use crate::harness::members::{kill_together, wait_applied};
@@ -24,20 +24,20 @@ async fn random_kills_under_load() {
     let load = Load::start(&group.nodes, CALLERS, usize::MAX, CALL_INTERVAL);
     let mut slowest = Duration::ZERO;
     for _ in 0..short_or_full(10, 200) {
-        let (victim, moment) = {
+        let (victim, delay) = {
             let mut rng = rand::rng();
-            let moment = Duration::from_millis(rng.random_range(0..300));
-            (rng.random_range(0..group.nodes.len()), moment)
+            let delay = Duration::from_millis(rng.random_range(0..300));
+            (rng.random_range(0..group.nodes.len()), delay)
         };
-        tokio::time::sleep(moment).await;
+        tokio::time::sleep(delay).await;
         let killed = Instant::now();
         group.kill_and_restart(victim).await;
         group.wait_converged().await;
         slowest = slowest.max(killed.elapsed());
     }
     load.stop();
-    println!("slowest until the group was whole again: {slowest:?}");
-    check(load.finish().await);
+    println!("slowest recovery: {slowest:?}");
+    assert_linearizable(load.finish().await);
 }
 
 // All managers crash at once. Any two elect a leader, and every acknowledged write survives.
@@ -56,7 +56,9 @@ async fn cold_start_in_any_order() {
     for (round, [first, second, third]) in ORDERS[..orders].iter().copied().enumerate() {
         let mut control = group.nodes[first].control().await;
         let name = format!("before-{round}");
-        create(&mut control, &name).await.expect("a write");
+        try_create_config(&mut control, &name)
+            .await
+            .expect("a write");
         kill_together(&mut group.nodes);
         group.nodes[first].spawn();
         tokio::time::sleep(Duration::from_secs(scaled(10) as u64)).await;
@@ -64,11 +66,10 @@ async fn cold_start_in_any_order() {
         let started = Instant::now();
         group.wait_leader_among(&[first, second]).await;
         println!("a leader after {:?}", started.elapsed());
-        // The target is 25 s with ticks that are ten times longer.
         assert_within(started.elapsed(), Duration::from_secs(10));
         group.nodes[third].spawn();
         group.wait_converged().await;
-        let found = names(&group.nodes[third]).await;
+        let found = config_names(&group.nodes[third]).await;
         assert_eq!(found.len(), round + 1, "{found:?}");
     }
 }
@@ -77,29 +78,30 @@ async fn cold_start_in_any_order() {
 // down (for 100,000 entries at full scale) catches up.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_overload_causes_no_election() {
-    const FLOOD: usize = 400;
+    const WRITERS: usize = 400;
     let mut group = Group::start(3).await;
     let leader = group.wait_leader().await;
     let term = group.wait_status(leader).await.term;
-    let away = (leader + 1) % 3;
-    group.nodes[away].kill();
+    let stopped = (leader + 1) % 3;
+    group.nodes[stopped].kill();
     let control = group.nodes[leader].control().await;
-    let (done, refused) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (written, rejections) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     // Even a tenth of the full count would take 30 seconds.
     let entries = short_or_full(3_000, 100_000);
-    let begin = Instant::now();
-    let callers = (0..FLOOD).map(|_| {
-        let (mut control, done, refused) = (control.clone(), done.clone(), refused.clone());
+    let started = Instant::now();
+    let callers = (0..WRITERS).map(|_| {
+        let (mut control, written, rejections) =
+            (control.clone(), written.clone(), rejections.clone());
         tokio::spawn(async move {
-            while done.load(Ordering::Relaxed) < entries {
-                match create(&mut control, &new_id()).await {
-                    Ok(()) => done.fetch_add(1, Ordering::Relaxed),
+            while written.load(Ordering::Relaxed) < entries {
+                match try_create_config(&mut control, &new_id()).await {
+                    Ok(()) => written.fetch_add(1, Ordering::Relaxed),
                     Err(status) => {
                         let code = status.code();
                         let is_expected =
                             matches!(code, Code::ResourceExhausted | Code::Unavailable);
                         assert!(is_expected, "{status}");
-                        refused.fetch_add(1, Ordering::Relaxed)
+                        rejections.fetch_add(1, Ordering::Relaxed)
                     }
                 };
             }
@@ -109,24 +111,24 @@ async fn write_overload_causes_no_election() {
         caller.await.expect("a caller");
     }
     println!(
-        "{done:?} done, {refused:?} refused in {:?}",
-        begin.elapsed()
+        "{written:?} done, {rejections:?} refused in {:?}",
+        started.elapsed()
     );
-    let begin = Instant::now();
-    create(&mut control.clone(), "after")
+    let started = Instant::now();
+    try_create_config(&mut control.clone(), "after")
         .await
         .expect("a write");
-    assert_within(begin.elapsed(), Duration::from_secs(5));
+    assert_within(started.elapsed(), Duration::from_secs(5));
     let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
 
-    let begin = Instant::now();
-    group.kill_and_restart(away).await;
+    let started = Instant::now();
+    group.kill_and_restart(stopped).await;
     group.wait_converged().await;
-    println!("the follower has caught up after {:?}", begin.elapsed());
+    println!("the follower has caught up after {:?}", started.elapsed());
     wait_applied(&group.nodes);
-    let status = group.wait_status(away).await;
-    let created = done.load(Ordering::Relaxed) + 1;
+    let status = group.wait_status(stopped).await;
+    let created = written.load(Ordering::Relaxed) + 1;
     assert_eq!(status.object_counts["config"], created as u64);
     let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
@@ -136,25 +138,25 @@ async fn write_overload_causes_no_election() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_fails_no_write() {
     let mut group = Group::start(3).await;
-    for at in 0..group.nodes.len() {
-        let begin = Instant::now();
+    for index in 0..group.nodes.len() {
+        let started = Instant::now();
         let others: Vec<Writer> = (0..group.nodes.len())
-            .filter(|other| *other != at)
-            .map(|other| Writer::start(&group.nodes[other], &format!("r{at}-{other}"), begin))
+            .filter(|other| *other != index)
+            .map(|other| Writer::start(&group.nodes[other], &format!("r{index}-{other}"), started))
             .collect();
         for writer in &others {
-            next_write(writer, begin, begin).await;
+            next_write(writer, started, started).await;
         }
-        let node = &mut group.nodes[at];
-        let (status, took) = tokio::task::block_in_place(|| node.stop());
+        let node = &mut group.nodes[index];
+        let (status, elapsed) = tokio::task::block_in_place(|| node.stop());
         assert!(status.success(), "{status}");
-        assert_within(took, Duration::from_secs(10));
+        assert_within(elapsed, Duration::from_secs(10));
         tokio::task::block_in_place(|| node.restart_manager());
         group.wait_converged().await;
         for writer in others {
-            let (done, failures) = writer.end().await;
-            assert!(!done.is_empty());
-            assert!(failures.is_empty(), "manager {at} stopped: {failures:?}");
+            let (written, failures) = writer.finish().await;
+            assert!(!written.is_empty());
+            assert!(failures.is_empty(), "manager {index} stopped: {failures:?}");
         }
     }
 }

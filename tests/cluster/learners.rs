@@ -4,19 +4,19 @@
 use std::os::unix::fs::FileExt as _;
 
 use crate::harness::group::Group;
-use crate::harness::members::{IDLE, config_count, create, status, wait_converged};
+use crate::harness::members::{NO_EXECUTOR, config_count, create_config, status, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 
 fn prepare_joiner(leader: &Swarmd) -> Swarmd {
     let (addr, token) = (leader.remote(), leader.token("manager"));
-    Swarmd::prepare(&[IDLE, &["--join-addr", &addr, "--join-token", &token]].concat())
+    Swarmd::prepare(&[NO_EXECUTOR, &["--join-addr", &addr, "--join-token", &token]].concat())
 }
 
 /// Creates `count` incompressible configs of 200 kB.
-fn fill(node: &Swarmd, count: usize) {
+fn create_large_configs(node: &Swarmd, count: usize) {
     let path = node.dir.path().join("data");
     std::fs::write(
         &path,
@@ -34,7 +34,7 @@ fn fill(node: &Swarmd, count: usize) {
 }
 
 fn wait_for_status(node: &Swarmd, text: &str) {
-    wait_for(text, SOON, || {
+    wait_for(text, TIMEOUT, || {
         let output = node.ctl_output(&["cluster", "status"]).stdout;
         let output = String::from_utf8_lossy(&output).into_owned();
         if output.contains(text) {
@@ -47,17 +47,17 @@ fn wait_for_status(node: &Swarmd, text: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_without_disk_space_is_promoted_once_it_has_space() {
-    let leader = Swarmd::start(IDLE);
+    let leader = Swarmd::start(NO_EXECUTOR);
     let mut joiner = prepare_joiner(&leader);
     let Some(disk) = SmallDisk::mount(joiner.dir.path(), "256m") else {
         return;
     };
     disk.fill(60 << 20);
-    fill(&leader, 5);
+    create_large_configs(&leader, 5);
     joiner.spawn();
     wait_for_status(&leader, "does not vote yet: out of disk space");
     joiner.freeze();
-    create(&leader, "while-frozen").await;
+    create_config(&leader, "while-frozen").await;
     joiner.thaw();
     disk.clear();
     let nodes = [leader, joiner];
@@ -67,9 +67,9 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_learner_is_removed_and_joins_again() {
-    let mut leader = Swarmd::prepare(IDLE);
+    let mut leader = Swarmd::prepare(NO_EXECUTOR);
     leader
-        .variables
+        .env
         .push(("SWARM_TEST_LEARNER_TIMEOUT_MS".into(), "4000".into()));
     leader.spawn();
     leader.wait_ready();
@@ -77,7 +77,7 @@ async fn stalled_learner_is_removed_and_joins_again() {
     joiner.hold_at("join::Snapshot");
     joiner.spawn();
     leader.wait_line("admitted manager");
-    create(&leader, "while-stalled").await;
+    create_config(&leader, "while-stalled").await;
     leader.wait_line("removing stalled learner");
     joiner.release();
     wait_converged(&[leader, joiner]);
@@ -85,8 +85,8 @@ async fn stalled_learner_is_removed_and_joins_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
-    let mut leader = Swarmd::start(IDLE);
-    fill(&leader, 10);
+    let mut leader = Swarmd::start(NO_EXECUTOR);
+    create_large_configs(&leader, 10);
     leader.kill();
     let files = std::fs::read_dir(leader.state_dir().join("raft/log")).unwrap();
     let mut paths = files.map(|entry| entry.unwrap().path());
@@ -117,11 +117,11 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     let mut group = Group::start_with_proxies(1).await;
     let leader = &group.nodes[0];
     leader.compact_often().await;
-    fill(leader, 25);
+    create_large_configs(leader, 25);
     let (addr, token) = (group.address(leader), leader.token("manager"));
     let mut joiner = group.prepare();
     joiner
-        .extra
+        .flags
         .extend(["--join-addr", &addr, "--join-token", &token].map(str::to_owned));
     joiner.hold_at("snapshot::later_chunk");
     joiner.spawn();
@@ -129,7 +129,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
 
     group.network().set_both_ways(0, 1, Link::Cut);
     group.nodes[0].wait_line("snapshot transfer interrupted");
-    create(&group.nodes[0], "during-transfer").await;
+    create_config(&group.nodes[0], "during-transfer").await;
     // The joiner stores the second chunk, but its acknowledgement is lost.
     joiner.release();
     group.network().heal();
@@ -137,7 +137,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     group.nodes.push(joiner);
     group.wait_converged().await;
     assert_eq!(status(&group.nodes[1])["objectCounts"]["config"], 26);
-    let log = group.nodes[0].drain();
+    let log = group.nodes[0].read_log();
     assert_eq!(
         log.iter()
             .filter(|line| line.contains("sent snapshot"))

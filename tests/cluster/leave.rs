@@ -1,8 +1,8 @@
 //! Leaving a cluster.
 
-use crate::harness::members::{IDLE, create, group, wait_applied};
+use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for, wait_for_file};
+use crate::harness::{TIMEOUT, wait_for, wait_for_file};
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -53,7 +53,7 @@ fn a_worker_leaves_with_its_tasks() {
     let output = leave(&worker, &[]);
     assert!(output.status.success(), "{}", error_of(&output));
     assert!(String::from_utf8_lossy(&output.stdout).contains("swarmctl node rm"));
-    wait_for("the node has ended", SOON, || {
+    wait_for("the node has ended", TIMEOUT, || {
         if worker.is_running() {
             Err("still running".into())
         } else {
@@ -85,7 +85,7 @@ fn the_last_manager_leaves_only_by_force() {
     assert_eq!(manager.ctl_json(&["node", "ls"])[0]["status"], "READY");
     let output = leave(&manager, &["--force"]);
     assert!(output.status.success(), "{}", error_of(&output));
-    wait_for("the node has ended", SOON, || {
+    wait_for("the node has ended", TIMEOUT, || {
         if manager.is_running() {
             Err("still running".into())
         } else {
@@ -97,8 +97,8 @@ fn the_last_manager_leaves_only_by_force() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
-    let mut nodes = group(2);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(2);
+    create_config(&nodes[0], "kept").await;
     wait_applied(&nodes);
     nodes[1].kill();
     let output = leave(&nodes[0], &["--force"]);
@@ -109,14 +109,14 @@ async fn state_of_a_survivor_is_recoverable_after_a_forced_leave() {
     nodes[0].wait_exit();
 
     let mut copies = std::fs::read_dir(nodes[0].state_dir().join("quarantine")).unwrap();
-    let mut recovered = Swarmd::prepare(&[IDLE, &["--force-new-cluster"]].concat());
+    let mut recovered = Swarmd::prepare(&[NO_EXECUTOR, &["--force-new-cluster"]].concat());
     std::fs::rename(
         copies.next().unwrap().unwrap().path(),
         recovered.state_dir(),
     )
     .unwrap();
     recovered.restart();
-    wait_for("the recovered config", SOON, || {
+    wait_for("the recovered config", TIMEOUT, || {
         crate::harness::stdout(recovered.ctl_output(&["config", "inspect", "kept"]))
     });
 }

@@ -17,7 +17,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(1);
 const FAULT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// Checks each object separately, since linearizability is compositional.
-pub fn check(history: History) {
+pub fn assert_linearizable(history: History) {
     let calls: usize = history.values().map(Vec::len).sum();
     let count = |outcome: fn(&OpResult) -> bool| {
         let all = history.values().flatten();
@@ -30,24 +30,28 @@ pub fn check(history: History) {
         count(|outcome| *outcome == OpResult::Rejected),
         count(|outcome| *outcome == OpResult::Unknown),
     );
-    let begin = Instant::now();
+    let started = Instant::now();
     for (name, mut calls) in history {
         if !is_linearizable(&calls) {
-            calls.sort_by_key(|call| call.begin_ns);
+            calls.sort_by_key(|call| call.start_ns);
             let lines: Vec<String> = calls.iter().map(|call| format!("{call:?}")).collect();
             panic!("name {name} is not linearizable:\n{}", lines.join("\n"));
         }
     }
-    println!("checked in {:?}", begin.elapsed());
+    println!("checked in {:?}", started.elapsed());
 }
 
 /// Injects one fault into one member, and heals it before returning.
 async fn inject_fault(group: &mut Group) {
     let members = group.nodes.len();
-    let (victim, kind, long) = {
+    let (victim, kind, duration) = {
         let mut rng = rand::rng();
-        let long = Duration::from_millis(rng.random_range(100..1_500));
-        (rng.random_range(0..members), rng.random_range(0..6), long)
+        let duration = Duration::from_millis(rng.random_range(100..1_500));
+        (
+            rng.random_range(0..members),
+            rng.random_range(0..6),
+            duration,
+        )
     };
     let leader = group.leader().await.unwrap_or(victim);
     let other = (victim + 1) % members;
@@ -57,16 +61,16 @@ async fn inject_fault(group: &mut Group) {
         2 => {
             let victim = *[victim, leader].choose(&mut rand::rng()).expect("one");
             group.nodes[victim].freeze();
-            tokio::time::sleep(long).await;
+            tokio::time::sleep(duration).await;
             group.nodes[victim].thaw();
         }
         3 => {
             group.network().set_links_of(leader, Link::Lost);
-            tokio::time::sleep(long).await;
+            tokio::time::sleep(duration).await;
         }
         4 => {
             group.network().set(victim, other, Link::Lost);
-            tokio::time::sleep(long).await;
+            tokio::time::sleep(duration).await;
         }
         _ => {
             let slow = Link::Slow(Duration::from_millis(100));
@@ -74,7 +78,7 @@ async fn inject_fault(group: &mut Group) {
             group
                 .network()
                 .set_both_ways(other, (victim + 2) % members, Link::Lost);
-            tokio::time::sleep(long).await;
+            tokio::time::sleep(duration).await;
         }
     }
     group.network().heal();
@@ -84,14 +88,14 @@ async fn inject_fault(group: &mut Group) {
 async fn assert_linearizable_under_faults(members: usize, calls: usize) {
     let mut group = Group::start_with_proxies(members).await;
     let load = Load::start(&group.nodes, CALLERS, calls, CALL_INTERVAL);
-    let mut disturbances = 0;
+    let mut faults = 0;
     while load.is_running() {
         inject_fault(&mut group).await;
-        disturbances += 1;
+        faults += 1;
     }
     group.wait_converged().await;
-    println!("{members} managers, {disturbances} disturbances");
-    check(load.finish().await);
+    println!("{members} managers, {faults} faults");
+    assert_linearizable(load.finish().await);
 }
 
 // No acknowledged write is lost, no stale read is served as current.

@@ -3,10 +3,11 @@
 
 use super::failover::Writer;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, raft_ids, rearm, status, wait_applied, wait_converged,
+    NO_EXECUTOR, config_count, create_config, id_of, raft_ids, rearm, start_managers, status,
+    wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, scaled, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full, wait_for};
 use rand::Rng as _;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -15,35 +16,39 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 
 /// Join deadlines for one member and for four.
-const JOIN_WITHIN: Duration = Duration::from_secs(30);
+const JOIN_ONE_WITHIN: Duration = Duration::from_secs(30);
 const JOIN_FOUR_WITHIN: Duration = Duration::from_secs(60);
 
 fn join(manager: &Swarmd, role: &str) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token(role));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(IDLE);
+    flags.extend_from_slice(NO_EXECUTOR);
     let mut node = Swarmd::start(&flags);
     // Later starts must find the cluster without join flags.
-    node.extra.drain(..4);
+    node.flags.drain(..4);
     node
 }
 
 /// Runs a `swarmctl` query, which may fail while there is no leader.
-fn query(by: &Swarmd, args: &[&str]) -> Result<Value, String> {
-    let output = by.ctl_output(&[&["--format", "json"], args].concat());
+fn query(manager: &Swarmd, args: &[&str]) -> Result<Value, String> {
+    let output = manager.ctl_output(&[&["--format", "json"], args].concat());
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     serde_json::from_slice(&output.stdout).map_err(|_| error)
 }
 
 /// Waits until both Raft and the node objects list exactly these members, and the leader reaches
 /// all of them, which a removal requires.
-fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
-    wait_for("one truth about members", SOON, || {
-        let members: BTreeSet<String> = raft_ids(by).into_keys().collect();
+fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
+    wait_for("raft and the node objects agree", TIMEOUT, || {
+        let members: BTreeSet<String> = raft_ids(manager).into_keys().collect();
         let mut managers = BTreeSet::new();
-        for node in query(by, &["node", "ls"])?.as_array().into_iter().flatten() {
+        for node in query(manager, &["node", "ls"])?
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
             let id = node["id"].as_str().unwrap_or_default();
-            let record = query(by, &["node", "inspect", "--raw", id])?;
+            let record = query(manager, &["node", "inspect", "--raw", id])?;
             let is_manager = record["role"] == "MANAGER";
             let status = if is_manager { "REACHABLE" } else { "" };
             let is_desired = record["spec"]["desiredRole"] == "MANAGER";
@@ -67,7 +72,7 @@ fn wait_members(by: &Swarmd, expected: &BTreeSet<String>) {
 // Executor failures are detected before the manager counts toward quorum.
 #[test]
 fn manager_with_broken_executor_does_not_join() {
-    let first = Swarmd::start(IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
     let (address, token) = (first.remote(), first.token("manager"));
     let mut node = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     let worker = node.state_dir().join("worker");
@@ -77,7 +82,7 @@ fn manager_with_broken_executor_does_not_join() {
     node.spawn();
     assert!(!node.wait_ready_or_exit());
     assert!(!node.wait_exit().success());
-    let output = node.drain().join("\n");
+    let output = node.read_log().join("\n");
     assert!(
         output.contains("cannot create the task executor"),
         "{output}"
@@ -87,7 +92,7 @@ fn manager_with_broken_executor_does_not_join() {
 
 #[test]
 fn node_objects_converge_with_raft_membership() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     for _ in 0..2 {
         let worker = join(&nodes[0], "worker");
         nodes.push(worker);
@@ -95,55 +100,55 @@ fn node_objects_converge_with_raft_membership() {
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     let mut members: BTreeSet<String> = ids[..3].iter().cloned().collect();
     for _ in 0..scaled(60) {
-        let (at, dice) = {
+        let (index, roll) = {
             let mut rng = rand::rng();
             (rng.random_range(0..nodes.len()), rng.random_range(0..4))
         };
         // Use another manager, because a demoted one cannot respond.
         let mut others = ids.iter().enumerate();
-        let (by, _) = others
-            .rfind(|(other, id)| *other != at && members.contains(*id))
+        let (via, _) = others
+            .rfind(|(other, id)| *other != index && members.contains(*id))
             .expect("another manager");
-        let is_member = members.contains(&ids[at]);
-        let what = match (dice, is_member) {
+        let is_member = members.contains(&ids[index]);
+        let action = match (roll, is_member) {
             (0, _) => {
-                nodes[at].kill();
-                nodes[at].restart();
+                nodes[index].kill();
+                nodes[index].restart();
                 "killed"
             }
             // With two members, wiping one would lose quorum.
             (1, true) if members.len() > 2 => {
-                nodes[at].stop();
-                rearm(&nodes[at], "rejoin");
-                nodes[at].extra.push("--rejoin".to_owned());
-                nodes[at].restart_manager();
-                nodes[at].extra.pop();
+                nodes[index].stop();
+                rearm(&nodes[index], "rejoin");
+                nodes[index].flags.push("--rejoin".to_owned());
+                nodes[index].restart_manager();
+                nodes[index].flags.pop();
                 "rejoined"
             }
             (_, true) if members.len() > 2 => {
-                nodes[by].ctl(&["node", "demote", "--wait", &ids[at]]);
-                members.remove(&ids[at]);
+                nodes[via].ctl(&["node", "demote", "--wait", &ids[index]]);
+                members.remove(&ids[index]);
                 "demoted"
             }
             (_, false) => {
-                nodes[by].ctl(&["node", "promote", "--wait", &ids[at]]);
-                members.insert(ids[at].clone());
+                nodes[via].ctl(&["node", "promote", "--wait", &ids[index]]);
+                members.insert(ids[index].clone());
                 "promoted"
             }
             _ => continue,
         };
-        println!("{at} was {what}");
-        wait_members(&nodes[by], &members);
+        println!("{index} was {action}");
+        wait_members(&nodes[via], &members);
     }
 }
 
 /// Creates enough data that a new member has to catch up.
-async fn fill(node: &Swarmd, objects: usize) {
+async fn create_large_configs(node: &Swarmd, objects: usize) {
     let mut control = node.control().await;
-    for at in 0..objects {
+    for index in 0..objects {
         let spec = ConfigSpec {
             annotations: Some(Annotations {
-                name: format!("filler-{at}"),
+                name: format!("filler-{index}"),
                 ..Default::default()
             }),
             data: vec![1; 500_000],
@@ -156,35 +161,35 @@ async fn fill(node: &Swarmd, objects: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn four_workers_are_promoted_at_once() {
-    let first = Swarmd::start(IDLE);
-    fill(&first, scaled(100)).await;
+    let first = Swarmd::start(NO_EXECUTOR);
+    create_large_configs(&first, scaled(100)).await;
     let mut nodes = vec![first];
     for _ in 0..4 {
         let worker = join(&nodes[0], "worker");
         nodes.push(worker);
     }
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
-    let mut change = vec!["node", "promote", "--wait"];
-    change.extend(ids[1..].iter().map(String::as_str));
+    let mut command = vec!["node", "promote", "--wait"];
+    command.extend(ids[1..].iter().map(String::as_str));
     for round in 0..scaled(20) {
-        let begin = Instant::now();
-        change[1] = "promote";
-        nodes[0].ctl(&change);
+        let started = Instant::now();
+        command[1] = "promote";
+        nodes[0].ctl(&command);
         wait_converged(&nodes);
-        println!("promoted after {:?}", begin.elapsed());
-        assert_within(begin.elapsed(), JOIN_FOUR_WITHIN);
-        create(&nodes[4], &format!("through-the-last-{round}")).await;
-        change[1] = "demote";
-        nodes[0].ctl(&change);
+        println!("promoted after {:?}", started.elapsed());
+        assert_within(started.elapsed(), JOIN_FOUR_WITHIN);
+        create_config(&nodes[4], &format!("through-the-last-{round}")).await;
+        command[1] = "demote";
+        nodes[0].ctl(&command);
         wait_members(&nodes[0], &ids[..1].iter().cloned().collect());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_managers_rejoin_under_load() {
-    let mut nodes = group(3);
-    let begin = Instant::now();
-    let writer = Writer::start(&nodes[0], "w", begin);
+    let mut nodes = start_managers(3);
+    let started = Instant::now();
+    let writer = Writer::start(&nodes[0], "w", started);
     let mut slowest = Duration::ZERO;
     for _ in 0..short_or_full(2, 50) {
         let leaving = nodes.pop().expect("a manager");
@@ -192,26 +197,26 @@ async fn wiped_managers_rejoin_under_load() {
         nodes[0].ctl(&["node", "demote", "--wait", &id]);
         nodes[0].ctl(&["node", "rm", "--force", &id]);
         drop(leaving);
-        let begin = Instant::now();
+        let started = Instant::now();
         let joined = join(&nodes[1], "manager");
         nodes.push(joined);
         wait_converged(&nodes);
-        slowest = slowest.max(begin.elapsed());
+        slowest = slowest.max(started.elapsed());
     }
-    let (done, failures) = writer.end().await;
-    println!("{} writes; slowest join {slowest:?}", done.len());
+    let (written, failures) = writer.finish().await;
+    println!("{} writes; slowest join {slowest:?}", written.len());
     assert!(failures.is_empty(), "{failures:?}");
-    assert_within(slowest, JOIN_WITHIN);
+    assert_within(slowest, JOIN_ONE_WITHIN);
     wait_applied(&nodes);
-    assert_eq!(config_count(&nodes[2]).await, done.len());
+    assert_eq!(config_count(&nodes[2]).await, written.len());
 }
 
 // The disk is rolled back to before a demotion and promotion. The manager learns that its Raft ID
 // was removed and rejoins, without causing an election or a stall.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_causes_no_disruption() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     let id = id_of(&nodes[2]);
     let old_raft_id = raft_ids(&nodes[0])[&id].clone();
     nodes[2].stop();
@@ -228,47 +233,47 @@ async fn rolled_back_disk_causes_no_disruption() {
     wait_converged(&nodes);
     let raft_id = raft_ids(&nodes[0])[&id].clone();
     assert_ne!(raft_id, old_raft_id);
-    create(&nodes[0], "later").await;
+    create_config(&nodes[0], "later").await;
 
     nodes[2].kill();
     std::fs::remove_dir_all(nodes[2].state_dir()).expect("a directory");
     copy(&snapshot, &nodes[2].state_dir());
     let before = status(&nodes[0])["term"].clone();
-    let begin = Instant::now();
-    let writer = Writer::start(&nodes[0], "w", begin);
+    let started = Instant::now();
+    let writer = Writer::start(&nodes[0], "w", started);
     nodes[2].spawn();
     // Until then, it considers itself a member.
     nodes[2].wait_line("state quarantined");
-    wait_for("it is another member", SOON, || {
+    wait_for("the node has a new raft ID", TIMEOUT, || {
         match raft_ids(&nodes[0]).get(&id) {
-            Some(now) if *now != raft_id => Ok(()),
-            now => Err(format!("{now:?}")),
+            Some(current) if *current != raft_id => Ok(()),
+            current => Err(format!("{current:?}")),
         }
     });
     wait_converged(&nodes);
-    let (done, failures) = writer.end().await;
-    assert!(!done.is_empty() && failures.is_empty(), "{failures:?}");
+    let (written, failures) = writer.finish().await;
+    assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
     assert_eq!(status(&nodes[0])["term"], before, "an election");
     let after = raft_ids(&nodes[0])[&id].clone();
     assert!(after != old_raft_id, "a removed raft ID was reused");
     wait_applied(&nodes);
-    assert_eq!(config_count(&nodes[2]).await, done.len() + 2);
+    assert_eq!(config_count(&nodes[2]).await, written.len() + 2);
 }
 
 #[test]
 fn join_and_recovery_never_bootstrap_a_cluster() {
     let dead_addr = format!("127.0.0.1:{}", crate::harness::free_port());
-    let first = Swarmd::start(IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
     let joining = ["--join-addr", &dead_addr, "--join-token", &token];
     for flags in [&joining[..], &["--force-new-cluster"]] {
-        let mut node = Swarmd::prepare(IDLE);
-        node.extra
+        let mut node = Swarmd::prepare(NO_EXECUTOR);
+        node.flags
             .extend(flags.iter().map(|flag| (*flag).to_owned()));
         node.spawn();
-        assert!(!node.wait_ready_or_exit(), "{flags:?} founded a cluster");
+        assert!(!node.wait_ready_or_exit(), "{flags:?} created a cluster");
         assert!(!node.wait_exit().success());
-        let output = node.drain().join("\n");
+        let output = node.read_log().join("\n");
         let reason = ["cannot connect", "nothing to recover"];
         assert!(
             reason.iter().any(|reason| output.contains(reason)),

@@ -1,20 +1,19 @@
 //! Global services, jobs and rebalancing through the CLI.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
-use crate::nodes::{create_sleep_service, join};
+use crate::harness::{TIMEOUT, wait_for};
+use crate::nodes::{create_sleep_service, join_worker};
 use std::collections::BTreeSet;
 
-/// Takes about six seconds.
 #[test]
 fn global_services_and_jobs_from_the_command_line() {
     let node = Swarmd::start(&[]);
-    let create = |name: &str, more: &[&str]| {
+    let create = |name: &str, flags: &[&str]| {
         let mut args = vec!["service", "create", "--name", name];
-        args.extend_from_slice(more);
+        args.extend_from_slice(flags);
         node.ctl_output(&args)
     };
-    let listed = |name: &str| {
+    let service_row = |name: &str| {
         let services = node.ctl_json(&["service", "ls"]);
         let mut services = services.as_array().expect("a list").iter();
         let found = services.find(|service| service["name"] == name);
@@ -29,7 +28,7 @@ fn global_services_and_jobs_from_the_command_line() {
         "100000",
     ];
     assert!(create("agent", &args).status.success());
-    let agent = listed("agent");
+    let agent = service_row("agent");
     assert_eq!(
         (&agent["running"], &agent["desired"]),
         (&1.into(), &1.into())
@@ -41,7 +40,7 @@ fn global_services_and_jobs_from_the_command_line() {
         &[&args[..], &["--max-concurrent", "2", "host", "true"]].concat(),
     );
     assert!(import.status.success(), "{import:?}");
-    let import = listed("import");
+    let import = service_row("import");
     assert_eq!(
         (
             &import["completed"],
@@ -69,20 +68,20 @@ fn global_services_and_jobs_from_the_command_line() {
     assert!(!node.ctl(&["service", "ls"]).contains("web"));
 }
 
-/// A new node stays empty until a rebalance. Takes about ten seconds.
+/// A new node stays empty until a rebalance.
 #[test]
 fn rebalance_moves_tasks_to_new_node() {
     let manager = Swarmd::start(&[]);
     create_sleep_service(&manager, "4");
-    let _worker = join(&manager, &[]);
-    let plan = wait_for("both nodes are known", SOON, || {
+    let _worker = join_worker(&manager, &[]);
+    let plan = wait_for("both nodes are known", TIMEOUT, || {
         let plan = manager.ctl_json(&["service", "rebalance", "--dry-run"]);
         match plan["moves"].as_array().map_or(0, Vec::len) {
             2 => Ok(plan),
             _ => Err(plan.to_string()),
         }
     });
-    assert_eq!(plan["underWay"].as_u64().unwrap_or(0), 0, "{plan}");
+    assert_eq!(plan["inProgress"].as_u64().unwrap_or(0), 0, "{plan}");
 
     manager.ctl(&["service", "rebalance", "--max-parallel", "2"]);
     let tasks = manager.ctl_json(&[
@@ -97,8 +96,8 @@ fn rebalance_moves_tasks_to_new_node() {
     let nodes = tasks.iter().map(|task| task["node"].to_string());
     let nodes: BTreeSet<String> = nodes.collect();
     assert_eq!((tasks.len(), nodes.len()), (4, 2), "{tasks:?}");
-    let left = manager.ctl(&["service", "rebalance", "--dry-run"]);
-    assert!(left.contains("nothing would move"), "{left}");
+    let next_plan = manager.ctl(&["service", "rebalance", "--dry-run"]);
+    assert!(next_plan.contains("nothing would move"), "{next_plan}");
 
     // The outcome of an update is recorded.
     manager.ctl(&[

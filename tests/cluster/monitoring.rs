@@ -6,22 +6,25 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use super::autolock::{key_flags, lock};
-use crate::harness::members::{IDLE, id_of, kill_together, wait_converged};
+use super::autolock::{enable_autolock, key_flags};
+use crate::harness::members::{NO_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
+use crate::harness::{TIMEOUT, free_port, wait_for};
 
 const DAY: i64 = 86_400;
+/// The exit codes of `swarmctl doctor`.
+const EXIT_WARNING: i32 = 4;
+const EXIT_CRITICAL: i32 = 5;
 
 /// Prepares a manager with a test clock and both monitoring ports.
 fn prepare(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(flags);
     // A small /dev/shm would be reported as a low disk.
     node.dir = crate::harness::cleanup::directory_on_disk();
-    node.with_clock();
+    node.enable_test_clock();
     for port in ["metrics", "ui"] {
-        node.extra
+        node.flags
             .push(format!("--listen-{port}=127.0.0.1:{}", free_port()));
     }
     node
@@ -51,14 +54,14 @@ fn ctl(node: &Swarmd, command: &str) -> String {
 fn request(node: &Swarmd, port: &str, request: &str, host: &str) -> String {
     let prefix = format!("--listen-{port}=");
     let address = node
-        .extra
+        .flags
         .iter()
         .find_map(|flag| flag.strip_prefix(&prefix))
         .unwrap();
-    let mut stream = wait_for("the port opens", SOON, || {
+    let mut stream = wait_for("the port opens", TIMEOUT, || {
         TcpStream::connect(address).map_err(|error| error.to_string())
     });
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let head = format!("{request} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).unwrap();
     let mut response = String::new();
@@ -68,7 +71,7 @@ fn request(node: &Swarmd, port: &str, request: &str, host: &str) -> String {
 
 /// Waits until a line of the metrics starts with `sample`, and returns the metrics.
 fn wait_metric(node: &Swarmd, sample: &str) -> String {
-    wait_for(sample, SOON, || {
+    wait_for(sample, TIMEOUT, || {
         let text = request(node, "metrics", "GET /metrics", "localhost");
         if text.contains(&format!("\n{sample}")) {
             Ok(text)
@@ -80,7 +83,7 @@ fn wait_metric(node: &Swarmd, sample: &str) -> String {
 
 /// Waits until doctor reports exactly `checks` and exits with `code`. Returns the findings.
 fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
-    wait_for(&format!("doctor reports {checks:?}"), SOON, || {
+    wait_for(&format!("doctor reports {checks:?}"), TIMEOUT, || {
         let output = node.ctl_output(&["doctor", "--format", "json"]);
         let findings: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let found: BTreeSet<_> = findings
@@ -97,8 +100,8 @@ fn wait_findings(node: &Swarmd, code: i32, checks: &[&str]) -> Vec<Value> {
     })
 }
 
-fn wait_silent(node: &Swarmd) {
-    wait_for("doctor is silent", SOON, || {
+fn wait_no_findings(node: &Swarmd) {
+    wait_for("doctor is silent", TIMEOUT, || {
         let output = node.ctl_output(&["doctor"]);
         let is_silent =
             output.status.success() && output.stdout.is_empty() && output.stderr.is_empty();
@@ -108,17 +111,21 @@ fn wait_silent(node: &Swarmd) {
 
 #[test]
 fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
-    let mut nodes = vec![start(IDLE)];
+    let mut nodes = vec![start(NO_EXECUTOR)];
     nodes.push(prepare_joiner(&nodes[0]));
     nodes[1].restart();
     wait_converged(&nodes);
-    nodes.iter().for_each(wait_silent);
+    nodes.iter().for_each(wait_no_findings);
     wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
 
     // After a cold start, the first manager names the one that it waits for.
     kill_together(&mut nodes);
     nodes[0].spawn();
-    let findings = wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
+    let findings = wait_findings(
+        &nodes[0],
+        EXIT_CRITICAL,
+        &["quorum_lost", "manager_unreachable"],
+    );
     assert!(
         findings[1]["message"]
             .to_string()
@@ -126,19 +133,23 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         "{findings:?}"
     );
     nodes[1].spawn();
-    nodes.iter().for_each(wait_silent);
+    nodes.iter().for_each(wait_no_findings);
 
-    let key = lock(&nodes);
+    let key = enable_autolock(&nodes);
     nodes[1].kill();
     nodes[1].spawn();
-    wait_findings(&nodes[1], 5, &["manager_locked"]);
+    wait_findings(&nodes[1], EXIT_CRITICAL, &["manager_locked"]);
     wait_metric(&nodes[1], "swarm_node_locked 1\n");
     let metrics = wait_metric(&nodes[1], "swarm_manager_networks_total 0\n");
     let mut gauges = metrics
         .lines()
         .filter(|line| line.starts_with("swarm_manager_"));
     assert!(gauges.all(|line| line.ends_with(" 0")), "{metrics}");
-    let findings = wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
+    let findings = wait_findings(
+        &nodes[0],
+        EXIT_CRITICAL,
+        &["quorum_lost", "manager_unreachable"],
+    );
     assert!(
         findings[1]["fix"].to_string().contains("swarmctl unlock"),
         "{findings:?}"
@@ -147,40 +158,44 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
 
     let [flag, file] = key_flags(&nodes[1], &key);
     nodes[1].ctl(&["unlock", &flag, &file]);
-    nodes.iter().for_each(wait_silent);
+    nodes.iter().for_each(wait_no_findings);
 
     // Without a quorum, the 90-day certificate cannot be renewed.
     nodes[1].kill();
-    wait_findings(&nodes[0], 5, &["quorum_lost", "manager_unreachable"]);
+    wait_findings(
+        &nodes[0],
+        EXIT_CRITICAL,
+        &["quorum_lost", "manager_unreachable"],
+    );
     nodes[0].set_clock(85 * DAY);
     wait_findings(
         &nodes[0],
-        5,
+        EXIT_CRITICAL,
         &["quorum_lost", "manager_unreachable", "certificate_expiring"],
     );
 }
 
 #[test]
 fn doctor_reports_low_disk_of_another_manager() {
-    let first = start(IDLE);
+    let first = start(NO_EXECUTOR);
     let mut second = prepare_joiner(&first);
     let Some(disk) = SmallDisk::mount(&second.state_dir(), "2g") else {
         return;
     };
-    second.extra.push("--hostname=small".to_owned());
+    second.flags.push("--hostname=small".to_owned());
     second.restart();
     let nodes = [first, second];
     wait_converged(&nodes);
     disk.resize(600 << 20);
-    let subject = wait_findings(&nodes[0], 4, &["low_disk"]).remove(0)["subject"].take();
+    let subject = wait_findings(&nodes[0], EXIT_WARNING, &["low_disk"]).remove(0)["subject"].take();
     assert!(
         subject == "small" || subject == id_of(&nodes[1]),
         "{subject}"
     );
     disk.resize(220 << 20);
-    wait_findings(&nodes[0], 5, &["low_disk"]);
+    wait_findings(&nodes[0], EXIT_CRITICAL, &["low_disk"]);
     disk.resize(2 << 30);
-    wait_silent(&nodes[0]);
+    wait_no_findings(&nodes[0]);
     drop(disk);
 }
 
@@ -191,14 +206,14 @@ fn doctor_reports_stale_backup() {
     let node = start(&["--executor=none", "--backup-dir", backups.to_str().unwrap()]);
     // A request is rejected while a scheduled backup runs.
     let back_up = || {
-        wait_for("a backup", SOON, || {
+        wait_for("a backup", TIMEOUT, || {
             crate::harness::stdout(node.ctl_output(&["backup", "create"]))
         })
     };
     back_up();
-    wait_silent(&node);
+    wait_no_findings(&node);
 
-    wait_for("a file replaces the directory", SOON, || {
+    wait_for("a file replaces the directory", TIMEOUT, || {
         let _ = std::fs::remove_dir_all(&moved);
         std::fs::rename(&backups, &moved)
             .and_then(|()| std::fs::write(&backups, ""))
@@ -206,13 +221,13 @@ fn doctor_reports_stale_backup() {
     });
     node.set_clock(3 * DAY);
     assert!(!node.ctl_output(&["backup", "create"]).status.success());
-    wait_findings(&node, 4, &["backup_failed", "backup_stale"]);
+    wait_findings(&node, EXIT_WARNING, &["backup_failed", "backup_stale"]);
 
     // Backups are stamped with the real time.
     node.set_clock(0);
     std::fs::remove_file(&backups).unwrap();
     back_up();
-    wait_silent(&node);
+    wait_no_findings(&node);
 }
 
 #[test]
@@ -223,13 +238,13 @@ fn doctor_reports_exhausted_subnet() {
         &node,
         "service create -d --name web --network tiny --replicas 8 web:1",
     );
-    wait_findings(&node, 5, &["subnet_exhausted", "addresses_low"]);
+    wait_findings(&node, EXIT_CRITICAL, &["subnet_exhausted", "addresses_low"]);
     wait_metric(
         &node,
         "swarm_network_addresses{network=\"tiny\",state=\"free\"} 0\n",
     );
     ctl(&node, "service rm web");
-    wait_silent(&node);
+    wait_no_findings(&node);
 }
 
 #[test]
@@ -240,7 +255,7 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
         "service create -d --name loop --restart-delay 100ms --env KEY=hunter2 \
          --label key=hunter2 host false hunter2",
     );
-    let findings = wait_findings(&node, 4, &["crash_loop"]);
+    let findings = wait_findings(&node, EXIT_WARNING, &["crash_loop"]);
     assert_ne!(findings[0]["task_error"], "");
     wait_metric(
         &node,
@@ -268,7 +283,7 @@ fn doctor_reports_crash_loop_and_page_hides_credentials() {
         &node,
         "service update -d --args=1000 --entrypoint=sleep loop",
     );
-    wait_silent(&node);
+    wait_no_findings(&node);
 }
 
 #[test]
@@ -282,9 +297,9 @@ fn doctor_reports_blocked_update() {
         "swarm_manager_pending_tasks{reason=\"resources\"} 1\n",
     );
     node.set_clock(60);
-    wait_findings(&node, 4, &["update_blocked", "tasks_pending"]);
+    wait_findings(&node, EXIT_WARNING, &["update_blocked", "tasks_pending"]);
     ctl(&node, "service rollback -d web");
-    wait_silent(&node);
+    wait_no_findings(&node);
 }
 
 #[test]
@@ -302,7 +317,7 @@ fn status_page_requires_loopback() {
 
 #[test]
 fn exported_metrics_match_the_documentation() {
-    let node = start(IDLE);
+    let node = start(NO_EXECUTOR);
     ctl(&node, "secret ls");
     let labels = "grpc_method=\"ListSecrets\",grpc_service=\"docker.swarmkit.v1.Control\",\
                   grpc_type=\"unary\"";
@@ -339,17 +354,17 @@ fn exported_metrics_match_the_documentation() {
 
 #[test]
 fn restart_is_quiet_and_keeps_the_heartbeat_period() {
-    let mut node = start(IDLE);
+    let mut node = start(NO_EXECUTOR);
     ctl(&node, "cluster update --dispatcher-heartbeat 30s");
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();
     node.restart();
     // Agents log each registration, which a loaded machine may repeat.
     let info = node
-        .seen
+        .log_lines
         .iter()
         .filter(|line| line.contains(" INFO ") && !line.contains("::agent::"));
-    assert!(info.count() <= 7, "{:#?}", node.seen);
+    assert!(info.count() <= 7, "{:#?}", node.log_lines);
     ctl(&node, "cluster update --dispatcher-heartbeat 5s");
     node.wait_line("resets the heartbeat period previous=30s");
 }

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, short_or_full, wait_for};
 use swarm_manager::api::types::resource_allocator_client::ResourceAllocatorClient;
 use swarm_manager::api::types::*;
 
@@ -15,17 +15,22 @@ fn words(line: &str) -> Vec<&str> {
 /// Polls a `swarmctl` command until its JSON output has the expected value at `pointer`.
 fn wait_json(manager: &Swarmd, command: &str, pointer: &str, expected: impl Into<Value>) -> Value {
     let expected = expected.into();
-    wait_for(&format!("{command}: {pointer} is {expected}"), SOON, || {
-        let output = manager.ctl_output(&words(&format!("{command} --format json")));
-        let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        if json.pointer(pointer) == Some(&expected) {
-            Ok(json)
-        } else {
-            Err(format!("{output:?}"))
-        }
-    })
+    wait_for(
+        &format!("{command}: {pointer} is {expected}"),
+        TIMEOUT,
+        || {
+            let output = manager.ctl_output(&words(&format!("{command} --format json")));
+            let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            if json.pointer(pointer) == Some(&expected) {
+                Ok(json)
+            } else {
+                Err(format!("{output:?}"))
+            }
+        },
+    )
 }
 
+/// Waits until this many addresses of the network's first subnet are in use.
 fn wait_used(manager: &Swarmd, network: &str, used: u64) -> Value {
     wait_json(
         manager,
@@ -135,6 +140,7 @@ async fn ipam_status_is_reported_in_engine_format() {
             .unwrap()
             .extra
     };
+    // `[8, 1]` encodes options whose field 1, which requests the status, is true.
     assert_eq!(extra("Unknown", &[8, 1]).await, None);
     assert_eq!(extra("GetNetworkExtraOptions", &[]).await, None);
     let status = extra("GetNetworkExtraOptions", &[8, 1]).await.unwrap();
@@ -149,7 +155,7 @@ async fn ipam_status_is_reported_in_engine_format() {
 #[test]
 fn v0_1_state_directory_gets_working_ingress() {
     let mut manager = crate::old_versions::unpack("state");
-    manager.extra = vec!["--executor=sim".into()];
+    manager.flags = vec!["--executor=sim".into()];
     manager.restart();
     manager.ctl(&words(
         "service create --name api -p 8080:80 --update-monitor=1ms x",

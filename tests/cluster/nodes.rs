@@ -1,9 +1,11 @@
 //! Node status across leader changes, network faults and node failures.
 
-use crate::harness::members::{IDLE, group, id_of, leader_of, status, wait_converged};
+use crate::harness::members::{
+    NO_EXECUTOR, id_of, leader_of, start_managers, status, wait_converged,
+};
 use crate::harness::network::{Link, Network};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, cleanup, scaled, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, cleanup, scaled, short_or_full, wait_for};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,27 +30,29 @@ fn state_of(manager: &Swarmd, id: &str) -> Result<String, String> {
 }
 
 pub fn wait_state(manager: &Swarmd, id: &str, expected: &str) {
-    wait_for(&format!("{id} is {expected}"), SOON, || {
-        match state_of(manager, id)? {
+    wait_for(
+        &format!("{id} is {expected}"),
+        TIMEOUT,
+        || match state_of(manager, id)? {
             state if state == expected => Ok(()),
             state => Err(state),
-        }
-    });
+        },
+    );
 }
 
 /// Waits until there are `count` nodes, all ready.
 pub fn wait_all_ready(manager: &Swarmd, count: usize) {
-    wait_for("all nodes are ready", SOON, || {
-        let seen = nodes(manager)?;
-        if seen.len() == count && seen.iter().all(|node| node["status"] == "READY") {
+    wait_for("all nodes are ready", TIMEOUT, || {
+        let all = nodes(manager)?;
+        if all.len() == count && all.iter().all(|node| node["status"] == "READY") {
             Ok(())
         } else {
-            Err(format!("{seen:?}"))
+            Err(format!("{all:?}"))
         }
     });
 }
 
-pub fn join(manager: &Swarmd, extra: &[&str]) -> Swarmd {
+pub fn join_worker(manager: &Swarmd, extra: &[&str]) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(extra);
@@ -69,7 +73,7 @@ fn tasks(manager: &Swarmd) -> Vec<Value> {
 }
 
 /// Starts in-process workers.
-async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<Node> {
+async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<Node> {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let starting = (0..count).map(|number| {
         Node::start(NodeConfig {
@@ -112,10 +116,10 @@ async fn workers(manager: &Swarmd, count: usize, dir: &std::path::Path) -> Vec<N
 // seconds of the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
-    let mut managers = group(3);
+    let mut managers = start_managers(3);
     let dir = cleanup::directory();
     let count = scaled(100).max(10);
-    let workers = workers(&managers[0], count, dir.path()).await;
+    let workers = start_workers(&managers[0], count, dir.path()).await;
     let ids: Vec<String> = workers
         .iter()
         .map(|worker| worker.security().current().node_id().to_owned())
@@ -124,11 +128,11 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
     let other = (leader + 1) % 3;
     tokio::task::block_in_place(|| {
         managers[leader].kill();
-        let mut led = None;
-        let mut explained = false;
-        wait_for("all are ready", SOON, || {
+        let mut elected_at = None;
+        let mut saw_unknown = false;
+        wait_for("all are ready", TIMEOUT, || {
             let nodes = nodes(&managers[other])?;
-            led.get_or_insert_with(Instant::now);
+            elected_at.get_or_insert_with(Instant::now);
             let mut waiting = 0;
             for node in nodes
                 .iter()
@@ -139,17 +143,18 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
                     waiting += 1;
                     let message = node["message"].as_str().unwrap_or_default();
                     assert!(message.contains("leadership change"), "{node}");
-                    explained = true;
+                    saw_unknown = true;
                 }
             }
             match waiting {
-                0 if explained => Ok(()),
+                0 if saw_unknown => Ok(()),
                 0 => {
                     // No node was seen as unknown: either all re-registered quickly or the new term
                     // has not begun.
                     let term = status(&managers[other])["term"].clone();
-                    let quick = led.is_some_and(|led| led.elapsed() > Duration::from_secs(5));
-                    if quick {
+                    let has_settled = elected_at
+                        .is_some_and(|elected_at| elected_at.elapsed() > Duration::from_secs(5));
+                    if has_settled {
                         Ok(())
                     } else {
                         Err(format!("nothing seen in term {term}"))
@@ -158,9 +163,9 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
                 count => Err(format!("{count} are not ready")),
             }
         });
-        let took = led.expect("a new leader").elapsed();
-        println!("{count} workers ready {took:?} after the new leader answered");
-        assert_within(took, READY_AGAIN_WITHIN);
+        let elapsed = elected_at.expect("a new leader").elapsed();
+        println!("{count} workers ready {elapsed:?} after the new leader answered");
+        assert_within(elapsed, READY_AGAIN_WITHIN);
     });
     for worker in workers {
         worker.stop().await.expect("an orderly stop");
@@ -170,10 +175,10 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
 // Join flags in a unit file often outlive the manager that they name.
 #[test]
 fn a_worker_outlives_the_manager_it_joined_through() {
-    let mut managers = group(3);
-    let mut worker = join(&managers[2], IDLE);
+    let mut managers = start_managers(3);
+    let mut worker = join_worker(&managers[2], NO_EXECUTOR);
     let list = worker.state_dir().join("state.json");
-    wait_for("all managers are remembered", SOON, || {
+    wait_for("all managers are remembered", TIMEOUT, || {
         let list = std::fs::read_to_string(&list).map_err(|error| error.to_string())?;
         match list.matches("node_id").count() {
             3 => Ok(()),
@@ -189,13 +194,16 @@ fn a_worker_outlives_the_manager_it_joined_through() {
 // heartbeats it missed, so no task is replaced.
 #[test]
 fn frozen_leader_marks_no_node_down() {
-    let mut managers = group(3);
-    let cluster = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
-    managers[0].ctl(&cluster);
-    let workers = [join(&managers[1], &[]), join(&managers[2], IDLE)];
+    let mut managers = start_managers(3);
+    let set_heartbeat = ["cluster", "update", "--dispatcher-heartbeat", "1s"];
+    managers[0].ctl(&set_heartbeat);
+    let workers = [
+        join_worker(&managers[1], &[]),
+        join_worker(&managers[2], NO_EXECUTOR),
+    ];
     create_sleep_service(&managers[0], "5");
-    let all = ["service", "ps", "web", "--quiet"];
-    let before = managers[0].ctl(&all);
+    let list_tasks = ["service", "ps", "web", "--quiet"];
+    let before = managers[0].ctl(&list_tasks);
     let ids: Vec<String> = workers.iter().map(id_of).collect();
     let assert_up = |manager: &Swarmd| {
         for id in &ids {
@@ -207,10 +215,10 @@ fn frozen_leader_marks_no_node_down() {
     for _ in 0..scaled(10) {
         let old = leader_of(&managers);
         managers[old].freeze();
-        let frozen = Instant::now();
+        let frozen_at = Instant::now();
         let others = [(old + 1) % 3, (old + 2) % 3];
         // Outlast three heartbeat periods plus jitter.
-        while frozen.elapsed() < Duration::from_secs(6) {
+        while frozen_at.elapsed() < Duration::from_secs(6) {
             assert_up(&managers[others[0]]);
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -231,15 +239,19 @@ fn frozen_leader_marks_no_node_down() {
             wait_converged(&managers);
         }
         assert_eq!(leader_of(&managers), old);
-        let leads = Instant::now();
-        while leads.elapsed() < Duration::from_secs(4) {
+        let reelected_at = Instant::now();
+        while reelected_at.elapsed() < Duration::from_secs(4) {
             assert_up(&managers[old]);
             std::thread::sleep(Duration::from_millis(100));
         }
         for id in &ids {
             wait_state(&managers[old], id, "READY");
         }
-        assert_eq!(managers[old].ctl(&all), before, "a task was replaced");
+        assert_eq!(
+            managers[old].ctl(&list_tasks),
+            before,
+            "a task was replaced"
+        );
     }
 }
 
@@ -247,17 +259,17 @@ fn frozen_leader_marks_no_node_down() {
 // as superseded by its host's new node, and can be pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
-    let manager = Swarmd::start(IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     let host = ["--hostname", "duplicate"];
-    let mut dead = join(&manager, &host);
+    let mut dead = join_worker(&manager, &host);
     let id = id_of(&dead);
     create_sleep_service(&manager, "3");
     dead.kill();
-    let alive = join(&manager, &host);
+    let alive = join_worker(&manager, &host);
     let alive_id = id_of(&alive);
     wait_state(&manager, &id, "DOWN");
-    wait_for("the tasks are replaced", SOON, || {
+    wait_for("the tasks are replaced", TIMEOUT, || {
         let tasks = tasks(&manager);
         let running = tasks.iter().filter(|task| {
             task["state"] == "RUNNING"
@@ -295,8 +307,8 @@ fn down_node_is_flagged_and_pruned() {
     let found = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
     for name in ["duplicatee", "duplicate"] {
-        let wrong = manager.ctl_output(&["node", "rm", name]);
-        let text = String::from_utf8_lossy(&wrong.stderr).into_owned();
+        let output = manager.ctl_output(&["node", "rm", name]);
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
         for id in [&id, &alive_id] {
             assert!(text.contains(id.as_str()), "{text}");
         }
@@ -349,18 +361,18 @@ fn down_node_is_flagged_and_pruned() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
-    let mut manager = Swarmd::prepare(IDLE);
+    let mut manager = Swarmd::prepare(NO_EXECUTOR);
     let target = manager.remote().parse().expect("an address");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     manager
-        .extra
+        .flags
         .extend(["--advertise-remote-api".to_owned(), proxy_addr.clone()]);
     tokio::task::block_in_place(|| manager.restart());
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
     let mut worker = Swarmd::prepare(&["--join-addr", &proxy_addr, "--join-token", &token]);
-    let own = worker.remote().parse().expect("an address");
-    network.add(&worker.state_dir(), own);
+    let worker_addr = worker.remote().parse().expect("an address");
+    network.add(&worker.state_dir(), worker_addr);
     tokio::task::block_in_place(|| worker.restart());
     create_sleep_service(&manager, "3");
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);

@@ -19,8 +19,8 @@ type Tree = BTreeMap<PathBuf, (Vec<u8>, u32, i64, i64)>;
 
 fn tree(dir: &Path) -> Tree {
     let mut found = Tree::new();
-    let mut open = vec![dir.to_owned()];
-    while let Some(dir) = open.pop() {
+    let mut stack = vec![dir.to_owned()];
+    while let Some(dir) = stack.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
             let metadata = std::fs::symlink_metadata(&path).expect("metadata");
@@ -30,22 +30,22 @@ fn tree(dir: &Path) -> Tree {
                 Vec::new()
             };
             if metadata.is_dir() {
-                open.push(path.clone());
+                stack.push(path.clone());
             }
-            let facts = (
+            let attributes = (
                 content,
                 metadata.mode(),
                 metadata.mtime(),
                 metadata.mtime_nsec(),
             );
-            found.insert(path, facts);
+            found.insert(path, attributes);
         }
     }
     found
 }
 
 /// Kills the node under write load.
-async fn killed_under_load(node: &mut Swarmd) {
+async fn kill_under_load(node: &mut Swarmd) {
     let client = node.control().await;
     let acknowledged = Arc::new(AtomicU64::new(0));
     let callers: Vec<_> = (0..CALLERS)
@@ -81,8 +81,8 @@ async fn killed_under_load(node: &mut Swarmd) {
 
 /// Returns the arguments for every read-only subcommand. Output files go to `out`.
 fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
-    let place = |name: &str| out.join(name).display().to_string();
-    let plain = [
+    let output_path = |name: &str| out.join(name).display().to_string();
+    let printing = [
         &["inspect"][..],
         &["inspect", "--format", "yaml"],
         &["check"],
@@ -93,53 +93,53 @@ fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
         &["log", "--objects", "--format", "json"],
         &["stats"],
     ];
-    let mut subcommands: Vec<Vec<String>> = plain
+    let mut subcommands: Vec<Vec<String>> = printing
         .iter()
         .map(|verb| {
-            let mut words = vec![verb[0].to_owned(), dir.to_owned()];
-            words.extend(verb[1..].iter().map(|word| word.to_string()));
-            words
+            let mut args = vec![verb[0].to_owned(), dir.to_owned()];
+            args.extend(verb[1..].iter().map(|word| word.to_string()));
+            args
         })
         .collect();
-    let words = |words: &[&str]| words.iter().map(|word| word.to_string()).collect();
-    subcommands.push(words(&["diff", dir, dir]));
-    subcommands.push(words(&["export", dir, &place("state.pb")]));
-    subcommands.push(words(&["decrypt", dir, &place("plain")]));
-    subcommands.push(words(&["backup", dir, &place("backups")]));
+    let args = |args: &[&str]| args.iter().map(|word| word.to_string()).collect();
+    subcommands.push(args(&["diff", dir, dir]));
+    subcommands.push(args(&["export", dir, &output_path("state.pb")]));
+    subcommands.push(args(&["decrypt", dir, &output_path("plain")]));
+    subcommands.push(args(&["backup", dir, &output_path("backups")]));
     subcommands
 }
 
-fn swarm_db(words: &[String]) -> Output {
+fn swarm_db(args: &[String]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
-    command.args(words).env_remove("SWARM_UNLOCK_KEY");
+    command.args(args).env_remove("SWARM_UNLOCK_KEY");
     command.output().expect("swarm-db runs")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subcommands_do_not_modify_crashed_state() {
     let mut node = Swarmd::start(&["--executor", "none"]);
-    killed_under_load(&mut node).await;
+    kill_under_load(&mut node).await;
     let state = node.state_dir();
     let dir = state.to_str().expect("a printable path");
     let before = tree(&state);
-    let check = |output: &Output, words: &[String]| {
+    let check = |output: &Output, args: &[String]| {
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{words:?}: {printed}");
-        assert!(!output.stdout.is_empty(), "{words:?}");
-        assert!(tree(&state) == before, "{words:?} has changed something");
+        assert!(output.status.success(), "{args:?}: {printed}");
+        assert!(!output.stdout.is_empty(), "{args:?}");
+        assert!(tree(&state) == before, "{args:?} has changed something");
     };
     let out = tempfile::tempdir().expect("a directory");
-    for words in subcommands(dir, out.path()) {
-        check(&swarm_db(&words), &words);
+    for args in subcommands(dir, out.path()) {
+        check(&swarm_db(&args), &args);
     }
     let out = tempfile::tempdir().expect("a directory");
-    for words in subcommands(dir, out.path()) {
+    for args in subcommands(dir, out.path()) {
         let mut command = vec![env!("CARGO_BIN_EXE_swarm-db")];
-        command.extend(words.iter().map(String::as_str));
+        command.extend(args.iter().map(String::as_str));
         let Some(output) = with_read_only(&state, &command) else {
             break;
         };
-        check(&output, &words);
+        check(&output, &args);
     }
     // The manager still starts.
     node.spawn();
@@ -152,13 +152,13 @@ fn running_node_is_not_touched() {
     let state = node.state_dir();
     let dir = state.to_str().expect("a printable path");
     let out = tempfile::tempdir().expect("a directory");
-    for words in subcommands(dir, out.path()) {
-        let output = swarm_db(&words);
+    for args in subcommands(dir, out.path()) {
+        let output = swarm_db(&args);
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(1), "{words:?}: {printed}");
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {printed}");
         assert!(
             printed.contains("is in use by process"),
-            "{words:?}: {printed}"
+            "{args:?}: {printed}"
         );
     }
     assert_eq!(std::fs::read_dir(out.path()).expect("a list").count(), 0);

@@ -1,6 +1,6 @@
 //! On-disk compatibility with the state directory and backup in `tests/data/v0.1`.
 
-use crate::harness::members::{IDLE, config_count, create};
+use crate::harness::members::{NO_EXECUTOR, config_count, create_config};
 use crate::harness::swarmd::Swarmd;
 use assert_cmd::Command;
 use std::path::Path;
@@ -13,8 +13,8 @@ const WRITTEN_AT: i64 = 1_798_157_586;
 
 /// Returns a stopped node whose directory contains the unpacked archive `name`.
 pub fn unpack(name: &str) -> Swarmd {
-    let mut node = Swarmd::prepare(IDLE);
-    node.with_clock();
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    node.enable_test_clock();
     node.set_clock(WRITTEN_AT - Clock::system().unix_secs());
     let archive = format!("tests/data/v0.1/{name}.tar.gz");
     let mut tar = Command::new("tar");
@@ -53,7 +53,7 @@ async fn assert_serves_fixture(node: &mut Swarmd) {
     let config = configs.unwrap().into_inner().configs.remove(0);
     assert_eq!(config.spec.unwrap().data, b"port = 80");
 
-    create(node, "after-upgrade").await;
+    create_config(node, "after-upgrade").await;
     assert_eq!(config_count(node).await, 2);
     assert!(node.stop().0.success());
     swarm_db("check", &[&node.state_dir()]);
@@ -74,6 +74,6 @@ async fn manager_starts_from_v0_1_backup() {
     let backup = node.dir.path().join("backup");
     swarm_db("verify", &[&backup]);
     swarm_db("restore", &[&backup, &node.state_dir()]);
-    node.extra.push("--force-new-cluster".into());
+    node.flags.push("--force-new-cluster".into());
     assert_serves_fixture(&mut node).await;
 }

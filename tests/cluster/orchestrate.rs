@@ -1,7 +1,7 @@
 //! Simulated nodes and the orchestration benchmarks.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, short_or_full, wait_for};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
@@ -71,32 +71,32 @@ fn churn_cycles_complete() {
 #[test]
 fn interrupted_benchmark_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
-    let measuring = bench()
+    let child = bench()
         .args(["elections", "--managers", "1", "--busy", "0", "--dir"])
         .arg(dir.path())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let content = || {
+    let first_entry = || {
         let entries = std::fs::read_dir(dir.path()).unwrap().flatten();
         let mut paths = entries.map(|entry| entry.path());
         paths.next()
     };
-    let socket = wait_for("a manager", SOON, || {
-        let socket = content().map(|group| group.join("0.sock"));
+    let socket = wait_for("a manager", TIMEOUT, || {
+        let socket = first_entry().map(|group| group.join("0.sock"));
         let socket = socket.filter(|socket| UnixStream::connect(socket).is_ok());
         socket.ok_or("none answers".to_owned())
     });
-    let id = rustix::process::Pid::from_child(&measuring);
+    let id = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
-    let ended = measuring.wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&ended.stderr);
+    let output = child.wait_with_output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
     assert!(
-        !ended.status.success() && text.contains("stopped by a signal"),
+        !output.status.success() && text.contains("stopped by a signal"),
         "{text}"
     );
     assert!(UnixStream::connect(socket).is_err());
-    assert_eq!(content(), None);
+    assert_eq!(first_entry(), None);
 }
 
 /// Kills the simulated nodes on drop.
@@ -145,7 +145,7 @@ fn simulated_nodes_join_and_leave() {
         "any-image",
     ];
     manager.ctl(&service);
-    wait_for("tasks on all nodes", SOON, || {
+    wait_for("tasks on all nodes", TIMEOUT, || {
         let tasks = manager.ctl_json(&["service", "ps", "load"]);
         let states: Vec<_> = tasks
             .as_array()
@@ -163,5 +163,5 @@ fn simulated_nodes_join_and_leave() {
     let agents_id = rustix::process::Pid::from_child(&agents.0);
     rustix::process::kill_process(agents_id, rustix::process::Signal::INT).unwrap();
     assert!(agents.0.wait().unwrap().success());
-    assert_eq!(count(), 1, "their records went with them");
+    assert_eq!(count(), 1, "the simulated nodes were not removed");
 }

@@ -1,9 +1,9 @@
 //! Cut, one-way, slow and flapping links between managers.
 
-use super::failover::{create, names};
+use super::failover::{config_names, try_create_config};
 use crate::harness::group::Group;
 use crate::harness::network::Link;
-use crate::harness::{SOON, assert_within, scaled, short_or_full};
+use crate::harness::{TIMEOUT, assert_within, scaled, short_or_full};
 use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListConfigsRequest;
 
@@ -11,9 +11,13 @@ use swarm_manager::api::types::ListConfigsRequest;
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Performs a linearizable list. Errors and timeouts are equivalent.
-async fn listed(group: &Group, at: usize, timeout: Duration) -> Result<Vec<String>, String> {
+async fn list_configs(
+    group: &Group,
+    index: usize,
+    timeout: Duration,
+) -> Result<Vec<String>, String> {
     let call = async {
-        let mut control = group.nodes[at].control().await;
+        let mut control = group.nodes[index].control().await;
         let mut request = tonic::Request::new(ListConfigsRequest::default());
         request.set_timeout(timeout);
         let response = control.list_configs(request).await;
@@ -22,49 +26,50 @@ async fn listed(group: &Group, at: usize, timeout: Duration) -> Result<Vec<Strin
         let spec = |config: swarm_manager::api::types::Config| config.spec?.annotations;
         Ok(configs.filter_map(spec).map(|it| it.name).collect())
     };
-    let limited = tokio::time::timeout(timeout * 2, call).await;
-    limited.unwrap_or_else(|_| Err("no answer".into()))
+    let result = tokio::time::timeout(timeout * 2, call).await;
+    result.unwrap_or_else(|_| Err("no answer".into()))
 }
 
-async fn write(group: &Group, at: usize, name: &str) {
-    let mut control = group.nodes[at].control().await;
-    let begin = Instant::now();
-    while let Err(status) = create(&mut control, name).await {
+/// Creates a config through a manager, retrying until it exists.
+async fn write(group: &Group, index: usize, name: &str) {
+    let mut control = group.nodes[index].control().await;
+    let started = Instant::now();
+    while let Err(status) = try_create_config(&mut control, name).await {
         if status.message().contains("conflicts") || status.code() == tonic::Code::AlreadyExists {
             return;
         }
-        if begin.elapsed() > SOON {
+        if started.elapsed() > TIMEOUT {
             let mut statuses = Vec::new();
-            for at in 0..group.nodes.len() {
-                statuses.push(group.status(at).await);
+            for index in 0..group.nodes.len() {
+                statuses.push(group.status(index).await);
             }
-            panic!("{name} through {at}: {status}: {statuses:#?}");
+            panic!("{name} through {index}: {status}: {statuses:#?}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn term(group: &Group, at: usize) -> u64 {
-    group.wait_status(at).await.term
+async fn term(group: &Group, index: usize) -> u64 {
+    group.wait_status(index).await.term
 }
 
 /// Waits until a manager steps down.
-async fn wait_deposed(group: &Group, at: usize) -> Duration {
-    let begin = Instant::now();
+async fn wait_deposed(group: &Group, index: usize) -> Duration {
+    let started = Instant::now();
     loop {
-        match group.status(at).await {
+        match group.status(index).await {
             Some(status) if status.is_leader => {}
-            Some(_) => return begin.elapsed(),
+            Some(_) => return started.elapsed(),
             None => {}
         }
-        assert!(begin.elapsed() < SOON, "it still thinks that it leads");
+        assert!(started.elapsed() < TIMEOUT, "it still thinks that it leads");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// The two members that are not `at`.
-fn others(at: usize) -> [usize; 2] {
-    [(at + 1) % 3, (at + 2) % 3]
+/// The two members that are not `index`.
+fn others(index: usize) -> [usize; 2] {
+    [(index + 1) % 3, (index + 2) % 3]
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,25 +78,26 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     let old = group.wait_leader().await;
     write(&group, old, "before").await;
     group.network().set_links_of(old, Link::Lost);
-    let cut = Instant::now();
+    let cut_at = Instant::now();
     let new = group.wait_leader_among(&others(old)).await;
     write(&group, new, "after").await;
-    assert_within(cut.elapsed(), FAILOVER_WITHIN);
+    assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
     for _ in 0..3 {
-        if let Ok(found) = listed(&group, old, Duration::from_secs(3)).await {
+        if let Ok(found) = list_configs(&group, old, Duration::from_secs(3)).await {
             panic!("the old leader answered {found:?}");
         }
     }
     wait_deposed(&group, old).await;
     // Writes fail too, and its uncommitted entries never take effect.
     let mut control = group.nodes[old].control().await;
-    let refused = tokio::time::timeout(FAILOVER_WITHIN, create(&mut control, "alone")).await;
+    let refused =
+        tokio::time::timeout(FAILOVER_WITHIN, try_create_config(&mut control, "alone")).await;
     assert!(!matches!(refused, Ok(Ok(()))), "a write without a quorum");
 
     group.network().heal();
     group.wait_converged().await;
     for node in &group.nodes {
-        let found = names(node).await;
+        let found = config_names(node).await;
         for name in ["before", "after"] {
             assert!(found.contains(name), "{found:?}");
         }
@@ -99,16 +105,16 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
 }
 
 /// Waits until a manager reports that it hears its peers but cannot reach them.
-async fn wait_isolated(group: &Group, at: usize) {
-    let begin = Instant::now();
+async fn wait_isolated(group: &Group, index: usize) {
+    let started = Instant::now();
     loop {
-        let status = group.wait_status(at).await;
+        let status = group.wait_status(index).await;
         let reached = status.members.iter().filter(|member| member.reachable);
         if reached.count() == 1 && status.leader_raft_id != 0 {
             return;
         }
         assert!(
-            begin.elapsed() < short_or_full(SOON, FAILOVER_WITHIN),
+            started.elapsed() < short_or_full(TIMEOUT, FAILOVER_WITHIN),
             "{status:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -128,10 +134,10 @@ async fn leader_with_one_way_links_steps_down() {
                 group.network().set(old, other, Link::Lost)
             }
         }
-        let cut = Instant::now();
+        let cut_at = Instant::now();
         let new = group.wait_leader_among(&others(old)).await;
         write(&group, new, &format!("after-{drops_inbound}")).await;
-        assert_within(cut.elapsed(), FAILOVER_WITHIN);
+        assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
         wait_deposed(&group, old).await;
         if !drops_inbound {
             wait_isolated(&group, old).await;
@@ -173,7 +179,7 @@ async fn degraded_links_cause_no_election() {
 async fn check_one_way_links(group: &Group, leader: usize) {
     let [follower, _] = others(leader);
     let before = term(group, leader).await;
-    for (at, (from, to)) in [(leader, follower), (follower, leader)]
+    for (index, (from, to)) in [(leader, follower), (follower, leader)]
         .into_iter()
         .enumerate()
     {
@@ -183,7 +189,7 @@ async fn check_one_way_links(group: &Group, leader: usize) {
         let mut number = 0;
         while Instant::now() < until {
             number += 1;
-            write(group, leader, &format!("w{at}-{number}")).await;
+            write(group, leader, &format!("w{index}-{number}")).await;
         }
         group.network().heal();
         group.wait_converged().await;
@@ -198,25 +204,25 @@ async fn check_slow_links(group: &Group, leader: usize) {
     group.network().set_links_of(leader, slow);
     let [follower, _] = others(leader);
     for number in 0..10 {
-        let begin = Instant::now();
+        let started = Instant::now();
         write(group, follower, &format!("slow-{number}")).await;
         // One round trip to the leader, and one from the leader to a quorum.
-        assert!(begin.elapsed() >= Duration::from_millis(400));
-        assert_within(begin.elapsed(), FAILOVER_WITHIN);
+        assert!(started.elapsed() >= Duration::from_millis(400));
+        assert_within(started.elapsed(), FAILOVER_WITHIN);
     }
     // Concurrent reads share a quorum round.
-    let begin = Instant::now();
-    let lists = (0..40).map(|_| listed(group, follower, SOON));
+    let started = Instant::now();
+    let lists = (0..40).map(|_| list_configs(group, follower, TIMEOUT));
     for list in futures::future::join_all(lists).await {
         assert!(list.expect("a list").len() > 10);
     }
-    assert_within(begin.elapsed(), Duration::from_secs(3));
+    assert_within(started.elapsed(), Duration::from_secs(3));
     assert_eq!(term(group, leader).await, before);
     group.network().heal();
     group.wait_converged().await;
 }
 
-// No write is lost either.
+/// A follower that is repeatedly isolated neither deposes the leader nor misses a write.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flapping_follower_causes_no_election() {
     let group = Group::start_with_proxies(3).await;
@@ -237,6 +243,6 @@ async fn a_flapping_follower_causes_no_election() {
     group.wait_converged().await;
     assert_eq!(term(&group, leader).await, before, "the term changed");
     for node in &group.nodes {
-        assert_eq!(names(node).await.len(), rounds * 2);
+        assert_eq!(config_names(node).await.len(), rounds * 2);
     }
 }

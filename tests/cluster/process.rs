@@ -1,7 +1,7 @@
 //! The `swarmd` process: shutdown, directory locking, file permissions and flags.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, wait_for};
+use crate::harness::{TIMEOUT, assert_within, wait_for};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -22,12 +22,12 @@ fn graceful_shutdown_is_fast_and_leaves_tasks_running() {
         "100000",
     ]);
     let before = node.ctl(&["service", "ps", "web", "--quiet"]);
-    let (status, took) = node.stop();
+    let (status, elapsed) = node.stop();
     assert!(status.success(), "{status}");
-    assert_within(took, Duration::from_secs(10));
+    assert_within(elapsed, Duration::from_secs(10));
     assert!(!node.socket().exists(), "the socket is left behind");
     node.restart();
-    wait_for("the tasks are running again", SOON, || {
+    wait_for("the tasks are running again", TIMEOUT, || {
         let service = node.ctl_json(&["service", "ls"]);
         if service[0]["running"] == 2 {
             Ok(())
@@ -43,11 +43,11 @@ fn node_advertises_generic_resources() {
     let flag = "--generic-node-resources";
     let node = Swarmd::start(&[flag, "fpga=2,gpu=one,gpu=two"]);
     let shown = node.ctl_json(&["node", "inspect", "--raw", "self"]);
-    let offered = &shown["description"]["resources"]["generic"];
-    assert_eq!(offered[0]["discreteResourceSpec"]["value"], 2, "{shown}");
-    assert_eq!(offered[2]["namedResourceSpec"]["value"], "two", "{shown}");
-    for wrong in [&[flag, "gpu"][..], &[flag, "gpu=1", "--executor", "none"]] {
-        let output = Swarmd::prepare(wrong).command().output();
+    let resources = &shown["description"]["resources"]["generic"];
+    assert_eq!(resources[0]["discreteResourceSpec"]["value"], 2, "{shown}");
+    assert_eq!(resources[2]["namedResourceSpec"]["value"], "two", "{shown}");
+    for invalid in [&[flag, "gpu"][..], &[flag, "gpu=1", "--executor", "none"]] {
+        let output = Swarmd::prepare(invalid).command().output();
         let output = output.expect("swarmd runs");
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && text.contains(flag), "{text}");
@@ -57,22 +57,22 @@ fn node_advertises_generic_resources() {
 #[test]
 fn a_second_process_on_the_same_directory_is_refused() {
     let node = Swarmd::start(&["--executor", "none"]);
-    let refuse = |_| {
-        let begin = Instant::now();
+    let time_rejection = |_| {
+        let started = Instant::now();
         let output = node
             .command()
             .stdin(Stdio::null())
             .output()
-            .expect("it runs");
-        let took = begin.elapsed();
+            .expect("swarmd runs");
+        let elapsed = started.elapsed();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success());
         assert!(text.contains("in use"), "{text}");
-        took
+        elapsed
     };
     // Take the fastest run, to exclude machine load and a cold page cache.
-    let quickest = (0..5).map(refuse).min().expect("an error");
-    assert_within(quickest, Duration::from_secs(2));
+    let fastest = (0..5).map(time_rejection).min().expect("an error");
+    assert_within(fastest, Duration::from_secs(2));
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }
 
@@ -113,7 +113,7 @@ fn exited_task_is_replaced_after_restart_delay() {
         "-c",
         "exit 3",
     ]);
-    wait_for("failed tasks of one slot are replaced", SOON, || {
+    wait_for("failed tasks of one slot are replaced", TIMEOUT, || {
         let tasks = node.ctl_json(&["service", "ps", "brief"]);
         let failed = tasks.as_array().map_or(0, |tasks| {
             tasks
@@ -144,7 +144,7 @@ fn a_container_image_is_not_run_by_the_process_executor() {
         "1",
         "nginx:1",
     ]);
-    wait_for("the task says what it needs", SOON, || {
+    wait_for("the task says what it needs", TIMEOUT, || {
         let tasks = node.ctl_json(&["service", "ps", "web"]);
         if tasks[0]["error"]
             .as_str()
@@ -161,11 +161,11 @@ fn a_container_image_is_not_run_by_the_process_executor() {
 fn unsupported_flags_are_rejected_by_name() {
     let node = Swarmd::prepare(&[]);
     let flag = "--listen-debug=127.0.0.1:0";
-    let output = node.command().arg(flag).output().expect("it runs");
+    let output = node.command().arg(flag).output().expect("swarmd runs");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success());
     assert!(
-        text.contains("--listen-debug") && text.contains("not available yet"),
+        text.contains("--listen-debug") && text.contains("is not supported"),
         "{text}"
     );
     assert!(

@@ -1,16 +1,18 @@
 //! Concurrent promotions, including unreachable nodes.
 
 use crate::failover::{Writer, next_write};
-use crate::harness::members::{IDLE, create, group, id_of, leader_of, status, wait_converged};
+use crate::harness::members::{
+    NO_EXECUTOR, create_config, id_of, leader_of, start_managers, status, wait_converged,
+};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, wait_for};
+use crate::harness::{TIMEOUT, free_port, wait_for};
 use std::time::Instant;
 
-fn worker(manager: &Swarmd, more: &[&str]) -> Swarmd {
+fn join_worker(manager: &Swarmd, extra_flags: &[&str]) -> Swarmd {
     let (address, token) = (manager.remote(), manager.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(IDLE);
-    flags.extend_from_slice(more);
+    flags.extend_from_slice(NO_EXECUTOR);
+    flags.extend_from_slice(extra_flags);
     Swarmd::start(&flags)
 }
 
@@ -18,16 +20,16 @@ fn worker(manager: &Swarmd, more: &[&str]) -> Swarmd {
 // so writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_nodes_do_not_become_voters() {
-    let first = Swarmd::start(IDLE);
-    let reachable: Vec<Swarmd> = (0..2).map(|_| worker(&first, &[])).collect();
+    let first = Swarmd::start(NO_EXECUTOR);
+    let reachable: Vec<Swarmd> = (0..2).map(|_| join_worker(&first, &[])).collect();
     let mut blocked: Vec<Swarmd> = (0..2)
         .map(|_| {
             let dead_addr = format!("127.0.0.1:{}", free_port());
-            worker(&first, &["--advertise-remote-api", &dead_addr])
+            join_worker(&first, &["--advertise-remote-api", &dead_addr])
         })
         .collect();
-    let begin = Instant::now();
-    let writer = Writer::start(&first, "w", begin);
+    let started = Instant::now();
+    let writer = Writer::start(&first, "w", started);
     // Promote the unreachable nodes first.
     let ids: Vec<String> = blocked.iter().chain(&reachable).map(id_of).collect();
     let mut promote = vec!["node", "promote"];
@@ -39,9 +41,9 @@ async fn unreachable_nodes_do_not_become_voters() {
     for node in &mut blocked {
         node.wait_line("could not connect to prospective new cluster member");
     }
-    let (done, failures) = writer.end().await;
+    let (written, failures) = writer.finish().await;
     assert!(failures.is_empty(), "{failures:?}");
-    println!("{} writes in {:?}", done.len(), begin.elapsed());
+    println!("{} writes in {:?}", written.len(), started.elapsed());
     let members = status(&voters[0])["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
     // The node list shows pending promotions.
@@ -52,50 +54,48 @@ async fn unreachable_nodes_do_not_become_voters() {
         let id = id_of(node);
         voters[0].ctl(&["node", "demote", "--wait", &id]);
     }
-    wait_for(
-        "one member is left",
-        SOON,
-        || match status(&voters[0])["members"].as_array().map(Vec::len) {
+    wait_for("one member is left", TIMEOUT, || {
+        match status(&voters[0])["members"].as_array().map(Vec::len) {
             Some(1) => Ok(()),
             count => Err(format!("{count:?}")),
-        },
-    );
-    let begin = Instant::now();
-    let writer = Writer::start(&voters[0], "alone", begin);
-    next_write(&writer, begin, begin).await;
-    let (done, failures) = writer.end().await;
-    assert!(!done.is_empty() && failures.is_empty(), "{failures:?}");
+        }
+    });
+    let started = Instant::now();
+    let writer = Writer::start(&voters[0], "alone", started);
+    next_write(&writer, started, started).await;
+    let (written, failures) = writer.finish().await;
+    assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
 }
 
 // Workers do not serve metrics, so the port conflict appears only on promotion.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_port_conflict_does_not_lose_quorum() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let page = taken.local_addr().unwrap().to_string();
-    let first = Swarmd::start(IDLE);
-    let mut second = worker(&first, &["--listen-metrics", &page]);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let metrics_addr = listener.local_addr().unwrap().to_string();
+    let first = Swarmd::start(NO_EXECUTOR);
+    let mut second = join_worker(&first, &["--listen-metrics", &metrics_addr]);
     first.ctl(&["node", "promote", &id_of(&second)]);
     second.wait_line("for metrics");
-    create(&first, "meanwhile").await;
+    create_config(&first, "meanwhile").await;
     assert_eq!(
         status(&first)["members"].as_array().map(Vec::len),
         Some(1),
-        "it was let in"
+        "the node was added to the group"
     );
-    drop(taken);
+    drop(listener);
     wait_converged(&[first, second]);
 }
 
 // The leader is not yet in the returning member's log.
 #[tokio::test(flavor = "multi_thread")]
 async fn returning_member_finds_leader_that_joined_meanwhile() {
-    let mut nodes = group(3);
-    let mut away = nodes.pop().expect("a member");
-    away.kill();
+    let mut nodes = start_managers(3);
+    let mut returning = nodes.pop().expect("a member");
+    returning.kill();
     let joiner = {
         let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(IDLE);
+        flags.extend_from_slice(NO_EXECUTOR);
         Swarmd::start(&flags)
     };
     nodes.push(joiner);
@@ -107,7 +107,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
         }
         nodes[leader].stop();
         nodes[leader].restart_manager();
-        wait_for("all three are up", SOON, || {
+        wait_for("all three are up", TIMEOUT, || {
             let up = nodes.iter().map(|node| {
                 let members = status(node)["members"]
                     .as_array()
@@ -125,11 +125,11 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
         });
     }
     assert_eq!(status(&nodes[2])["isLeader"], true);
-    create(&nodes[2], "meanwhile").await;
-    away.restart_manager();
-    nodes.push(away);
+    create_config(&nodes[2], "meanwhile").await;
+    returning.restart_manager();
+    nodes.push(returning);
     wait_converged(&nodes);
-    wait_for("it has everything", SOON, || {
+    wait_for("the returning member has caught up", TIMEOUT, || {
         let applied = |node: &Swarmd| status(node)["appliedIndex"].as_u64();
         if applied(&nodes[3]) == applied(&nodes[2]) {
             Ok(())
@@ -137,7 +137,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
             Err(status(&nodes[3]).to_string())
         }
     });
-    let found = nodes[3].drain();
+    let found = nodes[3].read_log();
     let found = found.iter().any(|line| line.contains("unlisted peer"));
-    assert!(found, "it knew its leader already");
+    assert!(found, "the leader was already in its member list");
 }

@@ -4,20 +4,20 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::forced::refused;
+use crate::forced::start_error;
 use crate::harness::members::{
-    IDLE, config_count, create, group, id_of, kill_together, raft_ids, rearm, status, wait_applied,
-    wait_converged,
+    NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rearm,
+    start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, free_port, scaled, wait_for};
+use crate::harness::{TIMEOUT, free_port, scaled, wait_for};
 use swarm_manager::storage::files::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
 
 fn set_flags(node: &mut Swarmd, flags: &[&str]) {
-    node.extra = IDLE
+    node.flags = NO_EXECUTOR
         .iter()
         .chain(flags)
         .map(|flag| flag.to_string())
@@ -45,9 +45,9 @@ fn join(via: &Swarmd, role: &str) -> Swarmd {
 
 /// Waits until `swarmctl` succeeds and prints `expected`, and returns its output.
 fn wait_output(node: &Swarmd, args: &[&str], expected: &str) -> String {
-    wait_for(expected, SOON, || {
+    wait_for(expected, TIMEOUT, || {
         let output = node.ctl_output(args);
-        let text = text(&output);
+        let text = output_text(&output);
         if output.status.success() && text.contains(expected) {
             Ok(text)
         } else {
@@ -64,7 +64,7 @@ pub fn wait_config(node: &Swarmd, name: &str) {
     wait_output(node, &["config", "ls"], name);
 }
 
-pub fn text(output: &Output) -> String {
+pub fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 
@@ -97,13 +97,14 @@ fn back_up(node: &Swarmd) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn majority_keeps_its_writes_when_a_minority_is_forced() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
+    // Force a manager that has missed a write, while the majority cannot respond.
     nodes[2].kill();
-    create(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acked").await;
     nodes[..2].iter().for_each(Swarmd::freeze);
     set_flags(&mut nodes[2], &[FORCE]);
     nodes[2].restart_manager();
-    create(&nodes[2], "minority").await;
+    create_config(&nodes[2], "minority").await;
     // A removal in the new epoch must not affect the old one either.
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
     nodes[..2].iter().for_each(Swarmd::thaw);
@@ -112,7 +113,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     }
     wait_config(&nodes[0], "acked");
 
-    // Each member restarts without a quorum, in sight of the forced manager.
+    // Each member restarts without a quorum, while it can reach the forced manager.
     kill_together(&mut nodes[..2]);
     for node in &mut nodes[..2] {
         node.restart_manager();
@@ -127,7 +128,7 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     wait_converged(&nodes);
     wait_config(&nodes[2], "acked");
     for node in &nodes {
-        wait_for("the alarm is cleared", SOON, || {
+        wait_for("the alarm is cleared", TIMEOUT, || {
             let text = wait_status(node, "3 of 3");
             if text.contains("split brain") {
                 Err(text)
@@ -137,14 +138,14 @@ async fn majority_keeps_its_writes_when_a_minority_is_forced() {
         });
     }
     assert_contains(
-        &text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])),
+        &output_text(&swarm_db("inspect", &[&quarantined(&nodes[2])[0]])),
         "minority",
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn force_flag_stays_used_after_demotion() {
-    let mut first = Swarmd::start(IDLE);
+    let mut first = Swarmd::start(NO_EXECUTOR);
     first.kill();
     set_flags(&mut first, &[FORCE]);
     first.restart();
@@ -157,7 +158,7 @@ async fn force_flag_stays_used_after_demotion() {
     nodes[0].ctl(&["node", "promote", "--wait", &id]);
     wait_converged(&nodes);
     nodes[2].kill();
-    create(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acked").await;
     kill_together(&mut nodes);
 
     nodes.iter_mut().rev().for_each(Swarmd::restart_manager);
@@ -171,7 +172,7 @@ async fn force_flag_stays_used_after_demotion() {
     nodes[2].restart_manager();
     nodes[2].kill();
     set_flags(&mut nodes[2], &[FORCE]);
-    assert_contains(&refused(&mut nodes[2]), "swarm-db rearm");
+    assert_contains(&start_error(&mut nodes[2]), "swarm-db rearm");
     rearm(&nodes[2], "force-new-cluster");
     nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
@@ -179,9 +180,9 @@ async fn force_flag_stays_used_after_demotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_member_follows_a_recovery_that_covers_its_log() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[2].kill();
-    create(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acked").await;
     kill_together(&mut nodes);
     nodes.remove(1);
     nodes[1].restart_manager();
@@ -194,12 +195,12 @@ async fn running_member_follows_a_recovery_that_covers_its_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn majority_with_an_outdated_member_list_elects_a_leader() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[1].kill();
     nodes.push(join(&nodes[0], "manager"));
     wait_status(&nodes[2], "3 of 4 reachable");
     nodes[2].ctl(&["node", "demote", "--wait", &id_of(&nodes[0])]);
-    create(&nodes[3], "acked").await;
+    create_config(&nodes[3], "acked").await;
     wait_applied(&nodes[2..]);
     nodes[0].kill();
     nodes[2].kill();
@@ -210,8 +211,8 @@ async fn majority_with_an_outdated_member_list_elects_a_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_known_address_is_enough_after_all_managers_move() {
-    let mut nodes = group(3);
-    create(&nodes[0], "acked").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "acked").await;
     kill_together(&mut nodes);
     for node in &mut nodes {
         node.port = free_port();
@@ -229,7 +230,7 @@ async fn one_known_address_is_enough_after_all_managers_move() {
 
 #[test]
 fn removed_manager_reports_its_removal_and_joins_with_a_token() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     let mut removed = nodes.remove(2);
     let id = id_of(&removed);
     removed.kill();
@@ -238,7 +239,7 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     wait_applied(&nodes);
     for flags in [&[][..], &[FORCE], &["--rejoin"]] {
         set_flags(&mut removed, flags);
-        assert_contains(&refused(&mut removed), "was removed from the cluster");
+        assert_contains(&start_error(&mut removed), "was removed from the cluster");
         assert!(quarantined(&removed).is_empty());
     }
 
@@ -255,10 +256,10 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_beside_a_live_majority_is_refused() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     let backup = back_up(&nodes[2]);
     nodes[2].kill();
-    create(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acked").await;
     std::fs::remove_dir_all(nodes[2].state_dir()).unwrap();
     assert!(
         swarm_db("restore", &[&backup, &nodes[2].state_dir()])
@@ -266,7 +267,7 @@ async fn restore_beside_a_live_majority_is_refused() {
             .success()
     );
     set_flags(&mut nodes[2], &[FORCE]);
-    let log = refused(&mut nodes[2]);
+    let log = start_error(&mut nodes[2]);
     assert_contains(&log, "has a leader");
     assert_contains(&log, "--rejoin");
 
@@ -278,7 +279,7 @@ async fn restore_beside_a_live_majority_is_refused() {
 
 #[test]
 fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
-    let mut first = Swarmd::start(IDLE);
+    let mut first = Swarmd::start(NO_EXECUTOR);
     let backup = back_up(&first);
     let mut late = join(&first, "manager");
     let id = id_of(&late);
@@ -293,7 +294,7 @@ fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
     set_flags(&mut first, &[FORCE]);
     first.restart();
 
-    late.extra.push("--rejoin".to_owned());
+    late.flags.push("--rejoin".to_owned());
     late.restart();
     assert_ne!(id_of(&late), id);
     assert!(quarantined(&late)[0].join("raft/db/ACTIVE").exists());
@@ -302,19 +303,19 @@ fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[2].kill();
-    create(&nodes[0], "acked").await;
+    create_config(&nodes[0], "acked").await;
     kill_together(&mut nodes);
     nodes[1].restart_manager();
     set_flags(&mut nodes[2], &[FORCE]);
-    let log = refused(&mut nodes[2]);
+    let log = start_error(&mut nodes[2]);
     assert_contains(&log, "has entries that this one lacks");
     assert_contains(&log, "swarm-db rearm");
 
     // The flag stays in the unit file, and no peer is up to object at the next start.
     nodes[1].kill();
-    assert_contains(&refused(&mut nodes[2]), "already used or refused");
+    assert_contains(&start_error(&mut nodes[2]), "already used or refused");
     rearm(&nodes[2], "force-new-cluster");
     nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
@@ -322,21 +323,21 @@ async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn contradictory_identities_never_erase_data() {
-    let (other, mut node) = (Swarmd::start(IDLE), Swarmd::start(IDLE));
-    create(&node, "acked").await;
+    let (other, mut node) = (Swarmd::start(NO_EXECUTOR), Swarmd::start(NO_EXECUTOR));
+    create_config(&node, "acked").await;
     node.kill();
     set_join_flags(&mut node, &other, "manager");
-    assert_contains(&refused(&mut node), "belongs to another cluster");
+    assert_contains(&start_error(&mut node), "belongs to another cluster");
 
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let pem = std::fs::read(&certificate).unwrap();
     std::fs::remove_file(&certificate).unwrap();
-    assert_contains(&refused(&mut node), "renew-certs");
+    assert_contains(&start_error(&mut node), "renew-certs");
     std::fs::write(&certificate, pem).unwrap();
     std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
     set_flags(&mut node, &[]);
     node.restart();
-    assert_contains(&node.seen.join("\n"), "wal-v3-encrypted");
+    assert_contains(&node.log_lines.join("\n"), "wal-v3-encrypted");
     assert_eq!(config_count(&node).await, 1);
     node.kill();
 
@@ -349,7 +350,7 @@ async fn contradictory_identities_never_erase_data() {
     .unwrap();
     for flag in [FORCE, "--rejoin", "--accept-log-loss"] {
         set_flags(&mut worker, &[flag]);
-        assert_contains(&refused(&mut worker), "is a worker");
+        assert_contains(&start_error(&mut worker), "is a worker");
     }
     set_join_flags(&mut worker, &other, "worker");
     worker.restart();
@@ -358,7 +359,7 @@ async fn contradictory_identities_never_erase_data() {
 
 #[test]
 fn raft_directory_may_be_a_mount_point() {
-    let first = Swarmd::start(IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
     let mut node = Swarmd::prepare(&[]);
     let raft = node.state_dir().join("raft");
     let Some(_disk) = SmallDisk::mount(&raft, "256m") else {
@@ -378,33 +379,33 @@ fn raft_directory_may_be_a_mount_point() {
 
 #[test]
 fn locked_peers_are_not_mistaken_for_lost_ones() {
-    let mut nodes = group(2);
+    let mut nodes = start_managers(2);
     nodes[0].ctl(&["cluster", "update", "--autolock"]);
     nodes[1].kill();
     wait_status(&nodes[0], "may be locked");
     assert!(!wait_status(&nodes[0], "no leader").contains(FORCE));
-    let error = text(&nodes[0].ctl_output(&["node", "ls"]));
+    let error = output_text(&nodes[0].ctl_output(&["node", "ls"]));
     assert_contains(&error, "swarmctl unlock");
     assert!(!error.contains(FORCE), "{error}");
     let dir = nodes[0].dir.path().join("backups");
     let backup = nodes[0].ctl_output(&["backup", "create", "--dir", dir.to_str().unwrap()]);
-    assert_contains(&text(&backup), "no leader since 2");
+    assert_contains(&output_text(&backup), "no leader since 2");
 }
 
 #[test]
 fn verify_rejects_what_a_start_rejects() {
-    let (mut node, other) = (Swarmd::start(IDLE), Swarmd::start(IDLE));
+    let (mut node, other) = (Swarmd::start(NO_EXECUTOR), Swarmd::start(NO_EXECUTOR));
     node.kill();
     let dir = node.state_dir();
     let (root, certificate) = (
         "certificates/swarm-root-ca.crt",
         "certificates/swarm-node.crt",
     );
-    let rubbish =
+    let garbage =
         [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
     let foreign = [root, certificate]
         .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
-    for (file, content) in rubbish.into_iter().chain(foreign) {
+    for (file, content) in garbage.into_iter().chain(foreign) {
         let (path, saved) = (dir.join(file), node.dir.path().join("saved"));
         let existed = std::fs::rename(&path, &saved).is_ok();
         std::fs::write(&path, content).unwrap();
@@ -415,7 +416,7 @@ fn verify_rejects_what_a_start_rejects() {
                 "{verb} {file}"
             );
         }
-        refused(&mut node);
+        start_error(&mut node);
         std::fs::remove_file(&path).unwrap();
         if existed {
             std::fs::rename(&saved, &path).unwrap();
@@ -423,7 +424,7 @@ fn verify_rejects_what_a_start_rejects() {
     }
     assert!(swarm_db("verify", &[&dir]).status.success());
 
-    let preview = text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
+    let preview = output_text(&node.command().args([FORCE, "--dry-run"]).output().unwrap());
     assert_contains(&preview, "cluster 1");
     assert_contains(&preview, "Last entry");
     assert!(!preview.contains("WARN"), "{preview}");
@@ -431,19 +432,19 @@ fn verify_rejects_what_a_start_rejects() {
 
 #[test]
 fn backup_commands_name_the_missing_keys() {
-    let mut node = Swarmd::prepare(IDLE);
-    node.variables
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
+    node.env
         .push(("SWARM_ROOT_CA_PASSPHRASE".into(), "secret".into()));
     node.restart();
     let backup = back_up(&node);
     let verified = node.ctl_output(&["backup", "verify", backup.to_str().unwrap()]);
     let restored = swarm_db("restore", &[&backup, &node.dir.path().join("first")]);
     for output in [verified, restored] {
-        assert_contains(&text(&output), "SWARM_ROOT_CA_PASSPHRASE");
+        assert_contains(&output_text(&output), "SWARM_ROOT_CA_PASSPHRASE");
     }
 
     node.ctl(&["cluster", "update", "--autolock"]);
-    wait_for("the key file is locked", SOON, || {
+    wait_for("the key file is locked", TIMEOUT, || {
         let key = std::fs::read_to_string(node.state_dir().join("certificates/swarm-node.key"));
         key.unwrap().find("ENCRYPTED").ok_or_else(String::new)
     });
@@ -451,21 +452,24 @@ fn backup_commands_name_the_missing_keys() {
         "restore",
         &[&back_up(&node), &node.dir.path().join("second")],
     );
-    assert_contains(&text(&restored), "when the backup was made (fingerprint ");
+    assert_contains(
+        &output_text(&restored),
+        "when the backup was made (fingerprint ",
+    );
 }
 
 #[test]
 fn rotated_token_is_reported_as_replaced() {
-    let manager = Swarmd::start(IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
     let mut worker = Swarmd::prepare(&[]);
     set_join_flags(&mut worker, &manager, "worker");
     manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
-    assert_contains(&refused(&mut worker), "was replaced at 2");
+    assert_contains(&start_error(&mut worker), "was replaced at 2");
 }
 
 #[test]
 fn deny_list_entry_outlives_replaced_certificates() {
-    let manager = Swarmd::start(IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
     let worker = join(&manager, "worker");
     let id = id_of(&worker);
     let expiry = || {
@@ -475,10 +479,10 @@ fn deny_list_entry_outlives_replaced_certificates() {
             .find_map(|line| line.strip_prefix("Certificate expires: "))?;
         humantime::parse_rfc3339(line).ok()
     };
-    let long = expiry().unwrap();
+    let original_expiry = expiry().unwrap();
     manager.ctl(&["cluster", "update", "--cert-expiry", "24h"]);
-    wait_for("a shorter certificate", SOON, || {
-        let shorter = expiry().filter(|expiry| *expiry < long);
+    wait_for("a shorter certificate", TIMEOUT, || {
+        let shorter = expiry().filter(|expiry| *expiry < original_expiry);
         shorter.ok_or_else(|| manager.ctl(&["node", "renew", &id]))
     });
     manager.ctl(&["node", "rm", "--force", &id]);
@@ -486,12 +490,12 @@ fn deny_list_entry_outlives_replaced_certificates() {
     let denied_until = cluster["blacklistedCertificates"][&id]["expiry"]
         .as_str()
         .unwrap();
-    assert!(humantime::parse_rfc3339(denied_until).unwrap() >= long);
+    assert!(humantime::parse_rfc3339(denied_until).unwrap() >= original_expiry);
 }
 
 #[test]
 fn certificate_expiry_of_a_down_node_is_reported() {
-    let manager = Swarmd::start(IDLE);
+    let manager = Swarmd::start(NO_EXECUTOR);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     join(&manager, "worker").kill();
     assert_contains(&manager.ctl(&["ca", "show"]), "Next expiry:  2");
@@ -533,7 +537,7 @@ fn create_large(node: &Swarmd, name: &str) {
 
 #[test]
 fn follower_with_a_full_disk_is_reported_and_resumes() {
-    let mut nodes = group(2);
+    let mut nodes = start_managers(2);
     let mut node = Swarmd::prepare(&[]);
     let Some(disk) = SmallDisk::mount(&node.state_dir(), "200m") else {
         return;
@@ -561,7 +565,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
 
 #[test]
 fn deleted_objects_free_their_space() {
-    let node = Swarmd::start(IDLE);
+    let node = Swarmd::start(NO_EXECUTOR);
     let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
     for name in &names {
         create_large(&node, name);
@@ -569,7 +573,7 @@ fn deleted_objects_free_their_space() {
     for name in &names {
         node.ctl(&["config", "rm", name]);
     }
-    wait_for("space is freed", 3 * SOON, || {
+    wait_for("space is freed", 3 * TIMEOUT, || {
         let dir = node.state_dir();
         let (db, total) = (disk_usage(&dir.join("raft/db")), disk_usage(&dir));
         if db < 28_000_000 && total < 100_000_000 {

@@ -17,7 +17,7 @@ fn garbage_on_the_port_is_harmless() {
         let mut stream = TcpStream::connect(node.remote()).expect("a connection");
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
-            .expect("a limit");
+            .expect("a read timeout");
         let _ = stream.write_all(bytes);
         let mut response = Vec::new();
         let _ = stream.read_to_end(&mut response);
@@ -77,9 +77,9 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
 #[test]
 fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
     let manager = Swarmd::start(&["--executor", "none"]);
-    let right = manager.token("worker");
-    let (stem, secret) = right.rsplit_once('-').expect("a token");
-    let wrong = format!("{stem}-{}", secret.chars().rev().collect::<String>());
+    let valid = manager.token("worker");
+    let (prefix, secret) = valid.rsplit_once('-').expect("a token");
+    let wrong = format!("{prefix}-{}", secret.chars().rev().collect::<String>());
     let mut worker = Swarmd::prepare(&["--join-addr", &manager.remote(), "--join-token", &wrong]);
     worker.spawn();
     worker.wait_line("A valid join token is necessary to join this cluster");
@@ -90,7 +90,7 @@ fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
 }
 
 #[test]
-fn a_worker_joins_runs_tasks_and_is_seen() {
+fn worker_with_valid_token_joins_and_runs_tasks() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let mut worker = Swarmd::prepare(&[
         "--join-addr",

@@ -1,17 +1,17 @@
 //! Managers whose raft data is lost, corrupt, rolled back or copied.
 
 use crate::harness::members::{
-    IDLE, clone_node, config_count, content, create, group, id_of, kill_together, raft_ids, rearm,
-    status, wait_acknowledged, wait_applied, wait_converged,
+    NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, raft_ids,
+    read_files, rearm, start_managers, status, wait_acknowledged, wait_applied, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
-use crate::recovery::{quarantined, swarm_db, text, wait_config, wait_status};
+use crate::harness::{TIMEOUT, scaled, wait_for};
+use crate::recovery::{output_text, quarantined, swarm_db, wait_config, wait_status};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Overwrites a part of the newest file of the raft log.
-fn corrupt_log(node: &Swarmd) {
+pub fn corrupt_log(node: &Swarmd) {
     let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("a log");
     let logs = entries.flatten().map(|entry| entry.path());
     let newest = logs
@@ -24,8 +24,8 @@ fn corrupt_log(node: &Swarmd) {
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
-fn refused(node: &Swarmd, flags: &[&str]) -> String {
-    let output = node.command().args(flags).output().expect("it runs");
+fn start_error(node: &Swarmd, flags: &[&str]) -> String {
+    let output = node.command().args(flags).output().expect("swarmd runs");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(!output.status.success(), "{flags:?} was not refused");
     text
@@ -34,20 +34,20 @@ fn refused(node: &Swarmd, flags: &[&str]) -> String {
 // Once the original is gone, the copy needs a new raft ID, because it lacks acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_running_manager_is_refused() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     nodes[2].stop();
     let mut copy = clone_node(&nodes[2]);
     nodes[2].restart_manager();
     wait_converged(&nodes);
     let before = raft_ids(&nodes[0]);
-    let text = refused(&copy, &[]);
+    let text = start_error(&copy, &[]);
     // If the original responds too slowly for the copy to notice, the leader refuses instead.
     let expected = format!("runs at {}", nodes[2].remote());
     assert!(text.contains(&expected), "{text}");
     wait_converged(&nodes);
     assert_eq!(raft_ids(&nodes[0]), before);
-    create(&nodes[2], "still-here").await;
+    create_config(&nodes[2], "still-here").await;
     wait_acknowledged(&nodes);
 
     nodes[2].kill();
@@ -56,23 +56,23 @@ async fn copy_of_a_running_manager_is_refused() {
     nodes[2].wait_line("joined the raft group");
     wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
-    for (at, id) in nodes.iter().map(id_of).enumerate() {
-        assert_eq!(after[&id] != before[&id], at == 2, "node {at}");
+    for (index, id) in nodes.iter().map(id_of).enumerate() {
+        assert_eq!(after[&id] != before[&id], index == 2, "node {index}");
     }
     assert_eq!(config_count(&nodes[2]).await, 2);
 }
 
-/// A new leader counts no earlier acknowledgements, so the copy may keep its raft ID. It must then
-/// honour them: it alone has to carry the write into the next election.
+/// A new leader ignores earlier acknowledgements, so an outdated copy may keep its raft ID. It must
+/// really catch up: in the final election, it is the only running member that has the write.
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_copy_catches_up_under_a_new_leader() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     let before = raft_ids(&nodes[0]);
     kill_together(&mut nodes);
     let (lagging, copy) = (clone_node(&nodes[1]), clone_node(&nodes[2]));
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     wait_converged(&nodes);
-    create(&nodes[2], "kept").await;
+    create_config(&nodes[2], "kept").await;
     wait_acknowledged(&nodes);
     kill_together(&mut nodes);
 
@@ -92,36 +92,36 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
 /// Replaces the state of a stopped node with an earlier copy.
 fn roll_back(node: &Swarmd, earlier: &Swarmd) {
     std::fs::remove_dir_all(node.state_dir()).expect("a directory");
-    std::fs::rename(earlier.state_dir(), node.state_dir()).expect("a disk put back");
+    std::fs::rename(earlier.state_dir(), node.state_dir()).expect("a rename");
 }
 
 #[test]
 fn rejoin_keeps_data_of_another_release() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[2].kill();
     let format = nodes[2].state_dir().join("raft/FORMAT");
     std::fs::write(format, "swarm-manager raft data, format 99\n").unwrap();
-    let text = refused(&nodes[2], &["--rejoin"]);
+    let text = start_error(&nodes[2], &["--rejoin"]);
     assert!(text.contains("says format 99"), "{text}");
     assert!(quarantined(&nodes[2]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_member_rejoins_with_a_new_raft_id() {
-    let mut nodes = group(3);
-    for at in 0..20 {
-        create(&nodes[0], &format!("c{at}")).await;
+    let mut nodes = start_managers(3);
+    for index in 0..20 {
+        create_config(&nodes[0], &format!("c{index}")).await;
     }
     let id = id_of(&nodes[2]);
     let before = raft_ids(&nodes[0]);
     nodes[2].kill();
     corrupt_log(&nodes[2]);
-    let corrupt = content(&nodes[2].state_dir().join("raft/log"));
-    let text = refused(&nodes[2], &[]);
+    let corrupt = read_files(&nodes[2].state_dir().join("raft/log"));
+    let text = start_error(&nodes[2], &[]);
     assert!(text.contains("--rejoin"), "{text}");
     assert!(!text.contains("panicked"), "{text}");
 
-    nodes[2].extra.push("--rejoin".to_owned());
+    nodes[2].flags.push("--rejoin".to_owned());
     nodes[2].restart_manager();
     wait_converged(&nodes);
     let after = raft_ids(&nodes[0]);
@@ -138,54 +138,58 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     assert_eq!(others(&before), others(&after));
     assert_eq!(config_count(&nodes[2]).await, 20);
     // The old data is quarantined unchanged.
-    let kept = quarantined(&nodes[2]);
-    assert_eq!(kept.len(), 1, "{kept:?}");
-    let moved = content(&kept[0].join("raft/log"));
+    let copies = quarantined(&nodes[2]);
+    assert_eq!(copies.len(), 1, "{copies:?}");
+    let moved = read_files(&copies[0].join("raft/log"));
     assert_eq!(
         moved.values().collect::<Vec<_>>(),
         corrupt.values().collect::<Vec<_>>()
     );
 
     // The flag acts once, until it is rearmed.
-    for (flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
+    for (with_flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
-        nodes[2].extra.retain(|known| known != "--rejoin");
+        nodes[2].flags.retain(|arg| arg != "--rejoin");
         if raft_id_changes {
-            let text = refused(&nodes[2], &["--rejoin"]);
+            let text = start_error(&nodes[2], &["--rejoin"]);
             assert!(text.contains("swarm-db rearm"), "{text}");
             rearm(&nodes[2], "rejoin");
         }
-        if flag {
-            nodes[2].extra.push("--rejoin".to_owned());
+        if with_flag {
+            nodes[2].flags.push("--rejoin".to_owned());
         }
         nodes[2].restart_manager();
         wait_converged(&nodes);
         let after = &raft_ids(&nodes[0])[&id];
-        assert_eq!(*after != before, raft_id_changes, "with the flag: {flag}");
+        assert_eq!(
+            *after != before,
+            raft_id_changes,
+            "with the flag: {with_flag}"
+        );
     }
-    create(&nodes[2], "last").await;
+    create_config(&nodes[2], "last").await;
     assert_eq!(config_count(&nodes[0]).await, 21);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolled_back_disk_is_reported() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[2].stop();
     let earlier = clone_node(&nodes[2]);
     nodes[2].restart_manager();
     wait_converged(&nodes);
-    create(&nodes[0], "later").await;
+    create_config(&nodes[0], "later").await;
     wait_acknowledged(&nodes);
     let term = status(&nodes[0])["term"].as_u64();
     nodes[2].kill();
     roll_back(&nodes[2], &earlier);
     nodes[2].spawn();
-    wait_for("the rollback is detected", SOON, || {
-        let log = nodes[2].drain().join("\n");
+    wait_for("the rollback is detected", TIMEOUT, || {
+        let log = nodes[2].read_log().join("\n");
         // A new leader cannot detect the rollback, and sends the missing entries.
-        let is_new = status(&nodes[0])["term"].as_u64() > term;
-        if is_new || log.contains("was rolled back") {
+        let has_new_leader = status(&nodes[0])["term"].as_u64() > term;
+        if has_new_leader || log.contains("was rolled back") {
             Ok(())
         } else {
             Err(log)
@@ -193,7 +197,7 @@ async fn rolled_back_disk_is_reported() {
     });
     assert!(nodes[2].is_running());
     nodes[2].kill();
-    nodes[2].extra.push("--rejoin".to_owned());
+    nodes[2].flags.push("--rejoin".to_owned());
     nodes[2].restart_manager();
     wait_converged(&nodes);
     assert_eq!(config_count(&nodes[2]).await, 1);
@@ -201,59 +205,59 @@ async fn rolled_back_disk_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_without_raft_data_joins_again() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
-    for at in [2, 0] {
-        let id = id_of(&nodes[at]);
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
+    for index in [2, 0] {
+        let id = id_of(&nodes[index]);
         let before = raft_ids(&nodes[1])[&id].clone();
-        nodes[at].kill();
-        std::fs::remove_dir_all(nodes[at].state_dir().join("raft")).expect("an emptied disk");
-        nodes[at].restart_manager();
+        nodes[index].kill();
+        std::fs::remove_dir_all(nodes[index].state_dir().join("raft")).expect("an emptied disk");
+        nodes[index].restart_manager();
         wait_converged(&nodes);
         assert_ne!(raft_ids(&nodes[1])[&id], before);
-        assert_eq!(config_count(&nodes[at]).await, 1);
+        assert_eq!(config_count(&nodes[index]).await, 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_rejoin_changes_nothing() {
     // A sole manager.
-    let mut alone = Swarmd::start(IDLE);
-    alone.stop();
-    let text = refused(&alone, &["--rejoin"]);
+    let mut single = Swarmd::start(NO_EXECUTOR);
+    single.stop();
+    let text = start_error(&single, &["--rejoin"]);
     assert!(text.contains("the only manager of its group"), "{text}");
     // An empty directory.
-    let fresh = Swarmd::prepare(IDLE);
-    let text = refused(&fresh, &["--rejoin"]);
+    let empty = Swarmd::prepare(NO_EXECUTOR);
+    let text = start_error(&empty, &["--rejoin"]);
     assert!(text.contains("--join-token"), "{text}");
     // A worker.
-    alone.restart();
-    let (address, token) = (alone.remote(), alone.token("worker"));
+    single.restart();
+    let (address, token) = (single.remote(), single.token("worker"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-    flags.extend_from_slice(IDLE);
+    flags.extend_from_slice(NO_EXECUTOR);
     let mut worker = Swarmd::start(&flags);
     worker.stop();
-    let text = refused(&worker, &["--rejoin"]);
+    let text = start_error(&worker, &["--rejoin"]);
     assert!(text.contains("is a worker"), "{text}");
 
     // A group without a quorum.
-    let mut nodes = group(2);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(2);
+    create_config(&nodes[0], "kept").await;
     let ids = raft_ids(&nodes[0]);
     nodes[1].kill();
     corrupt_log(&nodes[1]);
-    let before = content(&nodes[1].state_dir().join("raft/log"));
-    let text = refused(&nodes[1], &["--rejoin"]);
+    let before = read_files(&nodes[1].state_dir().join("raft/log"));
+    let text = start_error(&nodes[1], &["--rejoin"]);
     assert!(text.contains("raft data unchanged"), "{text}");
-    assert_eq!(content(&nodes[1].state_dir().join("raft/log")), before);
+    assert_eq!(read_files(&nodes[1].state_dir().join("raft/log")), before);
     assert_eq!(raft_ids(&nodes[0]), ids);
     assert!(quarantined(&nodes[1]).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejoin_survives_kills() {
-    let mut nodes = group(3);
-    create(&nodes[0], "kept").await;
+    let mut nodes = start_managers(3);
+    create_config(&nodes[0], "kept").await;
     let rounds = scaled(20).max(2) as u64;
     for round in 0..rounds {
         nodes[2].kill();
@@ -261,8 +265,8 @@ async fn rejoin_survives_kills() {
         if round % 2 == 0 {
             corrupt_log(&nodes[2]);
         }
-        nodes[2].extra.retain(|known| known != "--rejoin");
-        nodes[2].extra.push("--rejoin".to_owned());
+        nodes[2].flags.retain(|arg| arg != "--rejoin");
+        nodes[2].flags.push("--rejoin".to_owned());
         // A rejoin takes a second at most; the kills are spread over it.
         for kill in 0..3 {
             nodes[2].spawn();
@@ -275,7 +279,7 @@ async fn rejoin_survives_kills() {
         assert_eq!(config_count(&nodes[2]).await, 1);
         assert!(quarantined(&nodes[2]).len() <= 3);
         // Without the flag, the raft ID stays.
-        nodes[2].extra.retain(|known| known != "--rejoin");
+        nodes[2].flags.retain(|arg| arg != "--rejoin");
         let before = raft_ids(&nodes[0]);
         nodes[2].kill();
         nodes[2].restart_manager();
@@ -286,19 +290,19 @@ async fn rejoin_survives_kills() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
-    let mut nodes = group(3);
+    let mut nodes = start_managers(3);
     nodes[0].compact_often().await;
     nodes[2].kill();
     // Repeat if there is an election in between, because the copy would also forget its vote.
     let mut attempt = 0;
     let earlier = loop {
         attempt += 1;
-        create(&nodes[0], &format!("shared-{attempt}")).await;
+        create_config(&nodes[0], &format!("shared-{attempt}")).await;
         let term = status(&nodes[1])["term"].clone();
         nodes[1].freeze();
         let copy = clone_node(&nodes[1]);
         nodes[1].thaw();
-        create(&nodes[0], &format!("last-copy-{attempt}")).await;
+        create_config(&nodes[0], &format!("last-copy-{attempt}")).await;
         if status(&nodes[0])["term"] == term {
             break copy;
         }
@@ -311,7 +315,7 @@ async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
     roll_back(&nodes[0], &earlier);
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     for number in 0..50 {
-        create(&nodes[0], &format!("c{number}")).await;
+        create_config(&nodes[0], &format!("c{number}")).await;
     }
     holder.restart_manager();
     wait_status(&holder, "holds committed entries that the leader lacks");
@@ -319,7 +323,7 @@ async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
     nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
     holder.wait_line("state quarantined");
     let copy = &quarantined(&holder)[0];
-    let inspection = text(&swarm_db("inspect", &[copy]));
+    let inspection = output_text(&swarm_db("inspect", &[copy]));
     assert!(
         inspection.contains(&format!("last-copy-{attempt}")),
         "{inspection}"

@@ -1,7 +1,7 @@
 //! Online data key rotation, including crashes.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 use std::path::PathBuf;
 use swarm_manager::api::admin::{DataKeyRotation, RotateDataKeyRequest, StatusRequest};
 use swarm_manager::api::types::*;
@@ -10,6 +10,7 @@ use swarm_manager::storage::state_dir::StateDir;
 
 const CONFIGS: usize = 200;
 
+/// Returns the PEM headers of the node key that hold the data keys and their rotation state.
 fn key_headers(node: &Swarmd) -> Vec<String> {
     let path: PathBuf = node.state_dir().join("certificates/swarm-node.key");
     let text = std::fs::read_to_string(path).expect("the node key");
@@ -17,7 +18,7 @@ fn key_headers(node: &Swarmd) -> Vec<String> {
     lines.map(str::to_owned).collect()
 }
 
-async fn rotation(node: &Swarmd) -> DataKeyRotation {
+async fn rotation_status(node: &Swarmd) -> DataKeyRotation {
     let status = node.admin().await.status(StatusRequest {}).await;
     let status = status.expect("a status").into_inner();
     status.data_key_rotation.expect("a rotation status")
@@ -25,7 +26,7 @@ async fn rotation(node: &Swarmd) -> DataKeyRotation {
 
 /// Waits until the key file holds a single key that differs from `before`.
 async fn wait_rotated(node: &Swarmd, before: &[String]) {
-    let deadline = std::time::Instant::now() + crate::harness::SOON;
+    let deadline = std::time::Instant::now() + crate::harness::TIMEOUT;
     loop {
         let headers = key_headers(node);
         if headers.len() == 1 && headers != before {
@@ -36,7 +37,7 @@ async fn wait_rotated(node: &Swarmd, before: &[String]) {
     }
 }
 
-async fn check(node: &Swarmd) {
+async fn assert_configs_intact(node: &Swarmd) {
     let configs = node
         .control()
         .await
@@ -70,25 +71,28 @@ async fn data_key_rotates_on_request() {
     }
     let first = key_headers(&node);
     assert_eq!(first.len(), 1);
-    assert_eq!(rotation(&node).await.phase, "idle");
+    assert_eq!(rotation_status(&node).await.phase, "idle");
     let request = || RotateDataKeyRequest {};
     let mut admin = node.admin().await;
     node.ctl(&["cluster", "rotate-data-key"]);
     wait_rotated(&node, &first).await;
-    check(&node).await;
+    assert_configs_intact(&node).await;
     let shown = node.ctl(&["cluster", "status"]);
     assert!(shown.contains("Data key:"), "{shown}");
-    let done = rotation(&node).await;
-    assert!(done.rows_resealed >= CONFIGS as u64, "{done:?}");
-    assert_eq!(done.corrupt, 0);
+    let progress = rotation_status(&node).await;
+    assert!(progress.rows_resealed >= CONFIGS as u64, "{progress:?}");
+    assert_eq!(progress.corrupt, 0);
 
     // Crash once the request is durable. The next start completes the rotation.
     let second = key_headers(&node);
-    admin.rotate_data_key(request()).await.expect("noted");
+    admin
+        .rotate_data_key(request())
+        .await
+        .expect("a rotation request");
     node.kill();
     node.restart();
     wait_rotated(&node, &second).await;
-    check(&node).await;
+    assert_configs_intact(&node).await;
     let (status, _) = node.stop();
     assert!(status.success());
     // The new key alone decrypts everything.
@@ -116,21 +120,25 @@ async fn rotation_retries_when_key_file_is_unwritable() {
         let dir = StateDir::open(node.state_dir()).expect("a stopped node");
         let keys = KeyFile::new(&dir.certificates(), Kek::default());
         keys.read().expect("the node's key");
-        keys.request_rotation().expect("a note");
+        keys.request_rotation().expect("a rotation request");
     }
     // Block the path of the temporary file.
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
     std::fs::create_dir(&obstacle).expect("a directory");
     node.spawn();
     let expected = ["will retry", "node is ready"];
-    wait_for("a failed exchange of a ready node", SOON, || {
-        let log = node.drain().join("\n");
-        if expected.iter().all(|text| log.contains(text)) {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    });
+    wait_for(
+        "the node is ready and the rotation has failed",
+        TIMEOUT,
+        || {
+            let log = node.read_log().join("\n");
+            if expected.iter().all(|text| log.contains(text)) {
+                Ok(())
+            } else {
+                Err(log)
+            }
+        },
+    );
     let spec = ConfigSpec {
         annotations: Some(Annotations {
             name: "meanwhile".into(),
@@ -141,7 +149,7 @@ async fn rotation_retries_when_key_file_is_unwritable() {
     };
     let request = CreateConfigRequest { spec: Some(spec) };
     let written = node.control().await.create_config(request).await;
-    written.expect("writes go on");
+    written.expect("writes still work");
     std::fs::remove_dir(&obstacle).expect("the directory");
     wait_rotated(&node, &first).await;
     assert!(node.is_running());

@@ -1,16 +1,14 @@
 //! Joining, promotion, demotion, request forwarding and worker failover with real processes.
 
 use crate::harness::authority::Authority;
-use crate::harness::members::{leader_of, raft_ids};
+use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, raft_ids};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for, wait_for_file};
+use crate::harness::{TIMEOUT, wait_for, wait_for_file};
 use serde_json::Value;
 use std::path::Path;
 use swarm_manager::api::roles::Role;
 use swarm_manager::api::types::control_client::ControlClient;
-use swarm_manager::api::types::{
-    Annotations, ConfigSpec, CreateConfigRequest, ListClustersRequest, UpdateClusterRequest,
-};
+use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest};
 
 /// Starts a node that joins through `manager`.
 fn join(manager: &Swarmd, role: &str, extra: &[&str]) -> Swarmd {
@@ -20,12 +18,10 @@ fn join(manager: &Swarmd, role: &str, extra: &[&str]) -> Swarmd {
     Swarmd::start(&flags)
 }
 
-const IDLE: &[&str] = &["--executor", "none"];
-
 fn three_managers() -> [Swarmd; 3] {
-    let first = Swarmd::start(IDLE);
-    let second = join(&first, "manager", IDLE);
-    let third = join(&first, "manager", IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
+    let second = join(&first, "manager", NO_EXECUTOR);
+    let third = join(&first, "manager", NO_EXECUTOR);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -42,7 +38,7 @@ fn nodes(node: &Swarmd) -> Result<Vec<Value>, String> {
 
 /// Waits until a manager sees this many reachable managers, one of which leads.
 fn wait_managers(node: &Swarmd, count: usize) {
-    wait_for("managers are reachable", SOON, || {
+    wait_for("managers are reachable", TIMEOUT, || {
         let nodes = nodes(node)?;
         let up = nodes
             .iter()
@@ -57,9 +53,9 @@ fn wait_managers(node: &Swarmd, count: usize) {
     });
 }
 
-fn wait_manager_status(from: &Swarmd, id: &str, status: &str) {
-    wait_for(&format!("{id} is {status:?}"), SOON, || {
-        let nodes = nodes(from)?;
+fn wait_manager_status(manager: &Swarmd, id: &str, status: &str) {
+    wait_for(&format!("{id} is {status:?}"), TIMEOUT, || {
+        let nodes = nodes(manager)?;
         match nodes.iter().find(|node| node["id"] == id) {
             Some(node) if node["manager_status"] == status => Ok(()),
             other => Err(format!("{other:?}")),
@@ -67,22 +63,13 @@ fn wait_manager_status(from: &Swarmd, id: &str, status: &str) {
     });
 }
 
-fn id_of(node: &Swarmd) -> String {
-    let certificate = std::fs::read(node.state_dir().join("certificates/swarm-node.crt"));
-    let block = swarm_manager::identity::pki::pem::first(&certificate.expect("a certificate"));
-    let certificate =
-        swarm_manager::identity::pki::cert::Certificate::from_der(&block.expect("PEM").der);
-    let subject = certificate.expect("DER").node_subject().expect("a subject");
-    subject.node_id
-}
-
 fn status(node: &Swarmd) -> Value {
     node.ctl_json(&["cluster", "status"])
 }
 
-fn wait_ready(from: &Swarmd, id: &str) {
-    wait_for(&format!("{id} is ready"), SOON, || {
-        let nodes = nodes(from)?;
+fn wait_ready(manager: &Swarmd, id: &str) {
+    wait_for(&format!("{id} is ready"), TIMEOUT, || {
+        let nodes = nodes(manager)?;
         match nodes.iter().find(|node| node["id"] == id) {
             Some(node) if node["status"] == "READY" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -97,7 +84,7 @@ fn key_file(node: &Swarmd) -> String {
 
 /// Waits until a demoted manager has erased its Raft data and data key.
 fn wait_erased(node: &Swarmd) {
-    wait_for("raft data and data key are gone", SOON, || {
+    wait_for("raft data and data key are gone", TIMEOUT, || {
         let key_file = key_file(node);
         if node.state_dir().join("raft").exists() || key_file.contains("raft-dek") {
             Err(key_file)
@@ -115,12 +102,12 @@ fn is_alive(pid_file: &Path) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn managers_join_and_forward_calls() {
     let authority = Authority::new();
-    let mut first = Swarmd::prepare(IDLE);
+    let mut first = Swarmd::prepare(NO_EXECUTOR);
     authority.install(&first.state_dir());
     first.spawn();
     first.wait_ready();
-    let mut second = join(&first, "manager", IDLE);
-    let third = join(&second, "manager", IDLE);
+    let mut second = join(&first, "manager", NO_EXECUTOR);
+    let third = join(&second, "manager", NO_EXECUTOR);
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
@@ -152,16 +139,16 @@ async fn managers_join_and_forward_calls() {
     );
 
     // Every node persists the manager list shortly after receiving it.
-    wait_for("all managers are remembered", SOON, || {
-        let known = std::fs::read_to_string(third.state_dir().join("state.json"));
-        let known = known.map_err(|error| error.to_string())?;
+    wait_for("all managers are remembered", TIMEOUT, || {
+        let saved = std::fs::read_to_string(third.state_dir().join("state.json"));
+        let saved = saved.map_err(|error| error.to_string())?;
         if [&first, &second, &third]
             .iter()
-            .all(|node| known.contains(&node.remote()))
+            .all(|node| saved.contains(&node.remote()))
         {
             Ok(())
         } else {
-            Err(known)
+            Err(saved)
         }
     });
 
@@ -177,8 +164,8 @@ async fn managers_join_and_forward_calls() {
 
 #[test]
 fn promotion_and_demotion_leave_tasks_alone() {
-    let first = Swarmd::start(IDLE);
-    let second = join(&first, "manager", IDLE);
+    let first = Swarmd::start(NO_EXECUTOR);
+    let second = join(&first, "manager", NO_EXECUTOR);
     let worker = join(&first, "worker", &[]);
     let id = id_of(&worker);
     let pid_file = worker.dir.path().join("pid");
@@ -204,7 +191,7 @@ fn promotion_and_demotion_leave_tasks_alone() {
         worker.ctl(&["node", "update", &id, "--label-add", "a=2"]);
 
         first.ctl(&["node", "demote", "--wait", &id]);
-        wait_for("the manager is gone", SOON, || {
+        wait_for("the manager is gone", TIMEOUT, || {
             if worker.socket().exists() {
                 Err("still there".into())
             } else {
@@ -252,16 +239,16 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_managers(&second, 2);
 }
 
-fn promote(by: &Swarmd, node: &Swarmd, id: &str) {
-    by.ctl(&["node", "promote", "--wait", id]);
+fn promote(manager: &Swarmd, node: &Swarmd, id: &str) {
+    manager.ctl(&["node", "promote", "--wait", id]);
     wait_managers(node, 3);
 }
 
 /// Waits until `node` knows the address of a manager.
-fn wait_address(node: &Swarmd, of: &Swarmd) {
-    wait_for("the address is known", SOON, || {
+fn wait_address(node: &Swarmd, manager: &Swarmd) {
+    wait_for("the address is known", TIMEOUT, || {
         let members = status(node)["members"].to_string();
-        if members.contains(&of.remote()) {
+        if members.contains(&manager.remote()) {
             Ok(())
         } else {
             Err(members)
@@ -273,8 +260,8 @@ fn wait_address(node: &Swarmd, of: &Swarmd) {
 #[test]
 fn manager_is_found_at_new_address() {
     let [first, mut second, mut third] = three_managers();
-    let seen = || (status(&first)["term"].clone(), raft_ids(&first));
-    let (term, before) = seen();
+    let term_and_ids = || (status(&first)["term"].clone(), raft_ids(&first));
+    let (term, before) = term_and_ids();
     second.kill();
     second.port = crate::harness::free_port();
     second.restart_manager();
@@ -283,30 +270,30 @@ fn manager_is_found_at_new_address() {
         wait_address(node, &second);
     }
     // A new leader does not know what the manager acknowledged, and may admit it as a new member.
-    let (term_now, after) = seen();
+    let (term_now, after) = term_and_ids();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
     third.restart_manager();
     wait_address(&third, &second);
     // A single manager updates its own address.
-    let mut alone = Swarmd::start(IDLE);
-    alone.kill();
-    alone.port = crate::harness::free_port();
-    alone.restart_manager();
-    wait_address(&alone, &alone);
+    let mut single = Swarmd::start(NO_EXECUTOR);
+    single.kill();
+    single.port = crate::harness::free_port();
+    single.restart_manager();
+    wait_address(&single, &single);
 }
 
 #[test]
 fn worker_fails_over_to_another_manager() {
     let [mut first, second, third] = three_managers();
-    let worker = join(&first, "worker", IDLE);
+    let worker = join(&first, "worker", NO_EXECUTOR);
     let id = id_of(&worker);
     wait_ready(&third, &id);
     first.kill();
     wait_managers(&second, 2);
     wait_ready(&second, &id);
     // A token from any manager works at any other.
-    let late = join(&third, "worker", IDLE);
+    let late = join(&third, "worker", NO_EXECUTOR);
     wait_ready(&second, &id_of(&late));
     first.restart_manager();
     wait_managers(&third, 3);
@@ -314,7 +301,7 @@ fn worker_fails_over_to_another_manager() {
 
 /// Waits for configs in the manager's local store, tolerating restarts.
 fn wait_configs(node: &Swarmd, count: u64) {
-    wait_for("the configs have arrived", SOON, || {
+    wait_for("the configs have arrived", TIMEOUT, || {
         let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).into_owned());
@@ -331,12 +318,12 @@ fn wait_configs(node: &Swarmd, count: u64) {
 /// Creates configs sequentially, with retries. Installing a snapshot restarts a manager in-process,
 /// which can happen at any time with a log this short.
 async fn create_configs(node: &Swarmd, from: u64, to: u64) {
-    let deadline = std::time::Instant::now() + SOON;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     let mut control = None;
-    for at in from..to {
+    for index in from..to {
         let spec = ConfigSpec {
             annotations: Some(Annotations {
-                name: format!("config-{at}"),
+                name: format!("config-{index}"),
                 ..Default::default()
             }),
             data: vec![1; 20_000],
@@ -365,43 +352,28 @@ async fn create_configs(node: &Swarmd, from: u64, to: u64) {
                 }
             };
             let now = std::time::Instant::now();
-            assert!(now < deadline, "config-{at}: {failure}");
+            assert!(now < deadline, "config-{index}: {failure}");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     }
 }
 
-// The entries they need have been compacted.
+/// A new member and a returning one both need entries that have been compacted.
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_members_receive_a_snapshot() {
-    let first = Swarmd::start(IDLE);
-    let mut control = first.control().await;
-    let clusters = control
-        .list_clusters(ListClustersRequest::default())
-        .await
-        .unwrap();
-    let cluster = clusters.into_inner().clusters.remove(0);
-    let mut spec = cluster.spec.clone().unwrap();
-    let raft = spec.raft.get_or_insert_default();
-    (raft.snapshot_interval, raft.log_entries_for_slow_followers) = (20, 5);
-    let request = UpdateClusterRequest {
-        cluster_id: cluster.id.clone(),
-        cluster_version: cluster.meta.and_then(|meta| meta.version),
-        spec: Some(spec),
-        ..Default::default()
-    };
-    control.update_cluster(request).await.unwrap();
+    let first = Swarmd::start(NO_EXECUTOR);
+    first.compact_often().await;
     create_configs(&first, 0, 60).await;
     wait_for(
         "the log is compacted",
-        SOON,
+        TIMEOUT,
         || match status(&first)["firstIndex"].as_u64() {
             Some(first) if first > 1 => Ok(()),
             first => Err(format!("{first:?}")),
         },
     );
-    let mut second = join(&first, "manager", IDLE);
-    let third = join(&first, "manager", IDLE);
+    let mut second = join(&first, "manager", NO_EXECUTOR);
+    let third = join(&first, "manager", NO_EXECUTOR);
     for node in [&second, &third] {
         wait_managers(node, 3);
         wait_configs(node, 60);

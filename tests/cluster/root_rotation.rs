@@ -1,9 +1,9 @@
 //! Root CA rotation with failing managers and an offline node.
 
 use super::nodes::wait_all_ready;
-use crate::harness::members::{IDLE, group, id_of, leader_of, wait_converged};
+use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, wait_for};
+use crate::harness::{TIMEOUT, wait_for};
 use std::time::SystemTime;
 use swarm_manager::identity::RootCa;
 
@@ -13,27 +13,27 @@ fn root_file(node: &Swarmd) -> Vec<u8> {
 }
 
 /// Joins a worker with a token fetched from `manager`.
-fn worker(manager: &Swarmd) -> Swarmd {
+fn join_worker(manager: &Swarmd) -> Swarmd {
     let (address, token) = (manager.remote(), manager.ctl(&["token", "create"]));
     let join = ["--join-addr", &address, "--join-token", token.trim()];
-    Swarmd::start(&[IDLE, &join].concat())
+    Swarmd::start(&[NO_EXECUTOR, &join].concat())
 }
 
-/// Waits until only `left` nodes have yet to switch to the new root.
-fn wait_left(manager: &Swarmd, left: usize) {
-    wait_for("all other nodes rotated", SOON, || {
+/// Waits until only `count` nodes have yet to switch to the new root.
+fn wait_pending_nodes(manager: &Swarmd, count: usize) {
+    wait_for("all other nodes rotated", TIMEOUT, || {
         let output = manager.ctl_output(&["--format", "json", "ca", "show"]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let shown: serde_json::Value = serde_json::from_str(&text).map_err(|_| text.clone())?;
         match shown["rotation"]["left"].as_array().map(Vec::len) {
-            Some(now) if now == left => Ok(()),
+            Some(pending) if pending == count => Ok(()),
             _ => Err(text),
         }
     });
 }
 
 fn wait_root(node: &Swarmd, expected: &[u8]) {
-    wait_for("the node trusts the new root", SOON, || {
+    wait_for("the node trusts the new root", TIMEOUT, || {
         if root_file(node) == expected {
             Ok(())
         } else {
@@ -46,37 +46,41 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
 // misses its completion still reconnects.
 #[test]
 fn root_rotation_survives_failures() {
-    let mut managers = group(3);
+    let mut managers = start_managers(3);
     let leader = leader_of(&managers);
     let other = (leader + 1) % 3;
-    let mut away = worker(&managers[other]);
-    let present = worker(&managers[other]);
-    let (old, old_token) = (root_file(&present), managers[other].token("worker"));
+    let mut offline = join_worker(&managers[other]);
+    let online = join_worker(&managers[other]);
+    let (old, old_token) = (root_file(&online), managers[other].token("worker"));
 
     // One node is offline, and the leader dies right after the rotation starts.
-    away.kill();
+    offline.kill();
     managers[other].ctl(&["ca", "rotate", "--detach"]);
     managers[leader].kill();
     managers[leader].restart();
-    wait_left(&managers[other], 1);
+    wait_pending_nodes(&managers[other], 1);
     let shown = managers[other].ctl(&["ca", "show"]);
-    let left = id_of(&away);
+    let offline_id = id_of(&offline);
     assert!(
-        shown.contains("4 of 5 nodes") && shown.contains(&left),
+        shown.contains("4 of 5 nodes") && shown.contains(&offline_id),
         "{shown}"
     );
-    assert_eq!(root_file(&present), old, "nothing ends while one is away");
+    assert_eq!(
+        root_file(&online),
+        old,
+        "the rotation completed without the offline node"
+    );
     assert_eq!(managers[other].token("worker"), old_token);
-    let late = managers[other].ctl_output(&["ca", "wait", "--timeout", "1s"]);
-    let late = String::from_utf8_lossy(&late.stderr).into_owned();
-    assert!(late.contains("4 of 5 nodes rotated"), "{late}");
+    let timed_out = managers[other].ctl_output(&["ca", "wait", "--timeout", "1s"]);
+    let timed_out = String::from_utf8_lossy(&timed_out.stderr).into_owned();
+    assert!(timed_out.contains("4 of 5 nodes rotated"), "{timed_out}");
 
     // Abort, then rotate to a supplied root. Nodes that already switched must switch again.
     managers[leader].ctl(&["ca", "abort"]);
     let shown = managers[other].ctl_json(&["ca", "show"]);
     assert!(shown["rotation"].is_null(), "{shown}");
-    let given = RootCa::generate(SystemTime::now()).expect("a root CA");
-    let (certificate, key) = given.signing_pem().expect("a key");
+    let supplied_root = RootCa::generate(SystemTime::now()).expect("a root CA");
+    let (certificate, key) = supplied_root.signing_pem().expect("a key");
     let file = |name: &str, content: &[u8]| {
         let path = managers[other].dir.path().join(name);
         std::fs::write(&path, content).expect("a file");
@@ -91,12 +95,12 @@ fn root_rotation_survives_failures() {
         "no signer is available: {refused}"
     );
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
-    wait_left(&managers[other], 1);
-    away.spawn();
+    wait_pending_nodes(&managers[other], 1);
+    offline.spawn();
     managers[leader].ctl(&["ca", "wait", "--timeout", "60s"]);
     let new = managers[leader].ctl(&["ca", "show", "--pem"]).into_bytes();
-    assert_eq!(new, given.roots_pem());
-    for node in managers.iter().chain([&away, &present]) {
+    assert_eq!(new, supplied_root.roots_pem());
+    for node in managers.iter().chain([&offline, &online]) {
         wait_root(node, &new);
     }
     assert_ne!(managers[other].token("worker"), old_token);
@@ -107,6 +111,6 @@ fn root_rotation_survives_failures() {
         manager.restart();
     }
     wait_converged(&managers);
-    let _joiner = worker(&managers[other]);
+    let _joiner = join_worker(&managers[other]);
     wait_all_ready(&managers[other], 6);
 }

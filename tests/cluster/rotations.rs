@@ -1,10 +1,10 @@
 //! Rotating tokens, keys, certificates and roots in random order while killing nodes locks no node
 //! out.
 
-use super::nodes::{join, wait_all_ready};
-use crate::harness::members::{IDLE, group, wait_converged};
+use super::nodes::{join_worker, wait_all_ready};
+use crate::harness::members::{NO_EXECUTOR, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled, wait_for};
+use crate::harness::{TIMEOUT, scaled, wait_for};
 use rand::Rng as _;
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ const ROTATIONS: [&[&str]; 7] = [
     &["cluster", "rotate-data-key"],
 ];
 /// The number of recent unlock keys that a manager killed during a rotation may need.
-const KEYS: usize = 4;
+const RECENT_KEYS: usize = 4;
 
-fn wait_ready(all: &[Swarmd]) {
-    wait_converged(&all[..MANAGERS]);
-    wait_all_ready(&all[0], all.len());
+fn wait_ready(nodes: &[Swarmd]) {
+    wait_converged(&nodes[..MANAGERS]);
+    wait_all_ready(&nodes[0], nodes.len());
 }
 
 /// Returns the current unlock key, or an empty string. Retries while there is no leader.
 fn unlock_key(manager: &Swarmd) -> String {
-    wait_for("a manager returns the unlock key", SOON, || {
+    wait_for("a manager returns the unlock key", TIMEOUT, || {
         let output = manager.ctl_output(&["unlock-key", "--quiet"]);
         let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         if output.status.success() {
@@ -41,13 +41,13 @@ fn unlock_key(manager: &Swarmd) -> String {
 
 #[test]
 fn rotations_and_kills_in_any_order() {
-    let mut all = group(MANAGERS);
-    all.push(join(&all[0], IDLE));
-    for manager in &mut all[..MANAGERS] {
+    let mut nodes = start_managers(MANAGERS);
+    nodes.push(join_worker(&nodes[0], NO_EXECUTOR));
+    for manager in &mut nodes[..MANAGERS] {
         let file = manager.dir.path().join("unlock.keys");
         std::fs::write(&file, "").expect("a file");
         manager
-            .extra
+            .flags
             .push(format!("--unlock-key-file={}", file.display()));
     }
     let mut keys: Vec<String> = Vec::new();
@@ -56,28 +56,28 @@ fn rotations_and_kills_in_any_order() {
         let rotation = ROTATIONS[rng.random_range(0..ROTATIONS.len())];
         let (via, victim) = (
             rng.random_range(0..MANAGERS),
-            rng.random_range(0..all.len()),
+            rng.random_range(0..nodes.len()),
         );
-        let moment = Duration::from_millis(rng.random_range(0..500));
-        println!("round {round}: {rotation:?} at {via}, {victim} dies after {moment:?}");
+        let delay = Duration::from_millis(rng.random_range(0..500));
+        println!("round {round}: {rotation:?} at {via}, {victim} dies after {delay:?}");
         // May be a no-op: without autolock there is no unlock key to rotate.
-        all[via].ctl_output(rotation);
-        std::thread::sleep(moment);
-        all[victim].kill();
-        let key = unlock_key(&all[(victim + 1) % MANAGERS]);
+        nodes[via].ctl_output(rotation);
+        std::thread::sleep(delay);
+        nodes[victim].kill();
+        let key = unlock_key(&nodes[(victim + 1) % MANAGERS]);
         if key.starts_with("SWMKEY") && !keys.contains(&key) {
             keys.push(key);
         }
-        let recent = keys[keys.len().saturating_sub(KEYS)..].join("\n");
-        for manager in &all[..MANAGERS] {
+        let recent = keys[keys.len().saturating_sub(RECENT_KEYS)..].join("\n");
+        for manager in &nodes[..MANAGERS] {
             let file = manager.dir.path().join("unlock.keys");
             std::fs::write(&file, &recent).expect("a file");
         }
-        all[victim].spawn();
-        wait_ready(&all);
+        nodes[victim].spawn();
+        wait_ready(&nodes);
     }
-    all[0].ctl(&["ca", "wait", "--timeout", "60s"]);
-    let joiner = join(&all[1], IDLE);
-    all.push(joiner);
-    wait_ready(&all);
+    nodes[0].ctl(&["ca", "wait", "--timeout", "60s"]);
+    let joiner = join_worker(&nodes[1], NO_EXECUTOR);
+    nodes.push(joiner);
+    wait_ready(&nodes);
 }

@@ -2,9 +2,8 @@
 
 use crate::harness::swarmd::Swarmd;
 use std::path::Path;
-use swarm_manager::api::types::*;
 
-/// Files under `dir` that contain one of `needles`.
+/// Appends to `found` each file under `dir` that contains one of the named `needles`.
 fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         let path = entry.path();
@@ -24,8 +23,8 @@ fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
     }
 }
 
-#[tokio::test]
-async fn state_directory_contains_no_plaintext() {
+#[test]
+fn state_directory_contains_no_plaintext() {
     let mut node = Swarmd::start(&[]);
     let mut secret = std::process::Command::new(env!("CARGO_BIN_EXE_swarmctl"))
         .arg("--socket")
@@ -40,7 +39,7 @@ async fn state_directory_contains_no_plaintext() {
         b"needle-secret-data",
     )
     .expect("a write");
-    assert!(secret.wait().expect("an end").success());
+    assert!(secret.wait().expect("an exit status").success());
     node.ctl(&[
         "service",
         "create",
@@ -57,12 +56,7 @@ async fn state_directory_contains_no_plaintext() {
         "sleep",
         "100000",
     ]);
-    let clusters = node
-        .control()
-        .await
-        .list_clusters(ListClustersRequest::default())
-        .await
-        .expect("a list");
+
     let token = node.token("worker");
     let (_, token_secret) = token.rsplit_once('-').expect("a token");
     let needles: Vec<(&str, Vec<u8>)> = [
@@ -77,14 +71,13 @@ async fn state_directory_contains_no_plaintext() {
     .into_iter()
     .map(|(name, text)| (name, text.as_bytes().to_vec()))
     .collect();
-    drop(clusters);
     let (status, _) = node.stop();
     assert!(status.success());
     let mut found = Vec::new();
     search(&node.state_dir(), &needles, &mut found);
     assert!(found.is_empty(), "{found:?}");
 
-    // The CA key must not be there in any of its usual encodings.
+    // The CA key must not be there in PEM form.
     let mut keys = Vec::new();
     search(
         &node.state_dir().join("raft"),

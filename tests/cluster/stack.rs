@@ -1,7 +1,7 @@
-//! Dependencies and the threading model.
+//! Checks of the technology stack: no duplicate dependencies, and no disk I/O on async workers.
 
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, scaled};
+use crate::harness::{TIMEOUT, scaled};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::*;
 
 /// The name of `swarmd`'s async worker threads.
-const WORKERS: &str = "net";
+const WORKER_THREAD: &str = "net";
 /// The thread that syncs the Raft log.
 const DISK_THREAD: &str = "raft";
 /// Concurrent writers, and the load duration at full scale.
@@ -18,7 +18,7 @@ const CALLERS: usize = 16;
 const LOAD_SECONDS: usize = 10;
 
 /// Returns each package's versions in the lock file, a superset of what is compiled.
-fn locked() -> BTreeMap<String, Vec<String>> {
+fn locked_versions() -> BTreeMap<String, Vec<String>> {
     let text = include_str!("../../Cargo.lock");
     let quoted = |line: &str, key: &str| {
         let value = line.strip_prefix(key)?.strip_prefix(" = \"")?;
@@ -38,7 +38,7 @@ fn locked() -> BTreeMap<String, Vec<String>> {
 
 #[test]
 fn no_duplicate_core_crates_or_second_crypto_library() {
-    let packages = locked();
+    let packages = locked_versions();
     for unwanted in ["aws-lc-sys", "openssl-sys", "native-tls"] {
         assert!(!packages.contains_key(unwanted), "{unwanted}");
     }
@@ -93,7 +93,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
     };
     let mut seen = BTreeMap::new();
     let (start, mut has_seen_log) = (Instant::now(), false);
-    while start.elapsed() < if has_seen_log { duration } else { SOON } {
+    while start.elapsed() < if has_seen_log { duration } else { TIMEOUT } {
         let tasks = std::fs::read_dir(process.join("task")).expect("a running process");
         for task in tasks.flatten() {
             let Some((name, call, argument)) = sample(&task.path()) else {
@@ -159,13 +159,13 @@ async fn no_network_thread_waits_for_the_disk() {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a running process");
     let has_workers = tasks.flatten().any(|task| {
         let name = std::fs::read_to_string(task.path().join("comm"));
-        name.is_ok_and(|name| name.trim() == WORKERS)
+        name.is_ok_and(|name| name.trim() == WORKER_THREAD)
     });
-    assert!(has_workers, "no thread is named {WORKERS}");
+    assert!(has_workers, "no thread is named {WORKER_THREAD}");
     let is_seen = |thread: &str| seen.keys().any(|(name, _)| name == thread);
     assert!(
         is_seen(DISK_THREAD),
         "the sample missed the disk: {seen:?} in {count} writes"
     );
-    assert!(!is_seen(WORKERS), "{seen:?} in {count} writes");
+    assert!(!is_seen(WORKER_THREAD), "{seen:?} in {count} writes");
 }

@@ -86,7 +86,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
             let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
             while nodes.len() < 3 {
                 assert!(
-                    now.elapsed().unwrap() < crate::harness::SOON,
+                    now.elapsed().unwrap() < crate::harness::TIMEOUT,
                     "only {nodes:?}"
                 );
                 let line: Value = serde_json::from_str(&lines.next()).unwrap();
@@ -155,7 +155,7 @@ fn logs_skip_unscheduled_tasks_with_a_note() {
         "-c",
         "echo hello; exec sleep 1000",
     ]);
-    crate::harness::wait_for("two lines and a note", crate::harness::SOON, || {
+    crate::harness::wait_for("two lines and a note", crate::harness::TIMEOUT, || {
         let output = manager.ctl_output(&["service", "logs", "--raw", "web"]);
         let noted = output.stderr.starts_with(b"Note: 1 of the tasks");
         if output.status.success() && noted && output.stdout == b"hello\nhello\n" {

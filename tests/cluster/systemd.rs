@@ -1,11 +1,12 @@
-//! The protocols of a service manager. `make test-dist` runs the units under systemd itself.
+//! Integration with systemd: readiness notifications, socket activation and exit codes. `make
+//! test-dist` runs the units under systemd itself.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
-use crate::harness::SOON;
-use crate::harness::members::{IDLE, group, kill_together, status};
+use crate::harness::TIMEOUT;
+use crate::harness::members::{NO_EXECUTOR, kill_together, start_managers, status};
 use crate::harness::pair::{api_socket, wait_for_init};
 use crate::harness::swarmd::Swarmd;
 
@@ -13,8 +14,8 @@ use crate::harness::swarmd::Swarmd;
 fn start_and_wait_notified(node: &mut Swarmd) -> String {
     let path = node.dir.path().join("notify.sock");
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
-    node.variables
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    node.env
         .push(("NOTIFY_SOCKET".into(), path.display().to_string()));
     node.spawn();
     loop {
@@ -28,7 +29,7 @@ fn start_and_wait_notified(node: &mut Swarmd) -> String {
 
 #[test]
 fn manager_without_a_quorum_reports_readiness() {
-    let mut nodes = group(2);
+    let mut nodes = start_managers(2);
     kill_together(&mut nodes);
     assert_eq!(
         start_and_wait_notified(&mut nodes[0]),
@@ -39,8 +40,8 @@ fn manager_without_a_quorum_reports_readiness() {
 
 #[test]
 fn locked_manager_reports_readiness() {
-    let mut node = Swarmd::start(IDLE);
-    crate::autolock::lock(std::slice::from_ref(&node));
+    let mut node = Swarmd::start(NO_EXECUTOR);
+    crate::autolock::enable_autolock(std::slice::from_ref(&node));
     node.kill();
     assert!(start_and_wait_notified(&mut node).contains("swarmctl unlock"));
     assert_eq!(status(&node)["locked"], true);
@@ -48,11 +49,11 @@ fn locked_manager_reports_readiness() {
 
 #[test]
 fn inherited_socket_serves_requests_sent_before_the_start() {
-    let mut node = Swarmd::prepare(IDLE);
+    let mut node = Swarmd::prepare(NO_EXECUTOR);
     wait_for_init(&mut node);
     let listener = UnixListener::bind(api_socket(&node)).unwrap();
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
-    node.variables.extend([
+    node.env.extend([
         ("LISTEN_FDS".into(), "1".into()),
         (
             "LISTEN_FDS_FIRST_FD".into(),
@@ -61,7 +62,7 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
     ]);
     for _ in 0..2 {
         let mut client = UnixStream::connect(api_socket(&node)).unwrap();
-        client.set_read_timeout(Some(SOON)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").unwrap();
         node.spawn();
         let mut response = String::new();
@@ -78,10 +79,10 @@ fn failures_that_must_not_be_retried_exit_with_2() {
         ("availability = 'x'", "invalid --availability"),
         ("force-new-cluster = true", "nothing to recover"),
     ] {
-        let mut node = Swarmd::prepare(IDLE);
+        let mut node = Swarmd::prepare(NO_EXECUTOR);
         let path = node.dir.path().join("swarmd.toml");
         std::fs::write(&path, setting).unwrap();
-        node.extra.push(format!("--config={}", path.display()));
+        node.flags.push(format!("--config={}", path.display()));
         node.spawn();
         node.wait_line(error);
         assert_eq!(node.wait_exit().code(), Some(2));

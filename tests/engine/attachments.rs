@@ -3,7 +3,7 @@
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, wait_for};
+use crate::harness::{TIMEOUT, engine_available, wait_for};
 
 fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
@@ -40,7 +40,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     );
 
     docker("rm -f fixed");
-    wait_for("the attachments are released", SOON, || {
+    wait_for("the attachments are released", TIMEOUT, || {
         let status = manager.ctl_json(&words("network inspect --raw open"))["status"].take();
         let tasks = ctl("task ls --all --quiet");
         if status["subnets"][0]["free"] == 253 && tasks.trim().is_empty() {

@@ -2,9 +2,9 @@
 //! running, and it can join through any manager.
 
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{group, leader_of, wait_converged};
+use crate::harness::members::{leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::{Swarmd, swarmctl};
-use crate::harness::{SOON, assert_within, engine_available, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,54 +31,54 @@ fn node_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
 }
 
 /// A background poller of node states through all managers.
-pub struct Watch {
+pub struct NodeMonitor {
     stop: Arc<AtomicBool>,
     /// The observed state transitions, in order.
-    seen: Arc<Mutex<Vec<(String, String)>>>,
+    transitions: Arc<Mutex<Vec<(String, String)>>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Watch {
+impl NodeMonitor {
     /// Starts polling at the given interval, or at the minimum interval if that is longer.
-    pub fn start(managers: &[Swarmd], ids: &[String], pause: Duration) -> Watch {
+    pub fn start(managers: &[Swarmd], ids: &[String], interval: Duration) -> NodeMonitor {
         let sockets: Vec<PathBuf> = managers.iter().map(Swarmd::socket).collect();
         let stop = Arc::new(AtomicBool::new(false));
-        let seen = Arc::new(Mutex::new(Vec::<(String, String)>::new()));
-        let (ending, notes, ids) = (stop.clone(), seen.clone(), ids.to_vec());
+        let transitions = Arc::new(Mutex::new(Vec::<(String, String)>::new()));
+        let (stopping, recorded, ids) = (stop.clone(), transitions.clone(), ids.to_vec());
         let thread = std::thread::spawn(move || {
-            while !ending.load(Ordering::Relaxed) {
+            while !stopping.load(Ordering::Relaxed) {
                 for socket in &sockets {
                     // The manager may be down or have no leader.
                     let Ok(states) = node_states(socket) else {
                         continue;
                     };
-                    let mut notes = notes.lock().expect("notes");
+                    let mut recorded = recorded.lock().expect("not poisoned");
                     for id in &ids {
                         let state = states.iter().find(|(found, _)| found == id);
                         let state = state.map_or("GONE", |(_, state)| state);
-                        let last = notes.iter().rev().find(|(noted, _)| noted == id);
+                        let last = recorded.iter().rev().find(|(node_id, _)| node_id == id);
                         if last.is_none_or(|(_, last)| last != state) {
-                            notes.push((id.clone(), state.to_owned()));
+                            recorded.push((id.clone(), state.to_owned()));
                         }
                     }
                 }
-                std::thread::sleep(pause.max(POLL_INTERVAL));
+                std::thread::sleep(interval.max(POLL_INTERVAL));
             }
         });
-        Watch {
+        NodeMonitor {
             stop,
-            seen,
+            transitions,
             thread: Some(thread),
         }
     }
 
     pub fn states(&self) -> Vec<String> {
-        let seen = self.seen.lock().expect("notes");
-        seen.iter().map(|(_, state)| state.clone()).collect()
+        let transitions = self.transitions.lock().expect("not poisoned");
+        transitions.iter().map(|(_, state)| state.clone()).collect()
     }
 }
 
-impl Drop for Watch {
+impl Drop for NodeMonitor {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -101,16 +101,16 @@ pub fn containers(engine: &Engine) -> Vec<String> {
     found
 }
 
-pub fn join(engine: &Engine, token: &str, at: &Swarmd) -> String {
-    engine.docker(&["swarm", "join", "--token", token, &at.remote()]);
+pub fn join(engine: &Engine, token: &str, manager: &Swarmd) -> String {
+    engine.docker(&["swarm", "join", "--token", token, &manager.remote()]);
     let format = "{{.Swarm.NodeID}}";
     let id = engine.docker(&["info", "--format", format]);
-    wait_ready(at, &id);
+    wait_ready(manager, &id);
     id
 }
 
 pub fn wait_ready(manager: &Swarmd, id: &str) {
-    wait_for("the Engine's node is ready", SOON, || {
+    wait_for("the Engine's node is ready", TIMEOUT, || {
         let states = node_states(&manager.socket())?;
         if states
             .iter()
@@ -124,7 +124,7 @@ pub fn wait_ready(manager: &Swarmd, id: &str) {
 }
 
 /// Returns a node's version, which changes with its state.
-pub fn version(manager: &Swarmd, id: &str) -> Result<u64, String> {
+pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     let output = manager.ctl_output(&["--format", "json", "node", "inspect", "--raw", id]);
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     let node: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|_| error)?;
@@ -137,12 +137,14 @@ pub fn version(manager: &Swarmd, id: &str) -> Result<u64, String> {
 
 /// Waits until a new leader has marked the node unknown and then ready.
 pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
-    wait_for("the Engine has registered again", SOON, || {
-        match version(manager, id)? {
-            now if now > before => Ok(()),
-            now => Err(format!("version {now}")),
-        }
-    });
+    wait_for(
+        "the Engine has registered again",
+        TIMEOUT,
+        || match node_version(manager, id)? {
+            current if current > before => Ok(()),
+            current => Err(format!("version {current}")),
+        },
+    );
     wait_ready(manager, id);
 }
 
@@ -155,7 +157,7 @@ fn engine_survives_manager_failover() {
     if !engine_available("engine_survives_manager_failover") {
         return;
     }
-    let mut managers = group(3);
+    let mut managers = start_managers(3);
     let engine = Engine::start();
     // Use one follower's token to join through the other.
     let leader = leader_of(&managers);
@@ -165,10 +167,10 @@ fn engine_survives_manager_failover() {
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
     let command = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
     managers[token_source].ctl(&[&create[..], &["--replicas", "3"], &command].concat());
-    engine.wait_running(3, SOON);
+    engine.wait_running(3, TIMEOUT);
     let before = containers(&engine);
 
-    let watch = Watch::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
+    let monitor = NodeMonitor::start(&managers, std::slice::from_ref(&id), POLL_INTERVAL);
     let mut times = Vec::new();
     for (round, is_kill) in [true, false]
         .repeat(short_or_full(1, 2))
@@ -177,15 +179,15 @@ fn engine_survives_manager_failover() {
     {
         let leader = leader_of(&managers);
         let other = (leader + 1) % 3;
-        let known = version(&managers[other], &id).expect("a version");
-        let lost = Instant::now();
+        let version = node_version(&managers[other], &id).expect("a version");
+        let lost_at = Instant::now();
         if is_kill {
             managers[leader].kill()
         } else {
             managers[leader].stop();
         }
-        wait_reregistered(&managers[other], &id, known);
-        times.push(lost.elapsed());
+        wait_reregistered(&managers[other], &id, version);
+        times.push(lost_at.elapsed());
         assert_eq!(containers(&engine), before, "round {round}");
         managers[leader].restart();
         wait_converged(&managers);
@@ -193,7 +195,7 @@ fn engine_survives_manager_failover() {
     }
     println!(
         "READY again after {times:?}; states seen: {:?}",
-        watch.states()
+        monitor.states()
     );
     for time in &times {
         assert_within(*time, READY_AGAIN_WITHIN);
@@ -201,12 +203,15 @@ fn engine_survives_manager_failover() {
     // The Engine receives assignments from the new leader.
     let old = engine.running();
     scale(&managers[0], 4);
-    let now = engine.wait_running(4, SOON);
-    assert!(old.iter().all(|id| now.contains(id)), "{old:?} {now:?}");
-    let states = watch.states();
-    let good = |state: &String| state == "READY" || state == "UNKNOWN";
-    assert!(states.iter().all(good), "{states:?}");
-    drop(watch);
+    let current = engine.wait_running(4, TIMEOUT);
+    assert!(
+        old.iter().all(|id| current.contains(id)),
+        "{old:?} {current:?}"
+    );
+    let states = monitor.states();
+    let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
+    assert!(states.iter().all(is_up), "{states:?}");
+    drop(monitor);
 
     // Every manager returns and accepts the same tokens.
     for manager in &managers {
@@ -214,7 +219,7 @@ fn engine_survives_manager_failover() {
     }
     for manager in &managers {
         engine.docker(&["swarm", "leave"]);
-        let again = join(&engine, &token, manager);
-        assert_ne!(again, id, "a node that left is a new one");
+        let new_id = join(&engine, &token, manager);
+        assert_ne!(new_id, id, "a node that rejoins gets a new ID");
     }
 }

@@ -5,7 +5,7 @@ use crate::harness::lan::{Host, Lan};
 use crate::harness::members::status;
 use crate::harness::pair::{self, Pair};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, stdout, wait_for};
+use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
 fn init(host: &Host) -> Engine {
     let engine = Engine::start_on(host);
@@ -25,7 +25,7 @@ fn join(host: &Host, manager: &Engine, role: &str) -> Engine {
 /// up to 20 s per round.
 #[track_caller]
 fn wait_output(engine: &Engine, script: &str, expected: &str) {
-    wait_for(script, 3 * SOON, || {
+    wait_for(script, 3 * TIMEOUT, || {
         let output = pair::shell(&engine.socket(), script)?;
         (output == expected).then_some(()).ok_or(output)
     });
@@ -35,7 +35,7 @@ fn wait_output(engine: &Engine, script: &str, expected: &str) {
 fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     let mut swarmd = Swarmd::prepare_on(host, flags);
     swarmd
-        .extra
+        .flags
         .push(format!("--pair-engine={}", engine.socket().display()));
     pair::wait_for_init(&mut swarmd);
     let source = engine.swarm_dir();
@@ -79,7 +79,7 @@ fn take_over(role: &str) {
          create --name db --constraint node.labels.disk==ssd --constraint node.role==manager"
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
-    let containers = other.wait_running(1, SOON);
+    let containers = other.wait_running(1, TIMEOUT);
     let print_identity = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
@@ -109,7 +109,7 @@ fn take_over(role: &str) {
     pair.wait_output(nodes, "host1 Ready Leader\nhost2 Ready");
     pair.sh("docker service scale -d web=2");
     assert_eq!(
-        other.wait_running(2, SOON).contains(&containers[0]),
+        other.wait_running(2, TIMEOUT).contains(&containers[0]),
         role == "worker"
     );
     pair.wait_output(
@@ -161,7 +161,7 @@ fn in_place_import_replaces_one_of_three_managers() {
     first.stop();
     second.restart();
     wait_output(&second, list, "after");
-    wait_for("the imported member leads", SOON, || {
+    wait_for("the imported member leads", TIMEOUT, || {
         let status = status(&pair.swarmd);
         (status["isLeader"] == true)
             .then_some(())

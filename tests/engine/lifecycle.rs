@@ -2,7 +2,7 @@
 
 use crate::harness::pair::{api_socket, shell, spawn, wait_for_init, wait_output};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, free_port, wait_for};
+use crate::harness::{TIMEOUT, engine_available, free_port, wait_for};
 
 const STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
 const MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep -c .";
@@ -94,7 +94,7 @@ fn locked_manager_unlocks_with_its_saved_address() {
         &format!("docker swarm init --autolock --listen-addr {addr}"),
     );
     let key = sh(&node, "docker swarm unlock-key -q");
-    wait_for("the node key is encrypted", SOON, || {
+    wait_for("the node key is encrypted", TIMEOUT, || {
         let pem = std::fs::read_to_string(node.state_dir().join("certificates/swarm-node.key"));
         pem.unwrap().find("ENCRYPTED").ok_or_else(String::new)
     });

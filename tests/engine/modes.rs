@@ -2,7 +2,7 @@
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, wait_for};
+use crate::harness::{TIMEOUT, engine_available, wait_for};
 
 /// Takes about half a minute, most of it for starting and stopping containers.
 #[test]
@@ -14,10 +14,10 @@ fn global_services_and_jobs_run_on_every_engine() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let engines = [Engine::start(), Engine::start()];
     let token = manager.token("worker");
-    for (engine, own) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {
-        engine.join_from(own, &token, &manager.remote());
+    for (engine, addr) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {
+        engine.join_from(addr, &token, &manager.remote());
     }
-    wait_for("both Engines are ready", SOON, || {
+    wait_for("both Engines are ready", TIMEOUT, || {
         let nodes = manager.ctl_json(&["node", "ls"]);
         let mut ready = nodes.as_array().into_iter().flatten();
         if ready.all(|node| node["status"] == "READY") {
@@ -26,20 +26,20 @@ fn global_services_and_jobs_run_on_every_engine() {
             Err(nodes.to_string())
         }
     });
-    let create = |name: &str, more: &[&str]| {
+    let create = |name: &str, flags: &[&str]| {
         let mut args = vec!["service", "create", "--name", name];
-        args.extend_from_slice(more);
+        args.extend_from_slice(flags);
         manager.ctl(&args);
     };
 
-    let forever = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
+    let sleep = ["--stop-grace-period=1ms", IMAGE, "sleep", "100000"];
     create(
         "agent",
-        &[&["--mode=global", "--update-monitor=1ms"], &forever[..]].concat(),
+        &[&["--mode=global", "--update-monitor=1ms"], &sleep[..]].concat(),
     );
     let agents = engines
         .each_ref()
-        .map(|engine| engine.wait_running(1, SOON));
+        .map(|engine| engine.wait_running(1, TIMEOUT));
 
     let job = ["--mode", "replicated-job", "--replicas", "4"];
     let work = ["--max-concurrent", "2", IMAGE, "sleep", "1"];
@@ -52,8 +52,8 @@ fn global_services_and_jobs_run_on_every_engine() {
     // Draining stops only that Engine's task, and reactivating creates a new one.
     let id = engines[0].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
     manager.ctl(&["node", "drain", &id]);
-    engines[0].wait_running(0, SOON);
+    engines[0].wait_running(0, TIMEOUT);
     assert_eq!(engines[1].running(), agents[1]);
     manager.ctl(&["node", "activate", &id]);
-    engines[0].wait_running(1, SOON);
+    engines[0].wait_running(1, TIMEOUT);
 }

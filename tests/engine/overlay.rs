@@ -1,11 +1,12 @@
-//! Overlay networks between Engines on separate hosts.
+//! Overlay networks between Engines on separate hosts. Engines find each other through the
+//! manager's gossip listener, called the rendezvous.
 //!
 //! Load balancing and encryption need IPVS and ESP; `scripts/compat/routing-mesh` covers them.
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::{Host, Lan};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, stdout, wait_for};
+use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
 /// Starts and joins an Engine on each host, and creates the attachable overlay `app`.
 fn start_engines(manager: &Swarmd, hosts: &[Host; 2]) -> [Engine; 2] {
@@ -61,7 +62,9 @@ fn exec(engine: &Engine, script: &str) -> Result<String, String> {
 /// Waits until a name resolves in the client container, and returns its address.
 fn resolve(engine: &Engine, name: &str) -> String {
     let script = format!("nslookup -type=a {name}. | grep -o '10\\.9\\.0\\.[0-9]*'");
-    wait_for(&format!("{name} resolves"), SOON, || exec(engine, &script))
+    wait_for(&format!("{name} resolves"), TIMEOUT, || {
+        exec(engine, &script)
+    })
 }
 
 fn get(engine: &Engine, address: &str) -> Result<String, String> {
@@ -71,7 +74,9 @@ fn get(engine: &Engine, address: &str) -> Result<String, String> {
 fn assert_serves(engine: &Engine, name: &str, body: &str) {
     let address = resolve(engine, name);
     assert_eq!(
-        wait_for(&format!("{name} responds"), SOON, || get(engine, &address)),
+        wait_for(&format!("{name} responds"), TIMEOUT, || get(
+            engine, &address
+        )),
         body
     );
 }
@@ -82,29 +87,38 @@ fn rendezvous_connects_engines() {
         return;
     }
     let lan = Lan::new();
-    let (own, hosts) = (lan.host(), [lan.host(), lan.host()]);
-    let mut manager = Swarmd::start_on(&own, &["--listen-metrics=127.0.0.1:9323", "--gossip=off"]);
-    let [near, _far] = start_engines(&manager, &hosts);
-    start_client(&near);
+    let (manager_host, hosts) = (lan.host(), [lan.host(), lan.host()]);
+    let mut manager = Swarmd::start_on(
+        &manager_host,
+        &["--listen-metrics=127.0.0.1:9323", "--gossip=off"],
+    );
+    let [client_engine, _server_engine] = start_engines(&manager, &hosts);
+    start_client(&client_engine);
     serve(&manager, "web", &hosts[1], "vip");
     assert_eq!(
-        near.docker(&["network", "inspect", "--format={{len .Peers}}", "app"]),
+        client_engine.docker(&["network", "inspect", "--format={{len .Peers}}", "app"]),
         "1"
     );
 
+    // Without the rendezvous, the client's Engine sees only itself. Restart with it enabled.
     manager.kill();
-    manager.extra.pop();
+    manager.flags.pop();
     manager.restart();
-    assert_serves(&near, "tasks.web", "web");
-    let vip = resolve(&near, "web");
-    assert_ne!(vip, resolve(&near, "tasks.web"));
-    assert_eq!(vip, resolve(&near, "web-alias"));
+    assert_serves(&client_engine, "tasks.web", "web");
+    let vip = resolve(&client_engine, "web");
+    assert_ne!(vip, resolve(&client_engine, "tasks.web"));
+    assert_eq!(vip, resolve(&client_engine, "web-alias"));
     serve(&manager, "db", &hosts[1], "dnsrr");
-    assert_serves(&near, "db", "db");
-    assert_eq!(resolve(&near, "client"), "10.9.0.200");
+    assert_serves(&client_engine, "db", "db");
+    assert_eq!(resolve(&client_engine, "client"), "10.9.0.200");
 
-    assert!(hosts[0].get(&format!("http://{}:7946/", own.ip)).is_err());
-    let metrics = own.get("http://127.0.0.1:9323/metrics").unwrap();
+    // Traffic that is not encrypted with the gossip key is dropped and counted.
+    assert!(
+        hosts[0]
+            .get(&format!("http://{}:7946/", manager_host.ip))
+            .is_err()
+    );
+    let metrics = manager_host.get("http://127.0.0.1:9323/metrics").unwrap();
     let dropped: Vec<_> = metrics
         .lines()
         .filter(|line| line.starts_with("swarm_gossip_dropped"))
@@ -122,15 +136,16 @@ fn engine_on_the_managers_host_gets_the_gossip_port() {
         return;
     }
     let lan = Lan::new();
-    let own = lan.host();
-    let mut manager = Swarmd::start_on(&own, &[]);
-    let [remote, local] = [&lan.host(), &own].map(Engine::start_on);
+    let manager_host = lan.host();
+    let mut manager = Swarmd::start_on(&manager_host, &[]);
+    let [remote, local] = [&lan.host(), &manager_host].map(Engine::start_on);
     remote.join(&manager);
     manager.wait_line("gossip rendezvous started");
     local.join(&manager);
-    wait_for("the Engine listens for gossip", SOON, || {
+    wait_for("the Engine listens for gossip", TIMEOUT, || {
         let owner = stdout(
-            own.command("ss")
+            manager_host
+                .command("ss")
                 .args(["-Hlnpu", "sport = 7946"])
                 .output()
                 .unwrap(),
@@ -152,10 +167,10 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     let mut managers: Vec<Swarmd> = Vec::new();
     for _ in 0..3 {
         let mut node = Swarmd::prepare_on(&lan.host(), &[]);
-        node.with_clock();
+        node.enable_test_clock();
         if let Some(first) = managers.first() {
-            node.extra.push(format!("--join-addr={}", first.remote()));
-            node.extra
+            node.flags.push(format!("--join-addr={}", first.remote()));
+            node.flags
                 .push(format!("--join-token={}", first.token("manager")));
         }
         node.restart();
@@ -163,22 +178,22 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     }
     wait_converged(&managers);
     let hosts = [lan.host(), lan.host()];
-    let [near, far] = start_engines(&managers[0], &hosts);
-    start_client(&near);
+    let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
+    start_client(&client_engine);
     serve(&managers[0], "web", &hosts[1], "vip");
-    assert_serves(&near, "tasks.web", "web");
-    let addresses = || ["tasks.web", "web"].map(|name| resolve(&near, name));
-    let (before, containers) = (addresses(), far.running());
+    assert_serves(&client_engine, "tasks.web", "web");
+    let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
+    let (before, containers) = (addresses(), server_engine.running());
 
     // Advances all clocks and sends requests until the keys are rotated. Returns the leader.
     let rotate = |managers: &mut [Swarmd], hours: i64| {
         managers
             .iter()
             .for_each(|node| node.set_clock(hours * 3600));
-        wait_for("a key rotation", SOON, || {
-            assert_eq!(get(&near, &before[0]).unwrap(), "web");
+        wait_for("a key rotation", TIMEOUT, || {
+            assert_eq!(get(&client_engine, &before[0]).unwrap(), "web");
             let rotated = |node: &mut Swarmd| {
-                node.drain()
+                node.read_log()
                     .iter()
                     .any(|line| line.contains("rotated network keys"))
             };
@@ -190,12 +205,12 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     };
     let leader = rotate(&mut managers, 13);
     serve(&managers[0], "first", &hosts[1], "dnsrr");
-    assert_serves(&near, "first", "first");
+    assert_serves(&client_engine, "first", "first");
     managers.remove(leader).kill();
     // After the second rotation, gossip is encrypted with a key that did not exist at the start.
     rotate(&mut managers, 26);
     serve(&managers[0], "second", &hosts[1], "dnsrr");
-    assert_serves(&near, "second", "second");
+    assert_serves(&client_engine, "second", "second");
     assert_eq!(addresses(), before);
-    assert!(far.running().contains(&containers[0]));
+    assert!(server_engine.running().contains(&containers[0]));
 }

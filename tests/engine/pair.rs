@@ -200,7 +200,7 @@ fn pairing_completes_after_a_crash() {
     );
     let mut pair = Pair::prepare(&lan.host());
     pair.swarmd
-        .variables
+        .env
         .push(("SWARM_TEST_KILL_AT".into(), "pair::joined:1".into()));
     spawn(&mut pair.swarmd);
     let join = format!(
@@ -228,7 +228,7 @@ fn mounted_socket_works_after_a_restart() {
     let mut pair = Pair::prepare(&Lan::new().host());
     let listener = UnixListener::bind(pair.socket()).unwrap();
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
-    pair.swarmd.variables = vec![
+    pair.swarmd.env = vec![
         ("LISTEN_FDS".into(), "1".into()),
         (
             "LISTEN_FDS_FIRST_FD".into(),
@@ -256,11 +256,13 @@ fn mounted_socket_works_after_a_restart() {
         pair.wait_output(list, "2");
         containers(pair)
     };
+    // An inherited socket keeps its inode, so no container is replaced.
     assert_eq!(restart(&mut pair), before);
 
+    // A socket that swarmd binds itself is new, so the task that mounts it is replaced.
     drop(listener);
     std::fs::remove_file(pair.socket()).unwrap();
-    pair.swarmd.variables.clear();
+    pair.swarmd.env.clear();
     let after = restart(&mut pair);
     assert_ne!(after[0], before[0]);
     assert_eq!(after[1], before[1]);

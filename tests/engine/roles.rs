@@ -2,9 +2,9 @@
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
-use crate::harness::members::{IDLE, id_of};
+use crate::harness::members::{NO_EXECUTOR, id_of};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, stdout, wait_for};
+use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
 #[test]
 fn engine_cannot_be_promoted() {
@@ -42,7 +42,7 @@ fn joining_engine_managers_requires_the_flag() {
     assert!(!node.wait_exit().success());
     assert_eq!(managers(), "1");
 
-    node.extra.push("--allow-engine-managers".into());
+    node.flags.push("--allow-engine-managers".into());
     node.restart();
     assert_eq!(managers(), "2");
 }
@@ -66,7 +66,7 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
         &token,
     ];
     let start_until = |failpoint| {
-        let mut node = Swarmd::prepare_on(&lan.host(), &[IDLE, &flags].concat());
+        let mut node = Swarmd::prepare_on(&lan.host(), &[NO_EXECUTOR, &flags].concat());
         node.hold_at(failpoint);
         node.spawn();
         node
@@ -81,7 +81,7 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
     // Two joiners die before they have stored the raft ID that the Engine chose.
     let [mut second, mut third] = [1, 2].map(|followers| {
         let mut node = start_until("join::responded");
-        wait_for("the Engine adds a voter", SOON, || {
+        wait_for("the Engine adds a voter", TIMEOUT, || {
             let text = list_nodes()?.to_lowercase();
             (text.matches("reachable").count() == followers)
                 .then_some(())
@@ -93,22 +93,22 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
 
     // A member that gives up its log is offered its old raft ID, through an Engine or a `swarmd`.
     third.kill();
-    let join_flags = third.extra.clone();
+    let join_flags = third.flags.clone();
     let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];
     for flags in [join_flags.clone(), through_swarmd] {
-        third.extra = [flags, vec!["--rejoin".to_owned()]].concat();
+        third.flags = [flags, vec!["--rejoin".to_owned()]].concat();
         third.spawn();
         third.wait_line("old raft ID");
         assert!(!third.wait_exit().success());
     }
-    third.extra = join_flags;
+    third.flags = join_flags;
     third.restart();
 
     // A manager dies while a fourth voter joins, so there is no leader without the joiner.
     let mut fourth = start_until("join::Snapshot");
     fourth.wait_line("joined the raft group");
     second.kill();
-    wait_for("the Engine steps down", SOON, || {
+    wait_for("the Engine steps down", TIMEOUT, || {
         list_nodes().err().ok_or_else(String::new)
     });
     restart(&mut fourth);

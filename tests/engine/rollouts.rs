@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::lan::Lan;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, scale, stdout, wait_for};
+use crate::harness::{TIMEOUT, engine_available, scale, stdout, wait_for};
 
 const SLEEP: &str = "exec sleep 100000";
 
@@ -16,7 +16,7 @@ struct Cluster {
     engine: Engine,
     manager: Swarmd,
     /// A file that containers see as `/host/ok`.
-    flag: PathBuf,
+    ok_file: PathBuf,
 }
 
 impl Cluster {
@@ -34,8 +34,8 @@ impl Cluster {
     }
 
     /// Repeats a command until it prints `expected`.
-    fn expect(&self, line: &str, expected: &str) {
-        wait_for(expected, SOON, || {
+    fn wait_output(&self, line: &str, expected: &str) {
+        wait_for(expected, TIMEOUT, || {
             let output = self.try_ctl(line)?;
             output.contains(expected).then_some(()).ok_or(output)
         });
@@ -47,7 +47,7 @@ impl Cluster {
              --mount type=bind,src={},dst=/host {flags} {IMAGE} sh -c '{script}'",
             self.manager.dir.path().display()
         ));
-        self.expect(
+        self.wait_output(
             &format!("service explain {name}"),
             "all 1 tasks are running",
         );
@@ -63,7 +63,7 @@ fn rollouts_are_safe_and_report_their_state() {
     let manager = Swarmd::start_on(&lan.host(), &["--executor", "none"]);
     let cluster = Cluster {
         engine: Engine::start_on(&lan.host()),
-        flag: manager.dir.path().join("ok"),
+        ok_file: manager.dir.path().join("ok"),
         manager,
     };
     cluster.engine.join(&cluster.manager);
@@ -76,22 +76,22 @@ fn rollouts_are_safe_and_report_their_state() {
 fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
     // As process 1, `sleep` ignores SIGTERM.
     cluster.create("db", "--stop-grace-period 1h", SLEEP);
-    let old = cluster.engine.wait_running(1, SOON);
+    let old = cluster.engine.wait_running(1, TIMEOUT);
     cluster.ctl("service update -d --stop-grace-period 0s db");
-    cluster.expect("service explain db", "waiting for its predecessor");
+    cluster.wait_output("service explain db", "waiting for its predecessor");
     // At full scale, this outlasts the minute after which SwarmKit starts the replacement.
-    let end = Instant::now() + Duration::from_secs(if scale() < 1.0 { 1 } else { 70 });
-    while Instant::now() < end {
+    let deadline = Instant::now() + Duration::from_secs(if scale() < 1.0 { 1 } else { 70 });
+    while Instant::now() < deadline {
         assert_eq!(cluster.engine.running(), old);
     }
     cluster.engine.docker(&["kill", &old[0]]);
-    cluster.expect("service explain db", "all 1 tasks are running");
+    cluster.wait_output("service explain db", "all 1 tasks are running");
     cluster.ctl("service rm db");
 }
 
 fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
-    fs::write(&cluster.flag, "x").unwrap();
-    cluster.ctl(&format!("secret create old {}", cluster.flag.display()));
+    fs::write(&cluster.ok_file, "x").unwrap();
+    cluster.ctl(&format!("secret create old {}", cluster.ok_file.display()));
     let flags = "--secret old --stop-grace-period 0s --restart-delay 1s";
     cluster.create(
         "api",
@@ -99,14 +99,14 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
         "while test -e /host/ok; do sleep 0.1; done; exit 3",
     );
     cluster.ctl("service update -d --secret-rm old --update-failure-action rollback api");
-    cluster.expect("service explain api", "update in progress");
+    cluster.wait_output("service explain api", "update in progress");
     let error = cluster.try_ctl("secret rm old").unwrap_err();
     assert!(error.contains("in use"), "{error}");
 
-    fs::remove_file(&cluster.flag).unwrap();
-    cluster.expect("service updates api", "rollback paused");
+    fs::remove_file(&cluster.ok_file).unwrap();
+    cluster.wait_output("service updates api", "rollback paused");
     for line in ["service ps api", "service explain api"] {
-        cluster.expect(line, "times, last: task: non-zero exit (3)");
+        cluster.wait_output(line, "times, last: task: non-zero exit (3)");
     }
     cluster.ctl("service rm api");
 }
@@ -115,13 +115,13 @@ fn start_first_names_the_predecessor_that_holds_its_port(cluster: &Cluster) {
     let flags = "--stop-grace-period 0s -p mode=host,target=80,published=8080";
     cluster.create("port", flags, SLEEP);
     cluster.ctl("service update -d --force --update-order start-first port");
-    cluster.expect("service explain port", "use --update-order stop-first");
+    cluster.wait_output("service explain port", "use --update-order stop-first");
     cluster.ctl("service update --update-order stop-first --update-monitor 1ms port");
     cluster.ctl("service rm port");
 }
 
 fn unhealthy_container_that_exits_cleanly_is_explained(cluster: &Cluster) {
-    fs::write(&cluster.flag, "x").unwrap();
+    fs::write(&cluster.ok_file, "x").unwrap();
     let flags =
         "--health-cmd 'ls /host/ok /ready' --health-interval 200ms --health-start-period 1h";
     cluster.create(
@@ -129,8 +129,8 @@ fn unhealthy_container_that_exits_cleanly_is_explained(cluster: &Cluster) {
         flags,
         r#"trap "exit 0" TERM; touch /ready; sleep 100000 & wait"#,
     );
-    fs::remove_file(&cluster.flag).unwrap();
+    fs::remove_file(&cluster.ok_file).unwrap();
     // Either the Engine reports "unhealthy container", or the manager mentions the health check.
-    cluster.expect("service explain sick", "health");
+    cluster.wait_output("service explain sick", "health");
     cluster.ctl("service rm sick");
 }

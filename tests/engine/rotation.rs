@@ -1,10 +1,10 @@
 //! Docker Engines stay up through token, key, certificate and root CA rotations.
 
-use super::failover::{Watch, containers, version, wait_ready, wait_reregistered};
+use super::failover::{NodeMonitor, containers, node_version, wait_ready, wait_reregistered};
 use crate::harness::engine::{Engine, IMAGE};
-use crate::harness::members::{IDLE, group, leader_of, wait_converged};
+use crate::harness::members::{NO_EXECUTOR, leader_of, start_managers, wait_converged};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, scale as counts, wait_for};
+use crate::harness::{TIMEOUT, engine_available, scale, wait_for};
 use std::time::{Duration, Instant};
 use swarm_manager::identity::UnlockKey;
 
@@ -40,8 +40,8 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     let engines = [Engine::start(), Engine::start()];
     let token = manager.token("worker");
     let mut ids = Vec::new();
-    for (engine, own) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {
-        ids.push(engine.join_from(own, &token, &manager.remote()));
+    for (engine, addr) in engines.iter().zip(["127.0.0.1", "127.0.0.2"]) {
+        ids.push(engine.join_from(addr, &token, &manager.remote()));
     }
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
     let command = [
@@ -54,7 +54,7 @@ fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     ];
     manager.ctl(&[&create[..], &command].concat());
     for engine in &engines {
-        engine.wait_running(1, SOON);
+        engine.wait_running(1, TIMEOUT);
     }
     (engines, ids)
 }
@@ -66,15 +66,15 @@ struct Fixture {
     ids: Vec<String>,
     /// The Engines' initial containers.
     containers: [Vec<String>; 2],
-    watch: Watch,
+    monitor: NodeMonitor,
 }
 
 impl Fixture {
     fn new() -> Fixture {
-        let managers = group(3);
+        let managers = start_managers(3);
         let (engines, ids) = two_engines(&managers[0]);
         Fixture {
-            watch: Watch::start(&managers, &ids, Duration::ZERO),
+            monitor: NodeMonitor::start(&managers, &ids, Duration::ZERO),
             containers: engines.each_ref().map(containers),
             managers,
             engines,
@@ -86,47 +86,47 @@ impl Fixture {
     /// Returns once both Engines have registered with the new leader.
     fn with_leader_crash<R>(
         &mut self,
-        what: &str,
-        begin: impl FnOnce(&Swarmd) -> R,
+        step: &str,
+        operation: impl FnOnce(&Swarmd) -> R,
         prepare: impl FnOnce(&mut [Swarmd], &R),
     ) -> R {
-        let time = Instant::now();
+        let started_at = Instant::now();
         let leader = leader_of(&self.managers);
         let other = (leader + 1) % self.managers.len();
-        let known = |id: &String| version(&self.managers[other], id).expect("a version");
-        let known: Vec<u64> = self.ids.iter().map(known).collect();
-        let started = begin(&self.managers[other]);
+        let version_of = |id: &String| node_version(&self.managers[other], id).expect("a version");
+        let versions: Vec<u64> = self.ids.iter().map(version_of).collect();
+        let result = operation(&self.managers[other]);
         self.managers[leader].kill();
-        prepare(&mut self.managers, &started);
-        for (id, known) in self.ids.iter().zip(known) {
-            wait_reregistered(&self.managers[other], id, known);
+        prepare(&mut self.managers, &result);
+        for (id, version) in self.ids.iter().zip(versions) {
+            wait_reregistered(&self.managers[other], id, version);
         }
         self.managers[leader].restart();
         wait_converged(&self.managers);
-        self.check(what);
-        println!("{what}: {:?}", time.elapsed());
-        started
+        self.check(step);
+        println!("{step}: {:?}", started_at.elapsed());
+        result
     }
 
-    fn check(&self, what: &str) {
+    fn check(&self, step: &str) {
         assert_eq!(
             self.engines.each_ref().map(containers),
             self.containers,
-            "{what}"
+            "{step}"
         );
-        assert_never_down(&self.watch, what);
+        assert_never_down(&self.monitor, step);
     }
 
     fn certificates(&self) -> Vec<(String, String)> {
-        let of = |id: &String| certificate(&self.managers[0], id);
-        self.ids.iter().map(of).collect()
+        let certificate_of = |id: &String| certificate(&self.managers[0], id);
+        self.ids.iter().map(certificate_of).collect()
     }
 }
 
-fn assert_never_down(watch: &Watch, what: &str) {
-    let states = watch.states();
-    let good = |state: &String| state == "READY" || state == "UNKNOWN";
-    assert!(states.iter().all(good), "{what}: {states:?}");
+fn assert_never_down(monitor: &NodeMonitor, step: &str) {
+    let states = monitor.states();
+    let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
+    assert!(states.iter().all(is_up), "{step}: {states:?}");
 }
 
 /// Writes the unlock keys to a file that each manager reads at startup.
@@ -135,8 +135,8 @@ fn write_unlock_keys(managers: &mut [Swarmd], keys: &[&str]) {
         let path = manager.dir.path().join("unlock.key");
         std::fs::write(&path, keys.join("\n")).expect("a file");
         let flag = format!("--unlock-key-file={}", path.display());
-        if !manager.extra.contains(&flag) {
-            manager.extra.push(flag);
+        if !manager.flags.contains(&flag) {
+            manager.flags.push(flag);
         }
     }
 }
@@ -165,7 +165,7 @@ fn engines_go_through_every_rotation() {
     let ids = fixture.ids.clone();
     let renew = ["node", "renew", &ids[0], &ids[1]];
     fixture.with_leader_crash("certificates", |other| other.ctl(&renew), |_, _| {});
-    wait_renewed(&fixture.managers[0], &fixture.ids, &before, SOON);
+    wait_renewed(&fixture.managers[0], &fixture.ids, &before, TIMEOUT);
     assert_eq!(fixture.certificates()[0].1, before[0].1, "the same issuer");
 
     fixture.managers[0].ctl(&["cluster", "update", "--autolock"]);
@@ -197,30 +197,30 @@ fn engines_go_through_every_rotation() {
     // The Engines still receive assignments.
     fixture.managers[0].ctl(&["service", "rm", "web"]);
     for engine in &fixture.engines {
-        engine.wait_running(0, SOON);
+        engine.wait_running(0, TIMEOUT);
     }
 }
 
 // Waits for the Engines' own renewal timers, so it runs only in the soak suite.
 #[test]
 fn an_engine_renews_by_itself() {
-    if counts() < 1.0 || !engine_available("an_engine_renews_by_itself") {
+    if scale() < 1.0 || !engine_available("an_engine_renews_by_itself") {
         return;
     }
-    let managers = [Swarmd::start(IDLE)];
+    let managers = [Swarmd::start(NO_EXECUTOR)];
     managers[0].ctl(&["ca", "set", "--cert-expiry", "1h"]);
     let (engines, ids) = two_engines(&managers[0]);
     let before = engines.each_ref().map(containers);
-    let watch = Watch::start(&managers, &ids, POLL_INTERVAL);
+    let monitor = NodeMonitor::start(&managers, &ids, POLL_INTERVAL);
     let first: Vec<_> = ids.iter().map(|id| certificate(&managers[0], id)).collect();
-    let begin = Instant::now();
+    let started = Instant::now();
     wait_renewed(&managers[0], &ids, &first, FIRST_RENEWAL_WITHIN);
-    println!("both have renewed after {:?}", begin.elapsed());
+    println!("both have renewed after {:?}", started.elapsed());
     // The nodes must stay up for the rest of the period.
-    std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(begin.elapsed()));
+    std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(started.elapsed()));
     for id in &ids {
         wait_ready(&managers[0], id);
     }
     assert_eq!(engines.each_ref().map(containers), before);
-    assert_never_down(&watch, "40 minutes");
+    assert_never_down(&monitor, "40 minutes");
 }

@@ -2,7 +2,7 @@
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, engine_available, wait_for};
+use crate::harness::{TIMEOUT, engine_available, wait_for};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const NEXT_IMAGE: &str = "busybox-test:2";
@@ -20,12 +20,12 @@ fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
-            let mut seen = (usize::MAX, 0);
+            let mut range = (usize::MAX, 0);
             while !done.load(Ordering::Relaxed) {
                 let count = engine.running().len();
-                seen = (seen.0.min(count), seen.1.max(count));
+                range = (range.0.min(count), range.1.max(count));
             }
-            seen
+            range
         });
         // The scope would wait for the watcher forever after a panic.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
@@ -37,7 +37,7 @@ fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
 
 /// Waits until the replaced containers have stopped.
 fn wait_two_running(engine: &Engine) {
-    wait_for("the old containers stop", SOON, || {
+    wait_for("the old containers stop", TIMEOUT, || {
         let images = images(engine);
         if images == [IMAGE, IMAGE] {
             Ok(())
@@ -48,7 +48,7 @@ fn wait_two_running(engine: &Engine) {
 }
 
 /// Runs an update that must fail and returns its output.
-fn refused(manager: &Swarmd, flags: &[&str]) -> String {
+fn failing_update(manager: &Swarmd, flags: &[&str]) -> String {
     let mut args = vec!["service", "update", "web"];
     args.extend_from_slice(flags);
     let output = manager.ctl_output(&args);
@@ -73,7 +73,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     let value = || {
         engine.docker(&[
             "exec",
-            &engine.wait_running(1, SOON)[0],
+            &engine.wait_running(1, TIMEOUT)[0],
             "cat",
             "/run/secrets/pw",
         ])
@@ -99,8 +99,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     assert_eq!(value(), "good-2");
 }
 
-/// Stop-first and start-first, an image that does not exist, a health check that passes and one that does not.
-/// Takes about 40 s.
+/// Covers both update orders, a missing image, and a passing and a failing health check.
 #[test]
 fn containers_are_updated_and_rolled_back() {
     if !engine_available("containers_are_updated_and_rolled_back") {
@@ -146,12 +145,12 @@ fn containers_are_updated_and_rolled_back() {
     let before = engine.running();
     let missing = "127.0.0.1:1/missing:1";
     let flags = ["--image", missing, "--update-failure-action=rollback"];
-    let reason = refused(&manager, &flags);
+    let reason = failing_update(&manager, &flags);
     assert!(
         reason.contains("the update was rolled back") && reason.contains("missing"),
         "{reason}"
     );
-    wait_for("only the old containers run", SOON, || {
+    wait_for("only the old containers run", TIMEOUT, || {
         let running = engine.running();
         if running == before {
             Ok(())
@@ -169,7 +168,7 @@ fn containers_are_updated_and_rolled_back() {
         "--health-retries=1",
         "--update-failure-action=pause",
     ];
-    let reason = refused(&manager, &unhealthy);
+    let reason = failing_update(&manager, &unhealthy);
     assert!(
         reason.contains("update paused") && reason.contains("unhealthy"),
         "{reason}"

@@ -2,7 +2,7 @@
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{SOON, assert_within, engine_available, short_or_full, wait_for};
+use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
 use std::time::{Duration, Instant};
 
 /// Three heartbeat periods plus jitter: 16.5 s.
@@ -13,9 +13,9 @@ fn join(manager: &Swarmd, engine: &Engine) -> Duration {
 }
 
 fn join_with(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
-    let begin = Instant::now();
+    let started = Instant::now();
     engine.docker(&["swarm", "join", "--token", token, &manager.remote()]);
-    begin.elapsed()
+    started.elapsed()
 }
 
 /// The Engine's node as our manager lists it.
@@ -47,25 +47,25 @@ fn a_docker_engine_joins_runs_and_leaves() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
     // A single-use token that labels the node.
-    let made = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
-    let token = made["text"].as_str().expect("a token");
-    let took = join_with(token, &manager, &engine);
-    assert_within(took, Duration::from_secs(10));
+    let created = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
+    let token = created["text"].as_str().expect("a token");
+    let elapsed = join_with(token, &manager, &engine);
+    assert_within(elapsed, Duration::from_secs(10));
     wait_status(
         &manager,
         "READY",
-        short_or_full(SOON, Duration::from_secs(10)),
+        short_or_full(TIMEOUT, Duration::from_secs(10)),
     );
     let node = engine_node(&manager).expect("the Engine's node");
     assert_eq!(
         node["engine"],
         engine.docker(&["version", "--format", "{{.Server.Version}}"])
     );
-    let used = &manager.ctl_json(&["token", "ls"])[0];
+    let token_row = &manager.ctl_json(&["token", "ls"])[0];
     assert_eq!(
-        (&used["state"], &used["joined"][0]),
+        (&token_row["state"], &token_row["joined"][0]),
         (&"used up".into(), &node["id"]),
-        "{used}"
+        "{token_row}"
     );
 
     manager.ctl(&[
@@ -83,20 +83,20 @@ fn a_docker_engine_joins_runs_and_leaves() {
         "sleep",
         "100000",
     ]);
-    engine.wait_running(3, SOON);
+    engine.wait_running(3, TIMEOUT);
     manager.ctl(&["service", "scale", "web=5"]);
-    engine.wait_running(5, SOON);
+    engine.wait_running(5, TIMEOUT);
     manager.ctl(&["service", "scale", "-d", "web=1"]);
-    engine.wait_running(1, SOON);
+    engine.wait_running(1, TIMEOUT);
     manager.ctl(&["service", "rm", "web"]);
-    engine.wait_running(0, SOON);
+    engine.wait_running(0, TIMEOUT);
 
     engine.docker(&["swarm", "leave"]);
-    wait_status(&manager, "DOWN", short_or_full(SOON, DOWN_WITHIN));
+    wait_status(&manager, "DOWN", short_or_full(TIMEOUT, DOWN_WITHIN));
 }
 
 #[test]
-fn containers_survive_the_death_of_the_manager() {
+fn containers_survive_a_manager_crash() {
     if !engine_available("containers_survive_the_death_of_the_manager") {
         return;
     }
@@ -118,7 +118,7 @@ fn containers_survive_the_death_of_the_manager() {
         "sleep",
         "100000",
     ]);
-    let before = engine.wait_running(3, SOON);
+    let before = engine.wait_running(3, TIMEOUT);
     let cluster = manager.ctl_json(&["cluster", "ls"]);
     let tokens = manager.ctl_json(&["cluster", "tokens"]);
     let node = engine_node(&manager).expect("the Engine's node");
@@ -132,7 +132,7 @@ fn containers_survive_the_death_of_the_manager() {
     wait_status(
         &manager,
         "READY",
-        short_or_full(SOON, Duration::from_secs(30)),
+        short_or_full(TIMEOUT, Duration::from_secs(30)),
     );
     assert_eq!(
         engine_node(&manager).expect("the Engine's node")["id"],
@@ -143,14 +143,14 @@ fn containers_survive_the_death_of_the_manager() {
     engine.docker(&["kill", &before[0]]);
     wait_for(
         "the killed container is replaced",
-        short_or_full(SOON, Duration::from_secs(6)),
+        short_or_full(TIMEOUT, Duration::from_secs(6)),
         || {
-            let now = engine.running();
-            let kept = before[1..].iter().all(|id| now.contains(id));
-            if now.len() == 3 && !now.contains(&before[0]) && kept {
+            let running = engine.running();
+            let kept = before[1..].iter().all(|id| running.contains(id));
+            if running.len() == 3 && !running.contains(&before[0]) && kept {
                 Ok(())
             } else {
-                Err(format!("{now:?}"))
+                Err(format!("{running:?}"))
             }
         },
     );

@@ -82,10 +82,10 @@ impl Authority {
     }
 
     /// Creates a TLS client configuration that trusts this CA.
-    pub fn client(&self, identity: Option<&Identity>, how: &Tls) -> Arc<ClientConfig> {
+    pub fn client(&self, identity: Option<&Identity>, options: &TlsOptions) -> Arc<ClientConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(how.versions)
+            .with_protocol_versions(options.versions)
             .expect("TLS versions")
             .with_root_certificates(self.root.roots().to_store());
         let mut config = match identity {
@@ -94,15 +94,15 @@ impl Authority {
                 .with_client_auth_cert(identity.chain(), identity.key())
                 .expect("a pair"),
         };
-        config.alpn_protocols = vec![how.protocol.as_bytes().to_vec()];
+        config.alpn_protocols = vec![options.protocol.as_bytes().to_vec()];
         Arc::new(config)
     }
 
     /// Connects to a manager of this cluster.
     pub async fn dial(&self, remote: &str, identity: Option<&Identity>) -> Channel {
-        let config = self.client(identity, &Tls::default());
-        let protection = TransportSecurity::Tls(config, PeerName::Manager);
-        let channel = connect(&Address::tcp(remote), protection).await;
+        let config = self.client(identity, &TlsOptions::default());
+        let security = TransportSecurity::Tls(config, PeerName::Manager);
+        let channel = connect(&Address::tcp(remote), security).await;
         channel.expect("the remote port answers")
     }
 }
@@ -122,15 +122,15 @@ impl Identity {
 }
 
 /// The protocols that a TLS client offers.
-pub struct Tls {
+pub struct TlsOptions {
     pub versions: &'static [&'static SupportedProtocolVersion],
     /// Protocol inside TLS (ALPN).
     pub protocol: &'static str,
 }
 
-impl Default for Tls {
-    fn default() -> Tls {
-        Tls {
+impl Default for TlsOptions {
+    fn default() -> TlsOptions {
+        TlsOptions {
             versions: rustls::ALL_VERSIONS,
             protocol: "h2",
         }

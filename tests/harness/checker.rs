@@ -20,18 +20,19 @@ pub enum Effect {
     Change(Option<Observed>),
 }
 
+/// Returns the effect of linearizing `call` when the object is in this state.
 pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
     // The resulting state, or `None` if the call must be rejected.
     let change = match (call.op, object) {
         (Op::Create { value }, None) => Some(Some(Observed {
-            birth: value,
+            incarnation: value,
             value,
         })),
         (Op::Update { seen, value }, Some(found)) if found == seen => Some(Some(Observed {
-            birth: seen.birth,
+            incarnation: seen.incarnation,
             value,
         })),
-        (Op::Remove { birth }, Some(found)) if found.birth == birth => Some(None),
+        (Op::Remove { incarnation }, Some(found)) if found.incarnation == incarnation => Some(None),
         _ => None,
     };
     match (call.outcome, change) {
@@ -44,45 +45,45 @@ pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
 
 /// Returns the values whose writes must have taken effect.
 fn committed_values(calls: &[Call]) -> HashSet<u64> {
-    let (mut certain, mut made_of) = (HashSet::new(), HashMap::new());
+    let (mut committed, mut predecessors) = (HashSet::new(), HashMap::new());
     for call in calls {
         match (call.outcome, call.op) {
-            (OpResult::Found(Some(seen)), _) => certain.extend([seen.birth, seen.value]),
-            (OpResult::Done, Op::Create { value }) => certain.extend([value]),
-            (OpResult::Done, Op::Remove { birth }) => certain.extend([birth]),
-            (OpResult::Done, Op::Update { value, .. }) => certain.extend([value]),
+            (OpResult::Found(Some(seen)), _) => committed.extend([seen.incarnation, seen.value]),
+            (OpResult::Done, Op::Create { value }) => committed.extend([value]),
+            (OpResult::Done, Op::Remove { incarnation }) => committed.extend([incarnation]),
+            (OpResult::Done, Op::Update { value, .. }) => committed.extend([value]),
             _ => {}
         }
         if let (OpResult::Done | OpResult::Unknown, Op::Update { seen, value }) =
             (call.outcome, call.op)
         {
-            made_of.insert(value, seen);
+            predecessors.insert(value, seen);
         }
     }
     // Their predecessors must have been written too.
-    let mut open: Vec<u64> = certain.iter().copied().collect();
-    while let Some(value) = open.pop() {
-        if let Some(seen) = made_of.get(&value) {
-            let before = [seen.birth, seen.value].into_iter();
-            open.extend(before.filter(|value| certain.insert(*value)));
+    let mut stack: Vec<u64> = committed.iter().copied().collect();
+    while let Some(value) = stack.pop() {
+        if let Some(seen) = predecessors.get(&value) {
+            let before = [seen.incarnation, seen.value].into_iter();
+            stack.extend(before.filter(|value| committed.insert(*value)));
         }
     }
-    certain
+    committed
 }
 
 /// The precondition of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Precondition {
     Absent,
-    This(Observed),
-    Birth(u64),
+    Equals(Observed),
+    Incarnation(u64),
 }
 
 fn precondition(call: &Call) -> Option<Precondition> {
     match call.op {
         Op::Create { .. } => Some(Precondition::Absent),
-        Op::Update { seen, .. } => Some(Precondition::This(seen)),
-        Op::Remove { birth } => Some(Precondition::Birth(birth)),
+        Op::Update { seen, .. } => Some(Precondition::Equals(seen)),
+        Op::Remove { incarnation } => Some(Precondition::Incarnation(incarnation)),
         Op::Read => None,
     }
 }
@@ -90,9 +91,9 @@ fn precondition(call: &Call) -> Option<Precondition> {
 /// The calls relevant to the search.
 struct Calls {
     /// Calls with known outcomes, by start time.
-    known: Vec<Call>,
+    determinate: Vec<Call>,
     /// Writes with unknown outcomes.
-    unknown: HashMap<Precondition, Vec<Call>>,
+    indeterminate_writes: HashMap<Precondition, Vec<Call>>,
     /// The forced successor of each value, if any.
     next: HashMap<Observed, Op>,
 }
@@ -100,64 +101,69 @@ struct Calls {
 impl Calls {
     fn new(calls: &[Call]) -> Calls {
         let mut calls = calls.to_vec();
-        calls.sort_by_key(|call| call.begin_ns);
-        let certain = committed_values(&calls);
+        calls.sort_by_key(|call| call.start_ns);
+        let committed = committed_values(&calls);
         let (mut mentioned, mut removed) = (HashSet::new(), HashSet::new());
         let mut next = HashMap::new();
         for call in &calls {
             match call.op {
                 Op::Update { seen, value } => {
-                    mentioned.extend([seen.birth, seen.value]);
-                    if call.outcome != OpResult::Rejected && certain.contains(&value) {
+                    mentioned.extend([seen.incarnation, seen.value]);
+                    if call.outcome != OpResult::Rejected && committed.contains(&value) {
                         next.insert(seen, call.op);
                     }
                 }
-                Op::Remove { birth } => {
-                    mentioned.insert(birth);
+                Op::Remove { incarnation } => {
+                    mentioned.insert(incarnation);
                     if call.outcome == OpResult::Done {
-                        removed.insert(birth);
+                        removed.insert(incarnation);
                     }
                 }
                 Op::Create { .. } | Op::Read => {}
             }
         }
-        let (indeterminate, known): (Vec<Call>, Vec<Call>) = calls
+        let (indeterminate, determinate): (Vec<Call>, Vec<Call>) = calls
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
-        let mut unknown: HashMap<Precondition, Vec<Call>> = HashMap::new();
+        let mut indeterminate_writes: HashMap<Precondition, Vec<Call>> = HashMap::new();
         let mut seen_states = HashSet::new();
         for call in indeterminate {
-            let Some(needs) = precondition(&call) else {
+            let Some(required) = precondition(&call) else {
                 continue;
             };
-            let counts = match call.op {
+            let is_relevant = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
-                    let was_observed = certain.contains(&value) || mentioned.contains(&value);
-                    was_observed || seen_states.insert(needs)
+                    let was_observed = committed.contains(&value) || mentioned.contains(&value);
+                    was_observed || seen_states.insert(required)
                 }
-                Op::Remove { birth } => !removed.contains(&birth) && seen_states.insert(needs),
+                Op::Remove { incarnation } => {
+                    !removed.contains(&incarnation) && seen_states.insert(required)
+                }
                 Op::Read => false,
             };
-            if counts {
-                unknown.entry(needs).or_default().push(call);
+            if is_relevant {
+                indeterminate_writes.entry(required).or_default().push(call);
             }
         }
         Calls {
-            known,
-            unknown,
+            determinate,
+            indeterminate_writes,
             next,
         }
     }
 
     /// Returns the writes with unknown outcomes that could apply to this state.
     fn indeterminate(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
-        let needs = match object {
+        let required = match object {
             None => vec![Precondition::Absent],
-            Some(seen) => vec![Precondition::This(seen), Precondition::Birth(seen.birth)],
+            Some(seen) => vec![
+                Precondition::Equals(seen),
+                Precondition::Incarnation(seen.incarnation),
+            ],
         };
-        let found = needs
+        let found = required
             .into_iter()
-            .filter_map(|needs| self.unknown.get(&needs));
+            .filter_map(|required| self.indeterminate_writes.get(&required));
         found.flatten()
     }
 
@@ -175,51 +181,62 @@ impl Calls {
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Order {
     object: Option<Observed>,
-    /// All known calls before this index are linearized.
-    first: usize,
-    /// Linearized calls after `first`.
-    ahead: Vec<usize>,
+    /// All determinate calls before this index are linearized.
+    first_unplaced: usize,
+    /// Linearized calls after `first_unplaced`.
+    placed_later: Vec<usize>,
     /// Values of the unknown creates that took effect.
     created: Vec<u64>,
 }
 
 impl Order {
     /// Returns the candidate calls and their earliest end time, or `None` if all are linearized.
-    fn open(&self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
-        let (mut open, mut horizon) = (Vec::new(), u64::MAX);
-        for (at, call) in calls.known.iter().enumerate().skip(self.first) {
-            if call.begin_ns > horizon {
+    fn candidates(&self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
+        let (mut candidates, mut earliest_end) = (Vec::new(), u64::MAX);
+        for (index, call) in calls
+            .determinate
+            .iter()
+            .enumerate()
+            .skip(self.first_unplaced)
+        {
+            if call.start_ns > earliest_end {
                 break;
             }
-            if !self.ahead.contains(&at) {
-                open.push(at);
-                horizon = horizon.min(call.end_ns);
+            if !self.placed_later.contains(&index) {
+                candidates.push(index);
+                earliest_end = earliest_end.min(call.end_ns);
             }
         }
-        (!open.is_empty()).then_some((open, horizon))
+        (!candidates.is_empty()).then_some((candidates, earliest_end))
     }
 
-    fn place(&mut self, at: usize) {
-        let after = self.ahead.partition_point(|ahead| *ahead < at);
-        self.ahead.insert(after, at);
-        while self.ahead.first() == Some(&self.first) {
-            self.ahead.remove(0);
-            self.first += 1;
+    fn place(&mut self, index: usize) {
+        let after = self
+            .placed_later
+            .partition_point(|placed_later| *placed_later < index);
+        self.placed_later.insert(after, index);
+        while self.placed_later.first() == Some(&self.first_unplaced) {
+            self.placed_later.remove(0);
+            self.first_unplaced += 1;
         }
     }
 
     /// Linearizes all valid calls without effect, then returns the remaining candidates.
-    fn place_idle(&mut self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
+    fn place_read_only(&mut self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         loop {
-            let (open, horizon) = self.open(calls)?;
-            let fits =
-                |at: &usize| matches!(effect(&calls.known[*at], self.object), Effect::Nothing);
-            let idle: Vec<usize> = open.iter().copied().filter(fits).collect();
-            if idle.is_empty() {
-                return Some((open, horizon));
+            let (candidates, earliest_end) = self.candidates(calls)?;
+            let fits = |index: &usize| {
+                matches!(
+                    effect(&calls.determinate[*index], self.object),
+                    Effect::Nothing
+                )
+            };
+            let read_only: Vec<usize> = candidates.iter().copied().filter(fits).collect();
+            if read_only.is_empty() {
+                return Some((candidates, earliest_end));
             }
-            for at in idle {
-                self.place(at);
+            for index in read_only {
+                self.place(index);
             }
         }
     }
@@ -229,16 +246,16 @@ impl Order {
         let mut next = self.clone();
         next.object = calls.change(call, self.object)?;
         if let Op::Create { value } = call.op {
-            let at = self.created.binary_search(&value).err()?;
-            next.created.insert(at, value);
+            let index = self.created.binary_search(&value).err()?;
+            next.created.insert(index, value);
         }
         Some(next)
     }
 
-    fn with_known(&self, calls: &Calls, at: usize) -> Option<Order> {
+    fn with_determinate(&self, calls: &Calls, index: usize) -> Option<Order> {
         let mut next = self.clone();
-        next.object = calls.change(&calls.known[at], self.object)?;
-        next.place(at);
+        next.object = calls.change(&calls.determinate[index], self.object)?;
+        next.place(index);
         Some(next)
     }
 }
@@ -246,24 +263,26 @@ impl Order {
 /// Checks the calls on one initially absent object. Written values must be unique.
 pub fn is_linearizable(calls: &[Call]) -> bool {
     let calls = Calls::new(calls);
-    let mut waiting = vec![Order {
+    let mut stack = vec![Order {
         object: None,
-        first: 0,
-        ahead: Vec::new(),
+        first_unplaced: 0,
+        placed_later: Vec::new(),
         created: Vec::new(),
     }];
-    let mut tried = HashSet::new();
-    while let Some(mut order) = waiting.pop() {
-        let Some((open, horizon)) = order.place_idle(&calls) else {
+    let mut visited = HashSet::new();
+    while let Some(mut order) = stack.pop() {
+        let Some((candidates, earliest_end)) = order.place_read_only(&calls) else {
             return true;
         };
         let indeterminate = calls.indeterminate(order.object);
-        let indeterminate = indeterminate.filter(|call| call.begin_ns <= horizon);
+        let indeterminate = indeterminate.filter(|call| call.start_ns <= earliest_end);
         let indeterminate = indeterminate.filter_map(|call| order.with_indeterminate(&calls, call));
-        let known = open.iter().filter_map(|at| order.with_known(&calls, *at));
-        // The stack is LIFO, so known calls are tried first.
-        let next = indeterminate.chain(known);
-        waiting.extend(next.filter(|next| tried.insert(next.clone())));
+        let determinate = candidates
+            .iter()
+            .filter_map(|index| order.with_determinate(&calls, *index));
+        // The stack is LIFO, so determinate calls are tried first.
+        let next = indeterminate.chain(determinate);
+        stack.extend(next.filter(|next| visited.insert(next.clone())));
     }
     false
 }

@@ -46,11 +46,11 @@ fn remove_abandoned(parent: &str) {
     let entries = std::fs::read_dir(parent);
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let number = name
+        let pid = name
             .strip_prefix(PREFIX)
             .and_then(|rest| rest.split('-').next());
-        let number = number.and_then(|number| number.parse::<u32>().ok());
-        if number.is_some_and(|number| !Path::new("/proc").join(number.to_string()).exists()) {
+        let pid = pid.and_then(|pid| pid.parse::<u32>().ok());
+        if pid.is_some_and(|pid| !Path::new("/proc").join(pid.to_string()).exists()) {
             kill_processes_using(&entry.path());
             // Another test may do the same.
             let _ = std::fs::remove_dir_all(entry.path());
@@ -74,9 +74,9 @@ pub fn children(parent: u32) -> Vec<Pid> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
         let stat = stat.unwrap_or_default();
         // The state and parent follow the name, which may contain any character.
-        let after = stat.rsplit(") ").next().unwrap_or_default();
-        let found = after.split(' ').nth(1);
-        found.is_some_and(|found| found == parent.to_string())
+        let fields = stat.rsplit(") ").next().unwrap_or_default();
+        let parent_pid = fields.split(' ').nth(1);
+        parent_pid.is_some_and(|parent_pid| parent_pid == parent.to_string())
     };
     processes().filter(is_child).collect()
 }
@@ -90,13 +90,13 @@ pub fn kill_all(processes: Vec<Pid>) {
 pub fn kill_processes_using(dir: &Path) {
     let marker = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {
-        let own = Path::new("/proc").join(process.as_raw_nonzero().to_string());
+        let proc_dir = Path::new("/proc").join(process.as_raw_nonzero().to_string());
         let text = |file: &str| {
-            let bytes = std::fs::read(own.join(file)).unwrap_or_default();
+            let bytes = std::fs::read(proc_dir.join(file)).unwrap_or_default();
             String::from_utf8_lossy(&bytes).into_owned()
         };
         let holds_file = || {
-            let files = std::fs::read_dir(own.join("fd"));
+            let files = std::fs::read_dir(proc_dir.join("fd"));
             let files = files.into_iter().flatten().flatten();
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
             targets.any(|target| target.to_string_lossy().contains(&marker))

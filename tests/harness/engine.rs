@@ -2,7 +2,7 @@
 
 use super::lan::{Host, command_on, is_isolated};
 use super::swarmd::Swarmd;
-use super::{SOON, bounded_command, image, wait_for, which};
+use super::{TIMEOUT, bounded_command, image, wait_for, which};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -21,6 +21,7 @@ fn program(name: &str) -> PathBuf {
     }
 }
 
+/// A `dockerd` process. Dropping it removes its containers and stops it.
 pub struct Engine {
     dir: TempDir,
     child: Option<Child>,
@@ -71,7 +72,7 @@ impl Engine {
             .arg("--pidfile")
             .arg(self.dir.path().join("pid"))
             .arg("-H")
-            .arg(self.host())
+            .arg(self.socket_url())
             .arg("--storage-driver=vfs")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -79,7 +80,7 @@ impl Engine {
             .spawn()
             .expect("dockerd starts");
         self.child = Some(child);
-        wait_for("the Docker Engine answers", SOON, || {
+        wait_for("the Docker Engine answers", TIMEOUT, || {
             let output = self.docker_output(&["version"]);
             if output.status.success() {
                 Ok(())
@@ -112,7 +113,7 @@ impl Engine {
         }
     }
 
-    fn host(&self) -> String {
+    fn socket_url(&self) -> String {
         format!("unix://{}", self.socket().display())
     }
 
@@ -140,7 +141,7 @@ impl Engine {
     pub fn docker_output(&self, args: &[&str]) -> Output {
         bounded_command(program("docker"))
             .arg("-H")
-            .arg(self.host())
+            .arg(self.socket_url())
             .args(args)
             .output()
             .expect("docker runs")
@@ -159,11 +160,11 @@ impl Engine {
         String::from_utf8_lossy(&output.stdout).trim().to_string()
     }
 
-    /// Joins with an address of its own, so that several Engines fit on one machine; returns its node ID.
-    pub fn join_from(&self, own: &str, token: &str, manager: &str) -> String {
-        let at = ["--advertise-addr", own, "--listen-addr", own];
+    /// Joins with its own address, so that several Engines can share a host. Returns the node ID.
+    pub fn join_from(&self, own_addr: &str, token: &str, manager: &str) -> String {
+        let addr_flags = ["--advertise-addr", own_addr, "--listen-addr", own_addr];
         let join = ["swarm", "join", "--token", token, manager];
-        self.docker(&[&join[..2], &at, &join[2..]].concat());
+        self.docker(&[&join[..2], &addr_flags, &join[2..]].concat());
         self.docker(&["info", "--format", "{{.Swarm.NodeID}}"])
     }
 

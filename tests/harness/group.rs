@@ -1,18 +1,18 @@
 //! A group of `swarmd` managers on this machine.
 
+use super::members::NO_EXECUTOR;
 use super::network::Network;
 use super::swarmd::Swarmd;
-use super::{SOON, eventually};
+use super::{TIMEOUT, eventually};
 use std::time::{Duration, Instant};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::{MemberStatus, StatusRequest, StatusResponse};
 
-/// Managers that run no tasks.
-const IDLE: &[&str] = &["--executor", "none"];
 /// Status is served locally, so a slow response means that the manager is down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Managers that are queried through gRPC and identified by their index in `nodes`.
 pub struct Group {
     pub nodes: Vec<Swarmd>,
     /// The fault-injecting network, if used.
@@ -36,7 +36,7 @@ impl Group {
     pub async fn start_slow(count: usize) -> Group {
         let mut group = Group::new(Some(Network::new()));
         group.flags = ["--raft-tick", "1s"].map(str::to_string).into();
-        group.fill(count, 0).await
+        group.add_managers(count, 0).await
     }
 
     /// Starts managers with their clocks offset by `clock_secs`.
@@ -45,7 +45,7 @@ impl Group {
     }
 
     async fn start_with(count: usize, network: Option<Network>, clock_secs: i64) -> Group {
-        Group::new(network).fill(count, clock_secs).await
+        Group::new(network).add_managers(count, clock_secs).await
     }
 
     fn new(network: Option<Network>) -> Group {
@@ -56,36 +56,35 @@ impl Group {
         }
     }
 
-    async fn fill(mut self, count: usize, clock_secs: i64) -> Group {
-        let group = &mut self;
+    async fn add_managers(mut self, count: usize, clock_secs: i64) -> Group {
         let mut join: Option<(String, String)> = None;
         for _ in 0..count {
-            let mut node = group.prepare();
+            let mut node = self.prepare();
             node.set_clock(clock_secs);
             if let Some((address, token)) = &join {
                 let flags = ["--join-addr", address, "--join-token", token];
-                node.extra.extend(flags.map(str::to_string));
+                node.flags.extend(flags.map(str::to_string));
             }
             node.spawn();
             node.wait_ready();
             if join.is_none() {
-                join = Some((group.address(&node), node.token("manager")));
+                join = Some((self.address(&node), node.token("manager")));
             }
-            group.nodes.push(node);
+            self.nodes.push(node);
         }
-        group.wait_converged().await;
+        self.wait_converged().await;
         self
     }
 
     /// Prepares another manager, without join flags.
     pub fn prepare(&self) -> Swarmd {
-        let mut node = Swarmd::prepare(IDLE);
-        node.extra.extend(self.flags.iter().cloned());
-        node.with_clock();
+        let mut node = Swarmd::prepare(NO_EXECUTOR);
+        node.flags.extend(self.flags.iter().cloned());
+        node.enable_test_clock();
         if let Some(network) = &self.network {
             let target = node.remote().parse().expect("an address");
             let address = network.add(&node.state_dir(), target).to_string();
-            node.extra
+            node.flags
                 .extend(["--advertise-remote-api".to_string(), address]);
         }
         node
@@ -93,7 +92,7 @@ impl Group {
 
     /// Returns a manager's advertised address.
     pub fn address(&self, node: &Swarmd) -> String {
-        let mut flags = node.extra.iter();
+        let mut flags = node.flags.iter();
         match flags.find(|flag| *flag == "--advertise-remote-api") {
             Some(_) => flags.next().expect("an address").clone(),
             None => node.remote(),
@@ -101,9 +100,9 @@ impl Group {
     }
 
     /// Kills and restarts a manager, and waits until it is back.
-    pub async fn kill_and_restart(&mut self, at: usize) {
-        self.nodes[at].kill();
-        tokio::task::block_in_place(|| self.nodes[at].restart_manager());
+    pub async fn kill_and_restart(&mut self, index: usize) {
+        self.nodes[index].kill();
+        tokio::task::block_in_place(|| self.nodes[index].restart_manager());
     }
 
     pub fn network(&self) -> &Network {
@@ -111,25 +110,25 @@ impl Group {
     }
 
     /// Returns a manager's status, or `None` if it does not respond.
-    pub async fn status(&self, at: usize) -> Option<StatusResponse> {
-        status(&self.nodes[at]).await
+    pub async fn status(&self, index: usize) -> Option<StatusResponse> {
+        status(&self.nodes[index]).await
     }
 
     /// Waits until a manager returns its status.
-    pub async fn wait_status(&self, at: usize) -> StatusResponse {
-        let probe = || async { self.status(at).await.ok_or("no response".to_owned()) };
+    pub async fn wait_status(&self, index: usize) -> StatusResponse {
+        let probe = || async { self.status(index).await.ok_or("no response".to_owned()) };
         eventually("get a manager's status", probe).await
     }
 
     /// Returns the ready leader with the highest term.
     pub async fn leader(&self) -> Option<usize> {
-        let mut found = None;
-        for at in 0..self.nodes.len() {
-            if let Some(status) = self.status(at).await.filter(|status| status.is_leader) {
-                found = found.max(Some((status.term, at)));
+        let mut newest = None;
+        for index in 0..self.nodes.len() {
+            if let Some(status) = self.status(index).await.filter(|status| status.is_leader) {
+                newest = newest.max(Some((status.term, index)));
             }
         }
-        found.map(|(_, at)| at)
+        newest.map(|(_, index)| index)
     }
 
     /// Waits for a leader.
@@ -139,19 +138,19 @@ impl Group {
     }
 
     /// Waits until one of these managers is the leader.
-    pub async fn wait_leader_among(&self, some: &[usize]) -> usize {
-        let begin = Instant::now();
+    pub async fn wait_leader_among(&self, candidates: &[usize]) -> usize {
+        let started = Instant::now();
         loop {
-            for at in some {
+            for index in candidates {
                 if self
-                    .status(*at)
+                    .status(*index)
                     .await
                     .is_some_and(|status| status.is_leader)
                 {
-                    return *at;
+                    return *index;
                 }
             }
-            assert!(begin.elapsed() < SOON, "none of {some:?} leads");
+            assert!(started.elapsed() < TIMEOUT, "none of {candidates:?} leads");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -159,25 +158,26 @@ impl Group {
     /// Waits until all members are reachable and have reached the commit index first observed.
     /// Returns the leader.
     pub async fn wait_converged(&self) -> usize {
-        let begin = Instant::now();
-        let mut goal = None;
+        let started = Instant::now();
+        let mut target_index = None;
         loop {
             let mut last = None;
-            for at in 0..self.nodes.len() {
-                let Some(status) = self.status(at).await.filter(|status| status.is_leader) else {
+            for index in 0..self.nodes.len() {
+                let Some(status) = self.status(index).await.filter(|status| status.is_leader)
+                else {
                     continue;
                 };
-                let goal = *goal.get_or_insert(status.commit_index);
-                let has = |member: &&MemberStatus| {
-                    member.reachable && !member.learner && member.match_index >= goal
+                let target_index = *target_index.get_or_insert(status.commit_index);
+                let is_caught_up = |member: &&MemberStatus| {
+                    member.reachable && !member.learner && member.match_index >= target_index
                 };
-                if status.members.iter().filter(has).count() == self.nodes.len() {
-                    return at;
+                if status.members.iter().filter(is_caught_up).count() == self.nodes.len() {
+                    return index;
                 }
                 last = Some(status);
             }
             assert!(
-                begin.elapsed() < SOON,
+                started.elapsed() < TIMEOUT,
                 "the group has not converged: {last:?}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -24,14 +24,14 @@ const CALLS_PER_NAME: u64 = 40;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-const CREATION_LABEL: &str = "birth";
-const VALUE: &str = "value";
+const INCARNATION_LABEL: &str = "incarnation";
+const VALUE_LABEL: &str = "value";
 
 /// An object as a reader sees it. Values are unique over the whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Observed {
     /// The initial value, which distinguishes a recreated object from its predecessor.
-    pub birth: u64,
+    pub incarnation: u64,
     pub value: u64,
 }
 
@@ -47,7 +47,7 @@ pub enum Op {
     },
     /// Removes this incarnation, whatever its value.
     Remove {
-        birth: u64,
+        incarnation: u64,
     },
     Read,
 }
@@ -67,7 +67,7 @@ pub enum OpResult {
 pub struct Call {
     pub op: Op,
     pub outcome: OpResult,
-    pub begin_ns: u64,
+    pub start_ns: u64,
     pub end_ns: u64,
 }
 
@@ -76,11 +76,11 @@ pub type History = HashMap<u64, Vec<Call>>;
 
 /// Counters that the callers share.
 struct Shared {
-    begin: Instant,
+    started: Instant,
     prefix: String,
     limit: u64,
     /// Pause between the calls of one caller.
-    pace: Duration,
+    interval: Duration,
     calls: AtomicU64,
     values: AtomicU64,
     history: Mutex<History>,
@@ -98,13 +98,13 @@ pub struct Load {
 
 impl Load {
     /// Starts `per_manager` callers at each manager, which end after `limit` calls altogether.
-    pub fn start(nodes: &[Swarmd], per_manager: usize, limit: usize, pace: Duration) -> Load {
+    pub fn start(nodes: &[Swarmd], per_manager: usize, limit: usize, interval: Duration) -> Load {
         let sockets: Vec<PathBuf> = nodes.iter().map(Swarmd::socket).collect();
         let shared = Arc::new(Shared {
-            begin: Instant::now(),
+            started: Instant::now(),
             prefix: swarm_manager::api::ids::new_id(),
             limit: limit as u64,
-            pace,
+            interval,
             calls: AtomicU64::new(0),
             values: AtomicU64::new(0),
             history: Mutex::default(),
@@ -147,7 +147,7 @@ impl Load {
                 let start = Instant::now();
                 while reader.read(*name).await.is_none() {
                     assert!(
-                        start.elapsed() < super::SOON,
+                        start.elapsed() < super::TIMEOUT,
                         "manager {manager} serves no reads"
                     );
                     tokio::time::sleep(RECONNECT_DELAY).await;
@@ -174,7 +174,7 @@ struct Caller {
     socket: PathBuf,
     control: Option<ControlClient<Channel>>,
     /// The last observed state of each name. Deliberately allowed to go stale.
-    known: HashMap<u64, Option<(Observed, Handle)>>,
+    last_seen: HashMap<u64, Option<(Observed, Handle)>>,
 }
 
 /// An object's ID and version.
@@ -191,7 +191,7 @@ impl Caller {
             manager,
             socket,
             control: None,
-            known: HashMap::new(),
+            last_seen: HashMap::new(),
         }
     }
 
@@ -206,9 +206,9 @@ impl Caller {
                 return;
             }
             let name = call / CALLS_PER_NAME + rand::rng().random_range(0..ACTIVE_NAMES);
-            self.known.retain(|known, _| known + ACTIVE_NAMES > name);
-            self.one(name).await;
-            tokio::time::sleep(self.shared.pace).await;
+            self.last_seen.retain(|old, _| old + ACTIVE_NAMES > name);
+            self.random_call(name).await;
+            tokio::time::sleep(self.shared.interval).await;
         }
     }
 
@@ -218,12 +218,14 @@ impl Caller {
         self.control.is_some()
     }
 
-    async fn one(&mut self, name: u64) {
-        let dice = rand::rng().random_range(0..10);
-        match self.known.get(&name).cloned() {
-            Some(Some((seen, handle))) if dice < 6 => self.update(name, seen, handle).await,
-            Some(Some((seen, handle))) if dice < 7 => self.remove(name, seen.birth, handle).await,
-            Some(None) if dice < 8 => self.create(name).await,
+    async fn random_call(&mut self, name: u64) {
+        let roll = rand::rng().random_range(0..10);
+        match self.last_seen.get(&name).cloned() {
+            Some(Some((seen, handle))) if roll < 6 => self.update(name, seen, handle).await,
+            Some(Some((seen, handle))) if roll < 7 => {
+                self.remove(name, seen.incarnation, handle).await
+            }
+            Some(None) if roll < 8 => self.create(name).await,
             _ => {
                 self.read(name).await;
             }
@@ -233,7 +235,7 @@ impl Caller {
     async fn create(&mut self, name: u64) {
         let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
         let seen = Observed {
-            birth: value,
+            incarnation: value,
             value,
         };
         let request = CreateConfigRequest {
@@ -250,14 +252,14 @@ impl Caller {
 
     async fn update(&mut self, name: u64, seen: Observed, handle: Handle) {
         let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
-        let birth = seen.birth;
+        let incarnation = seen.incarnation;
         let request = UpdateConfigRequest {
             config_id: handle.id,
             config_version: handle.version,
-            spec: Some(self.spec(name, Observed { birth, value })),
+            spec: Some(self.spec(name, Observed { incarnation, value })),
         };
         let op = Op::Update { seen, value };
-        self.known.remove(&name);
+        self.last_seen.remove(&name);
         let response = self.call(name, op, async |control| {
             control.update_config(with_timeout(request)).await
         });
@@ -266,12 +268,12 @@ impl Caller {
         }
     }
 
-    async fn remove(&mut self, name: u64, birth: u64, handle: Handle) {
+    async fn remove(&mut self, name: u64, incarnation: u64, handle: Handle) {
         let request = RemoveConfigRequest {
             config_id: handle.id,
         };
-        self.known.remove(&name);
-        let op = Op::Remove { birth };
+        self.last_seen.remove(&name);
+        let op = Op::Remove { incarnation };
         let response = self.call(name, op, async |control| {
             control.remove_config(with_timeout(request)).await
         });
@@ -289,16 +291,16 @@ impl Caller {
                 ..Default::default()
             }),
         };
-        let begin_ns = self.now_ns();
+        let start_ns = self.now_ns();
         let control = self.control.as_mut()?;
         match control.list_configs(with_timeout(request)).await {
             Ok(response) => {
                 let mut configs = response.into_inner().configs;
                 assert!(configs.len() < 2, "one name, two objects: {configs:?}");
                 self.remember(name, configs.pop());
-                let found = self.known.get(&name).cloned().flatten();
+                let found = self.last_seen.get(&name).cloned().flatten();
                 let found = found.map(|(seen, _)| seen);
-                self.record(name, Op::Read, OpResult::Found(found), begin_ns);
+                self.record(name, Op::Read, OpResult::Found(found), start_ns);
                 Some(found)
             }
             // A failed read carries no information.
@@ -314,11 +316,11 @@ impl Caller {
         &mut self,
         name: u64,
         op: Op,
-        make: impl AsyncFnOnce(&mut ControlClient<Channel>) -> Result<tonic::Response<T>, Status>,
+        send: impl AsyncFnOnce(&mut ControlClient<Channel>) -> Result<tonic::Response<T>, Status>,
     ) -> Option<T> {
-        let begin_ns = self.now_ns();
+        let start_ns = self.now_ns();
         let control = self.control.as_mut()?;
-        let (outcome, response) = match make(control).await {
+        let (outcome, response) = match send(control).await {
             Ok(response) => {
                 self.shared.acknowledged[self.manager].fetch_add(1, Ordering::Relaxed);
                 (OpResult::Done, Some(response.into_inner()))
@@ -329,15 +331,15 @@ impl Caller {
                 (OpResult::Unknown, None)
             }
         };
-        self.record(name, op, outcome, begin_ns);
+        self.record(name, op, outcome, start_ns);
         response
     }
 
-    fn record(&self, name: u64, op: Op, outcome: OpResult, begin_ns: u64) {
+    fn record(&self, name: u64, op: Op, outcome: OpResult, start_ns: u64) {
         let call = Call {
             op,
             outcome,
-            begin_ns,
+            start_ns,
             end_ns: match outcome {
                 OpResult::Unknown => u64::MAX,
                 _ => self.now_ns(),
@@ -348,11 +350,14 @@ impl Caller {
     }
 
     fn remember(&mut self, name: u64, config: Option<Config>) {
-        self.known.insert(name, config.and_then(decode));
+        self.last_seen.insert(name, config.and_then(decode));
     }
 
     fn spec(&self, name: u64, seen: Observed) -> ConfigSpec {
-        let labels = [(CREATION_LABEL, seen.birth), (VALUE, seen.value)];
+        let labels = [
+            (INCARNATION_LABEL, seen.incarnation),
+            (VALUE_LABEL, seen.value),
+        ];
         ConfigSpec {
             annotations: Some(Annotations {
                 name: self.name(name),
@@ -371,7 +376,7 @@ impl Caller {
     }
 
     fn now_ns(&self) -> u64 {
-        self.shared.begin.elapsed().as_nanos() as u64
+        self.shared.started.elapsed().as_nanos() as u64
     }
 }
 
@@ -394,8 +399,8 @@ fn decode(config: Config) -> Option<(Observed, Handle)> {
     let labels = config.spec?.annotations?.labels;
     let number = |key: &str| labels.get(key)?.parse().ok();
     let seen = Observed {
-        birth: number(CREATION_LABEL)?,
-        value: number(VALUE)?,
+        incarnation: number(INCARNATION_LABEL)?,
+        value: number(VALUE_LABEL)?,
     };
     let id = config.id;
     Some((seen, Handle { id, version }))

@@ -1,7 +1,7 @@
 //! Synchronous helpers for multi-manager clusters.
 
 use super::swarmd::Swarmd;
-use super::{SOON, eventually, wait_for};
+use super::{TIMEOUT, eventually, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,20 @@ use std::process::Command;
 use swarm_manager::api::types::{Annotations, ConfigSpec, CreateConfigRequest, ListConfigsRequest};
 
 /// Flags of a node that runs no tasks.
-pub const IDLE: &[&str] = &["--executor", "none"];
+pub const NO_EXECUTOR: &[&str] = &["--executor", "none"];
 
 /// Starts a cluster with this many managers.
-pub fn group(managers: usize) -> Vec<Swarmd> {
-    let first = Swarmd::start(IDLE);
+pub fn start_managers(managers: usize) -> Vec<Swarmd> {
+    let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");
     let address = first.remote();
     let mut nodes = vec![first];
     for _ in 1..managers {
         let mut flags = vec!["--join-addr", &address, "--join-token", &token];
-        flags.extend_from_slice(IDLE);
+        flags.extend_from_slice(NO_EXECUTOR);
         let mut node = Swarmd::start(&flags);
         // Restarts must work without the join flags.
-        node.extra.drain(..4);
+        node.flags.drain(..4);
         nodes.push(node);
     }
     wait_converged(&nodes);
@@ -31,7 +31,7 @@ pub fn group(managers: usize) -> Vec<Swarmd> {
 
 /// Prepares a node with a copy of this one's state directory.
 pub fn clone_node(node: &Swarmd) -> Swarmd {
-    let copy = Swarmd::prepare(IDLE);
+    let copy = Swarmd::prepare(NO_EXECUTOR);
     let copied = Command::new("cp")
         .arg("-a")
         .arg(node.state_dir())
@@ -51,6 +51,7 @@ pub fn rearm(node: &Swarmd, flag: &str) {
     super::stdout(output.expect("swarm-db runs")).expect("a rearmed flag");
 }
 
+/// Returns `swarmctl cluster status` as JSON, or `null` if the manager does not respond.
 pub fn status(node: &Swarmd) -> Value {
     let output = node.ctl_output(&["--format", "json", "cluster", "status"]);
     serde_json::from_slice(&output.stdout).unwrap_or_default()
@@ -58,11 +59,11 @@ pub fn status(node: &Swarmd) -> Value {
 
 /// Waits for a leader and returns its index. Of two, the one with the lower term is deposed.
 pub fn leader_of(nodes: &[Swarmd]) -> usize {
-    wait_for("a leader is elected", SOON, || {
+    wait_for("a leader is elected", TIMEOUT, || {
         let statuses = nodes.iter().map(status).enumerate();
         let leaders = statuses.filter(|(_, status)| status["isLeader"] == true);
         let newest = leaders.max_by_key(|(_, status)| status["term"].as_u64());
-        newest.map(|(at, _)| at).ok_or("no leader".to_owned())
+        newest.map(|(index, _)| index).ok_or("no leader".to_owned())
     })
 }
 
@@ -90,7 +91,7 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
 
 /// Waits until every node sees exactly these nodes as reachable members, under one leader.
 pub fn wait_converged(nodes: &[Swarmd]) {
-    wait_for("the group has converged", SOON, || {
+    wait_for("the group has converged", TIMEOUT, || {
         let statuses: Vec<Value> = nodes.iter().map(status).collect();
         for status in &statuses {
             let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -115,7 +116,7 @@ pub fn wait_converged(nodes: &[Swarmd]) {
 
 /// Waits until all nodes have the same applied index.
 pub fn wait_applied(nodes: &[Swarmd]) {
-    wait_for("all nodes have applied the log", SOON, || {
+    wait_for("all nodes have applied the log", TIMEOUT, || {
         let applied = nodes
             .iter()
             .map(|node| status(node)["appliedIndex"].as_u64());
@@ -130,12 +131,12 @@ pub fn wait_applied(nodes: &[Swarmd]) {
 
 /// Waits until all members have acknowledged the leader's last entry.
 pub fn wait_acknowledged(nodes: &[Swarmd]) {
-    wait_for("all members have acknowledged the log", SOON, || {
+    wait_for("all members have acknowledged the log", TIMEOUT, || {
         let leader = nodes.iter().map(status).find(|s| s["isLeader"] == true);
         let leader = leader.ok_or("no leader")?;
         let members = leader["members"].as_array().cloned().unwrap_or_default();
-        let has = |member: &Value| member["matchIndex"] == leader["lastIndex"];
-        if members.len() == nodes.len() && members.iter().all(has) {
+        let is_caught_up = |member: &Value| member["matchIndex"] == leader["lastIndex"];
+        if members.len() == nodes.len() && members.iter().all(is_caught_up) {
             Ok(())
         } else {
             Err(leader.to_string())
@@ -143,6 +144,7 @@ pub fn wait_acknowledged(nodes: &[Swarmd]) {
     });
 }
 
+/// Reads the node ID from the node's certificate.
 pub fn id_of(node: &Swarmd) -> String {
     let certificate = std::fs::read(node.state_dir().join("certificates/swarm-node.crt"));
     let block = swarm_manager::identity::pki::pem::first(&certificate.expect("a certificate"));
@@ -153,7 +155,7 @@ pub fn id_of(node: &Swarmd) -> String {
 }
 
 /// Creates a config, retrying across leader changes.
-pub async fn create(node: &Swarmd, name: &str) {
+pub async fn create_config(node: &Swarmd, name: &str) {
     let spec = ConfigSpec {
         annotations: Some(Annotations {
             name: name.to_owned(),
@@ -192,21 +194,21 @@ pub async fn config_count(node: &Swarmd) -> usize {
 }
 
 /// Reads every file under a directory.
-pub fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    let mut waiting = vec![dir.to_owned()];
-    while let Some(dir) = waiting.pop() {
+pub fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    let mut stack = vec![dir.to_owned()];
+    while let Some(dir) = stack.pop() {
         for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
             match entry.path() {
-                path if path.is_dir() => waiting.push(path),
+                path if path.is_dir() => stack.push(path),
                 // A killed node leaves sockets behind.
                 path if !path.is_file() => {}
                 path => {
                     let bytes = std::fs::read(&path).expect("a file");
-                    found.insert(path, bytes);
+                    files.insert(path, bytes);
                 }
             }
         }
     }
-    found
+    files
 }

@@ -27,7 +27,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The default timeout, generous enough for a loaded two-core machine.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the test scale: 0.1 in `make test` and 1.0 in `make soak`.
 pub fn scale() -> f64 {
@@ -49,9 +49,9 @@ pub fn short_or_full<T>(short: T, full: T) -> T {
 
 /// Asserts a latency target. It is exact only in `make soak`, which expects an idle machine.
 #[track_caller]
-pub fn assert_within(took: Duration, target: Duration) {
+pub fn assert_within(elapsed: Duration, target: Duration) {
     let limit = short_or_full(target.max(Duration::from_secs(1)) * 5, target);
-    assert!(took < limit, "took {took:?}; the limit is {limit:?}");
+    assert!(elapsed < limit, "took {elapsed:?}; the limit is {limit:?}");
 }
 
 /// Pauses a background writer, except in `make soak`. Unpaced writers starve the other tests, and
@@ -82,30 +82,35 @@ fn poll_interval(waited: Duration) -> Duration {
 }
 
 /// Like [`wait_for`] with the default timeout, for an async probe.
-pub async fn eventually<T, F>(what: &str, mut probe: impl FnMut() -> F) -> T
+pub async fn eventually<T, F>(description: &str, mut probe: impl FnMut() -> F) -> T
 where
     F: Future<Output = Result<T, String>>,
 {
     let start = Instant::now();
     loop {
-        let result = tokio::time::timeout(SOON, probe()).await;
+        let result = tokio::time::timeout(TIMEOUT, probe()).await;
         match result.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
             Ok(value) => return value,
-            Err(reason) => assert!(start.elapsed() < SOON, "{what}: {reason}"),
+            Err(reason) => assert!(start.elapsed() < TIMEOUT, "{description}: {reason}"),
         }
         tokio::time::sleep(poll_interval(start.elapsed())).await;
     }
 }
 
-/// Polls until `probe` gives a value; panics with `what` and the last reason after `limit`.
+/// Polls until `probe` returns a value. After `limit`, panics with `description` and the last
+/// error.
 #[track_caller]
-pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
+pub fn wait_for<T>(
+    description: &str,
+    limit: Duration,
+    mut probe: impl FnMut() -> Result<T, String>,
+) -> T {
     let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
             Err(reason) if start.elapsed() >= limit => {
-                panic!("{what}: not within {limit:?}: {reason}")
+                panic!("{description}: not within {limit:?}: {reason}")
             }
             Err(_) => std::thread::sleep(poll_interval(start.elapsed())),
         }
@@ -114,7 +119,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
 
 /// Waits for a task to write a file and returns its contents.
 pub fn wait_for_file(path: &std::path::Path) -> String {
-    wait_for("a line of the task", SOON, || {
+    wait_for("a line of the task", TIMEOUT, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         if text.ends_with('\n') {
             Ok(text)
@@ -139,8 +144,8 @@ pub fn engine_available(test: &str) -> bool {
             lan::isolate_thread();
             true
         }
-        Some(part) => {
-            mounts::skip(&format!("{test} needs {part}"));
+        Some(prerequisite) => {
+            mounts::skip(&format!("{test} needs {prerequisite}"));
             false
         }
     }

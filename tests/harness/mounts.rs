@@ -30,8 +30,8 @@ pub fn skip(reason: &str) {
 /// Runs `command` with `dir` mounted read-only in a private namespace. Returns `None` without
 /// privileges.
 pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
-    const REFUSED: i32 = 99;
-    const WRITABLE: i32 = 98;
+    const EXIT_MOUNT_FAILED: i32 = 99;
+    const EXIT_WRITABLE: i32 = 98;
     let script = "dir=\"$1\"; shift
         mount --bind \"$dir\" \"$dir\" && mount -o remount,ro,bind \"$dir\" || exit 99
         touch \"$dir/x\" 2>/dev/null && exit 98
@@ -42,13 +42,13 @@ pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
         .args(command)
         .env_remove("SWARM_UNLOCK_KEY")
         .output();
-    let refused = |output: &Output| {
-        output.status.code() == Some(REFUSED)
+    let lacks_privileges = |output: &Output| {
+        output.status.code() == Some(EXIT_MOUNT_FAILED)
             || String::from_utf8_lossy(&output.stderr).contains("unshare")
     };
     match output {
-        Ok(output) if !refused(&output) => {
-            assert_ne!(output.status.code(), Some(WRITABLE), "it is writable");
+        Ok(output) if !lacks_privileges(&output) => {
+            assert_ne!(output.status.code(), Some(EXIT_WRITABLE), "it is writable");
             Some(output)
         }
         _ => {
@@ -74,15 +74,15 @@ impl SmallDisk {
     }
 
     /// Mounts a tmpfs of `size`, such as `96m`. Returns `None` without privileges.
-    pub fn mount(at: &Path, size: &str) -> Option<SmallDisk> {
-        std::fs::create_dir_all(at).expect("a directory");
+    pub fn mount(path: &Path, size: &str) -> Option<SmallDisk> {
+        std::fs::create_dir_all(path).expect("a directory");
         let options = format!("size={size},mode=0700");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
-            .arg(at)
+            .arg(path)
             .status();
         if mounted.is_ok_and(|status| status.success()) {
-            Some(SmallDisk(at.to_owned()))
+            Some(SmallDisk(path.to_owned()))
         } else {
             skip("needs root to mount a small disk");
             None
@@ -94,6 +94,7 @@ impl SmallDisk {
         fill(&self.0, free);
     }
 
+    /// Frees the space that [`SmallDisk::fill`] took.
     pub fn clear(&self) {
         std::fs::remove_file(self.0.join(FILLER)).expect("the filler");
     }

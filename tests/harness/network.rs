@@ -32,6 +32,7 @@ pub enum Link {
     Cut,
 }
 
+/// The link states, indexed by sender and then receiver.
 type Links = [[Link; MEMBERS_MAX]; MEMBERS_MAX];
 
 /// The members' state directories, which identify their processes.
@@ -64,11 +65,11 @@ impl Network {
         let address = listener.local_addr().expect("an address");
         listener.set_nonblocking(true).expect("a listener");
         let mut members = self.members.lock().expect("members");
-        let number = members.len();
-        assert!(number < MEMBERS_MAX, "too many members");
+        let member_index = members.len();
+        assert!(member_index < MEMBERS_MAX, "too many members");
         members.push(state_dir.to_owned());
         let proxy = Proxy {
-            number,
+            member_index,
             target,
             links: self.links.clone(),
             members: self.members.clone(),
@@ -120,7 +121,7 @@ impl Drop for Network {
 /// The proxy for one member.
 #[derive(Clone)]
 struct Proxy {
-    number: usize,
+    member_index: usize,
     target: SocketAddr,
     links: watch::Sender<Links>,
     members: Members,
@@ -128,41 +129,41 @@ struct Proxy {
 }
 
 impl Proxy {
-    async fn serve(self, dialled: TcpStream, from: SocketAddr) {
-        let to = dialled.local_addr().expect("an address");
+    async fn serve(self, client: TcpStream, from: SocketAddr) {
+        let to = client.local_addr().expect("an address");
         let owner = self
             .owners
             .find(&self.members, (from.port(), to.port()))
             .await;
         // Closed connections and those from the test itself have no owner.
-        let from = owner.unwrap_or(self.number);
+        let from = owner.unwrap_or(self.member_index);
         let Ok(target) = TcpStream::connect(self.target).await else {
             return;
         };
-        for stream in [&dialled, &target] {
+        for stream in [&client, &target] {
             let _ = stream.set_nodelay(true);
         }
-        let (dialled_in, dialled_out) = dialled.into_split();
+        let (client_in, client_out) = client.into_split();
         let (target_in, target_out) = target.into_split();
-        let there = Direction::new(&self.links, from, self.number);
-        let back = Direction::new(&self.links, self.number, from);
-        let cut = self.cut(from);
-        let carried = async {
+        let outbound = Direction::new(&self.links, from, self.member_index);
+        let inbound = Direction::new(&self.links, self.member_index, from);
+        let cut = self.wait_until_cut(from);
+        let forwarding = async {
             tokio::join!(
-                there.forward(dialled_in, target_out),
-                back.forward(target_in, dialled_out)
+                outbound.forward(client_in, target_out),
+                inbound.forward(target_in, client_out)
             )
         };
         tokio::select! {
-            _ = carried => {}
+            _ = forwarding => {}
             () = cut => {}
         }
     }
 
     /// Returns when the link to another member is cut.
-    async fn cut(&self, from: usize) {
+    async fn wait_until_cut(&self, from: usize) {
         let mut links = self.links.subscribe();
-        let cut = links.wait_for(|links| links[from][self.number] == Link::Cut);
+        let cut = links.wait_for(|links| links[from][self.member_index] == Link::Cut);
         // The network outlives its members.
         let _ = cut.await;
     }
@@ -249,9 +250,9 @@ impl Owners {
         // The kernel may skip a line of its table while other sockets close, and a connection
         // without an owner would bypass every partition.
         for _ in 0..5 {
-            let asked = Some(Instant::now());
+            let requested_at = Some(Instant::now());
             let mut last = self.0.lock().await;
-            if last.started < asked {
+            if last.started < requested_at {
                 last.started = Some(Instant::now());
                 let members = members.lock().expect("members").clone();
                 last.owners = tokio::task::spawn_blocking(move || scan(&members))
@@ -269,11 +270,11 @@ impl Owners {
 /// Matches the kernel's TCP table with the members' open sockets.
 fn scan(members: &[PathBuf]) -> HashMap<Ports, usize> {
     let mut by_inode = HashMap::new();
-    for (number, state_dir) in members.iter().enumerate() {
+    for (member_index, state_dir) in members.iter().enumerate() {
         by_inode.extend(
             socket_inodes(state_dir)
                 .into_iter()
-                .map(|inode| (inode, number)),
+                .map(|inode| (inode, member_index)),
         );
     }
     let port = |address: &str| u16::from_str_radix(address.split_once(':')?.1, 16).ok();

@@ -7,7 +7,7 @@ use std::process::Command;
 use super::engine::Engine;
 use super::lan::Host;
 use super::swarmd::Swarmd;
-use super::{SOON, stdout, wait_for, which};
+use super::{TIMEOUT, stdout, wait_for, which};
 
 pub struct Pair {
     pub swarmd: Swarmd,
@@ -62,13 +62,13 @@ pub fn api_socket(node: &Swarmd) -> PathBuf {
 /// Configures a node to serve the Docker API and wait for `init` or `join`.
 pub fn wait_for_init(node: &mut Swarmd) {
     let listen = format!("--listen-docker-api={}", api_socket(node).display());
-    node.extra.extend([listen, "--wait-for-init".into()]);
+    node.flags.extend([listen, "--wait-for-init".into()]);
 }
 
 /// Starts a node and waits for its Docker API socket.
 pub fn spawn(node: &mut Swarmd) {
     node.spawn();
-    wait_for("the Docker API socket", SOON, || {
+    wait_for("the Docker API socket", TIMEOUT, || {
         UnixStream::connect(api_socket(node)).map_err(|error| error.to_string())
     });
 }
@@ -90,7 +90,7 @@ pub fn shell(socket: &Path, script: &str) -> Result<String, String> {
 
 /// Repeats a script against a node's Docker API until it prints `expected`.
 pub fn wait_output(node: &Swarmd, script: &str, expected: &str) {
-    wait_for(&format!("{script} prints {expected:?}"), SOON, || {
+    wait_for(&format!("{script} prints {expected:?}"), TIMEOUT, || {
         let output = shell(&api_socket(node), script)?;
         if output == expected {
             Ok(())

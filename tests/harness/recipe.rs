@@ -1,17 +1,17 @@
-//! Runs the shell commands from the documentation.
+//! Runs recipes: the named blocks of shell commands in the documentation.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Timeout per block. Some start a cluster or wait for a failover.
-const LIMIT: Duration = Duration::from_secs(180);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The comment that names the following block.
-const MARK: &str = "<!-- recipe: ";
+const NAME_MARKER: &str = "<!-- recipe: ";
 
 /// Extracts a document's named command blocks, in order.
 pub fn recipes(document: &str) -> Vec<(String, String)> {
-    let marked = document.split(MARK).skip(1);
+    let marked = document.split(NAME_MARKER).skip(1);
     marked
         .map(|text| {
             let (name, rest) = text.split_once(" -->").expect("the end of a comment");
@@ -59,20 +59,20 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
         .spawn()
         .expect("bash runs");
     let group = rustix::process::Pid::from_child(&child);
-    let mut ran = BackgroundJobs {
+    let mut jobs = BackgroundJobs {
         group,
         output: String::new(),
     };
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
-    let status = super::wait_for("the commands end", LIMIT, || {
+    let status = super::wait_for("the commands end", BLOCK_TIMEOUT, || {
         child
             .try_wait()
             .map_err(|error| error.to_string())?
             .ok_or_else(|| format!("{commands}\n{}", text()))
     });
-    ran.output = text();
-    assert!(status.success(), "{commands}\n{}", ran.output);
-    ran
+    jobs.output = text();
+    assert!(status.success(), "{commands}\n{}", jobs.output);
+    jobs
 }
 
 impl Drop for BackgroundJobs {

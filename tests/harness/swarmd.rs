@@ -1,7 +1,7 @@
 //! One `swarmd` process and the tools pointed at it.
 
 use super::lan::{Host, command_on};
-use super::{SOON, bounded_command, cleanup, eventually, free_port};
+use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -24,49 +24,50 @@ const EXIT_NO_LEADER: i32 = 3;
 pub struct Swarmd {
     pub dir: TempDir,
     pub port: u16,
-    pub extra: Vec<String>,
+    /// Additional command-line flags for the next start.
+    pub flags: Vec<String>,
     /// Environment variables of the process.
-    pub variables: Vec<(String, String)>,
+    pub env: Vec<(String, String)>,
     child: Option<Child>,
     host: Option<Host>,
     log: Option<mpsc::Receiver<String>>,
-    /// Everything the node logged since its last start.
-    pub seen: Vec<String>,
+    /// The log lines that have been read since the last start.
+    pub log_lines: Vec<String>,
 }
 
 impl Swarmd {
     /// Prepares a node with an empty state directory, without starting it.
-    pub fn prepare(extra: &[&str]) -> Swarmd {
+    pub fn prepare(flags: &[&str]) -> Swarmd {
         Swarmd {
             dir: cleanup::directory(),
             port: free_port(),
-            extra: extra.iter().map(|flag| flag.to_string()).collect(),
-            variables: Vec::new(),
+            flags: flags.iter().map(|flag| flag.to_string()).collect(),
+            env: Vec::new(),
             child: None,
             host: None,
             log: None,
-            seen: Vec::new(),
+            log_lines: Vec::new(),
         }
     }
 
-    /// Starts a single-manager cluster.
-    pub fn start(extra: &[&str]) -> Swarmd {
-        let mut node = Swarmd::prepare(extra);
+    /// Starts a node and waits until it is ready. Without join flags, it creates a cluster.
+    pub fn start(flags: &[&str]) -> Swarmd {
+        let mut node = Swarmd::prepare(flags);
         node.spawn();
         node.wait_ready();
         node
     }
 
     /// Like [`Swarmd::prepare`], on a test host.
-    pub fn prepare_on(host: &Host, extra: &[&str]) -> Swarmd {
-        let mut node = Swarmd::prepare(extra);
+    pub fn prepare_on(host: &Host, flags: &[&str]) -> Swarmd {
+        let mut node = Swarmd::prepare(flags);
         node.host = Some(host.clone());
         node
     }
 
     /// Like [`Swarmd::start`], on a test host.
-    pub fn start_on(host: &Host, extra: &[&str]) -> Swarmd {
-        let mut node = Swarmd::prepare_on(host, extra);
+    pub fn start_on(host: &Host, flags: &[&str]) -> Swarmd {
+        let mut node = Swarmd::prepare_on(host, flags);
         node.restart();
         node
     }
@@ -79,6 +80,7 @@ impl Swarmd {
         self.dir.path().join("control.sock")
     }
 
+    /// Returns the address on which the node listens for other nodes.
     pub fn remote(&self) -> String {
         let ip = self
             .host
@@ -98,23 +100,23 @@ impl Swarmd {
             .arg(self.socket())
             .arg("--task-tmpfs")
             .arg("/dev/shm")
-            .args(&self.extra)
-            .envs(self.variables.iter().map(|(name, value)| (name, value)));
+            .args(&self.flags)
+            .envs(self.env.iter().map(|(name, value)| (name, value)));
         command
     }
 
     /// Enables [`Swarmd::set_clock`]. Needs the `failpoints` feature.
-    pub fn with_clock(&mut self) {
+    pub fn enable_test_clock(&mut self) {
         let file = self.clock_file().to_string_lossy().into_owned();
         let name = "SWARM_TEST_CLOCK_FILE".to_string();
-        self.variables.push((name, file));
+        self.env.push((name, file));
     }
 
     /// Makes threads block at a failpoint until [`Swarmd::release`].
     pub fn hold_at(&mut self, point: &str) {
         let file = self.hold_file();
         let value = format!("{point}:{}", file.display());
-        self.variables.push(("SWARM_TEST_HOLD_AT".into(), value));
+        self.env.push(("SWARM_TEST_HOLD_AT".into(), value));
         self.hold();
     }
 
@@ -162,49 +164,49 @@ impl Swarmd {
         });
         self.child = Some(child);
         self.log = Some(receiver);
-        self.seen.clear();
+        self.log_lines.clear();
     }
 
     /// Waits until a log line contains `text`.
     pub fn wait_line(&mut self, text: &str) {
-        self.wait_line_of(&[text]);
+        self.wait_any_line(&[text]);
     }
 
     /// Waits until a log line contains one of these texts.
-    pub fn wait_line_of(&mut self, texts: &[&str]) {
-        let deadline = std::time::Instant::now() + SOON;
+    pub fn wait_any_line(&mut self, texts: &[&str]) {
+        let deadline = std::time::Instant::now() + TIMEOUT;
         let log = self.log.as_ref().expect("a started node");
         loop {
-            let left = deadline.saturating_duration_since(std::time::Instant::now());
-            match log.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(std::time::Instant::now());
+            match log.recv_timeout(remaining) {
                 Ok(line) => {
                     let found = texts.iter().any(|text| line.contains(text));
-                    self.seen.push(line);
+                    self.log_lines.push(line);
                     if found {
                         return;
                     }
                 }
                 Err(error) => panic!(
                     "swarmd did not log {texts:?} ({error}); it logged:\n{}",
-                    self.seen.join("\n")
+                    self.log_lines.join("\n")
                 ),
             }
         }
     }
 
     /// Returns the log since the last start. It is complete only if the process has exited.
-    pub fn drain(&mut self) -> &[String] {
+    pub fn read_log(&mut self) -> &[String] {
         let timeout = if self.is_running() {
             Duration::ZERO
         } else {
             // Read until the pipe closes.
-            SOON
+            TIMEOUT
         };
         if let Some(log) = &self.log {
             let lines = std::iter::from_fn(|| log.recv_timeout(timeout).ok());
-            self.seen.extend(lines);
+            self.log_lines.extend(lines);
         }
-        &self.seen
+        &self.log_lines
     }
 
     pub fn wait_ready(&mut self) {
@@ -215,23 +217,15 @@ impl Swarmd {
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("a kill");
-            child.wait().expect("an end");
+            child.wait().expect("an exit status");
         }
     }
 
     /// Sends SIGTERM and returns the exit status and the shutdown time.
     pub fn stop(&mut self) -> (ExitStatus, Duration) {
-        let mut child = self.child.take().expect("a running node");
-        let begin = std::time::Instant::now();
-        let pid = rustix::process::Pid::from_child(&child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("a signal");
-        let status = super::wait_for("swarmd ends after SIGTERM", SOON, || {
-            child
-                .try_wait()
-                .map_err(|error| error.to_string())?
-                .ok_or_else(|| "still running".to_string())
-        });
-        (status, begin.elapsed())
+        let started = std::time::Instant::now();
+        self.signal(rustix::process::Signal::TERM);
+        (self.wait_exit(), started.elapsed())
     }
 
     /// Suspends the process until [`Swarmd::thaw`].
@@ -249,6 +243,7 @@ impl Swarmd {
         rustix::process::kill_process(pid, signal).expect("a signal");
     }
 
+    /// Starts a stopped or newly prepared node and waits until it is ready.
     pub fn restart(&mut self) {
         self.spawn();
         self.wait_ready();
@@ -258,12 +253,12 @@ impl Swarmd {
     /// registration is limited to three times in eight seconds.
     pub fn restart_manager(&mut self) {
         self.spawn();
-        super::wait_for("the manager answers", SOON, || {
+        super::wait_for("the manager answers", TIMEOUT, || {
             let output = self.ctl_output(&["cluster", "status"]);
             match (output.status.success(), self.is_running()) {
                 (true, _) => Ok(()),
                 (false, true) => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
-                (false, false) => panic!("swarmd ended: {:#?}", self.drain()),
+                (false, false) => panic!("swarmd ended: {:#?}", self.read_log()),
             }
         });
     }
@@ -274,21 +269,21 @@ impl Swarmd {
 
     /// Waits until the node is ready (true) or exits (false).
     pub fn wait_ready_or_exit(&mut self) -> bool {
-        let deadline = std::time::Instant::now() + SOON;
+        let deadline = std::time::Instant::now() + TIMEOUT;
         let log = self.log.as_ref().expect("a started node");
         loop {
-            let left = deadline.saturating_duration_since(std::time::Instant::now());
-            match log.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(std::time::Instant::now());
+            match log.recv_timeout(remaining) {
                 Ok(line) => {
                     let ready = line.contains(READY_LINE);
-                    self.seen.push(line);
+                    self.log_lines.push(line);
                     if ready {
                         return true;
                     }
                 }
                 Err(mpsc::RecvTimeoutError::Disconnected) => return false,
                 Err(mpsc::RecvTimeoutError::Timeout) => {
-                    panic!("swarmd neither got ready nor ended: {:#?}", self.seen)
+                    panic!("swarmd neither got ready nor ended: {:#?}", self.log_lines)
                 }
             }
         }
@@ -297,7 +292,7 @@ impl Swarmd {
     /// Waits for the process to exit.
     pub fn wait_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("a running node");
-        super::wait_for("swarmd ends", SOON, || {
+        super::wait_for("swarmd ends", TIMEOUT, || {
             child
                 .try_wait()
                 .map_err(|error| error.to_string())?
@@ -321,7 +316,7 @@ impl Swarmd {
     /// and while the manager restarts to install a snapshot.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
-        let output = super::wait_for(&format!("swarmctl {args:?}"), SOON, || {
+        let output = super::wait_for(&format!("swarmctl {args:?}"), TIMEOUT, || {
             let output = self.ctl_output(args);
             let error = String::from_utf8_lossy(&output.stderr).into_owned();
             match output.status.code() {
@@ -420,10 +415,13 @@ impl Drop for Swarmd {
     fn drop(&mut self) {
         if std::thread::panicking() {
             if let Some(log) = &self.log {
-                self.seen.extend(log.try_iter());
+                self.log_lines.extend(log.try_iter());
             }
-            let from = self.seen.len().saturating_sub(80);
-            eprintln!("last lines of swarmd:\n{}", self.seen[from..].join("\n"));
+            let from = self.log_lines.len().saturating_sub(80);
+            eprintln!(
+                "last lines of swarmd:\n{}",
+                self.log_lines[from..].join("\n")
+            );
         }
         // Tasks would outlive the node. Freeze it first so that it starts no more.
         if self.is_running() {
@@ -455,7 +453,7 @@ pub struct Lines {
 impl Lines {
     /// Waits for the next line.
     pub fn next(&self) -> String {
-        self.lines.recv_timeout(SOON).expect("a line of output")
+        self.lines.recv_timeout(TIMEOUT).expect("a line of output")
     }
 }
 

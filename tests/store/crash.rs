@@ -1,6 +1,6 @@
 //! Acknowledged writes survive SIGKILL.
 
-use crate::member::{Member, node_key, scaled, service};
+use crate::member::{Member, create_node_key, scaled, service};
 use rand::Rng;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -37,18 +37,18 @@ fn writing_child() {
     let mut member = Member::open_with(dir, &ring(), &options());
     let mut out = std::io::stdout().lock();
     for _ in 0..ENTRIES_MAX {
-        let index = member.create();
+        let index = member.create_service();
         writeln!(out, "acknowledged {index}").expect("a pipe");
         out.flush().expect("a pipe");
         if index.is_multiple_of(COMPACT_EVERY) {
-            member.engines.db.sync_wal().expect("a sync");
+            member.stores.db.sync_wal().expect("a sync");
             member
-                .engines
+                .stores
                 .log
                 .compact(index - COMPACT_EVERY / 2)
                 .expect("a compaction");
-            member.engines.log.purge().expect("a purge");
-            member.engines.log.update_watermark().expect("a mark");
+            member.stores.log.purge().expect("a purge");
+            member.stores.log.update_watermark().expect("a watermark");
         }
     }
 }
@@ -63,7 +63,7 @@ fn write_and_kill(dir: &Path) -> u64 {
         .spawn()
         .expect("a child");
     let stop_after = rand::rng().random_range(1..400);
-    let (mut last, mut seen) = (0, 0);
+    let (mut last, mut count) = (0, 0);
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     for line in lines.map_while(Result::ok) {
         // The test runner's output precedes the first line.
@@ -71,12 +71,12 @@ fn write_and_kill(dir: &Path) -> u64 {
             continue;
         };
         last = index.trim().parse().expect("an index");
-        seen += 1;
-        if seen == stop_after {
+        count += 1;
+        if count == stop_after {
             child.kill().expect("a kill");
         }
     }
-    child.wait().expect("an end");
+    child.wait().expect("an exit status");
     last
 }
 
@@ -93,8 +93,8 @@ fn every_acknowledged_entry_survives_a_kill() {
         acknowledged = last;
         let dir = StateDir::open(temp.path()).expect("the directory");
         let member = Member::open_with(dir, &ring(), &options());
-        assert!(member.engines.log.first_index() <= member.engines.applied.index + 1);
-        assert!(member.engines.applied.index <= member.engines.log.last_index());
+        assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
+        assert!(member.stores.applied.index <= member.stores.log.last_index());
         assert!(member.store.applied() >= acknowledged, "round {round}");
         let report = member.store.check().expect("a check");
         assert!(report.is_clean(), "round {round}: {report:?}");
@@ -113,23 +113,23 @@ fn every_acknowledged_entry_survives_a_kill() {
 fn second_process_is_rejected_at_once() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = StateDir::open(temp.path()).expect("the directory");
-    node_key(&dir, None);
+    create_node_key(&dir, None);
     let expected = format!("is in use by process {}", std::process::id());
-    let refuse = |_| {
+    let time_rejection = |_| {
         let start = std::time::Instant::now();
         let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
             .arg("inspect")
             .arg(temp.path())
             .output()
             .expect("swarm-db runs");
-        let took = start.elapsed();
+        let elapsed = start.elapsed();
         assert_eq!(output.status.code(), Some(1));
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(text.contains(&expected), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
-        took
+        elapsed
     };
     // Take the best of several runs, since the machine may be loaded.
-    let quickest = (0..5).map(refuse).min().expect("an error");
-    assert!(quickest < std::time::Duration::from_secs(1), "{quickest:?}");
+    let fastest = (0..5).map(time_rejection).min().expect("an error");
+    assert!(fastest < std::time::Duration::from_secs(1), "{fastest:?}");
 }

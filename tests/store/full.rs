@@ -1,8 +1,8 @@
 //! Disk-full handling: every operation fails cleanly and succeeds once space is freed.
 
-use crate::member::{Member, append_request, node_key, scaled};
+use crate::member::{Member, append_request, create_node_key, scaled};
 use crate::mounts::{SmallDisk, fill};
-use crate::rotation::{SharedLog, check_done, current, key_file};
+use crate::rotation::{SharedLog, assert_rotated, current_key, key_file};
 use prost::Message as _;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -27,7 +27,7 @@ const OBJECT_BYTES: usize = 20_000;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns incompressible bytes.
-fn noise() -> Vec<u8> {
+fn random_bytes() -> Vec<u8> {
     static NOISE: LazyLock<Vec<u8>> =
         LazyLock::new(|| rand::random_iter().take(8 * OBJECT_BYTES).collect());
     let from = rand::random_range(0..NOISE.len() - OBJECT_BYTES);
@@ -42,7 +42,7 @@ fn config(number: u64) -> Config {
                 name: number.to_string(),
                 ..Annotations::default()
             }),
-            data: noise(),
+            data: random_bytes(),
             ..ConfigSpec::default()
         }),
         ..Config::default()
@@ -51,7 +51,7 @@ fn config(number: u64) -> Config {
 
 /// Appends the next entry, which creates a config.
 fn append(member: &mut Member) -> Result<CommittedEntry, String> {
-    let log = &mut member.engines.log;
+    let log = &mut member.stores.log;
     let index = log.last_index() + 1;
     let request = InternalRaftRequest {
         id: index,
@@ -78,7 +78,7 @@ fn write(member: &mut Member) -> Result<u64, String> {
     Ok(index)
 }
 
-fn member(path: &Path, ring: &DekRing) -> Member {
+fn open_member(path: &Path, ring: &DekRing) -> Member {
     let dir = StateDir::open(path).expect("the directory");
     let mut options = RaftStoreOptions::default();
     // Small sizes force frequent rotations, flushes and purges.
@@ -100,20 +100,20 @@ fn filling_child() {
     let disk = Path::new(&disk);
     let path = disk.join("state");
     let keys = key_file(&StateDir::open(&path).expect("the directory"));
-    let mut open = member(&path, &keys.data_keys().expect("data keys"));
+    let mut member = open_member(&path, &keys.data_keys().expect("data keys"));
     let report = |index: u64| println!("acknowledged {index}");
     for _ in 0..rand::random_range(1..20) {
-        report(write(&mut open).expect("a write with space left"));
+        report(write(&mut member).expect("a write with space left"));
     }
     fill(disk, rand::random_range(0..1 << 20));
-    while let Ok(index) = write(&mut open) {
+    while let Ok(index) = write(&mut member) {
         report(index);
     }
-    let first = open.store.applied().saturating_sub(5);
-    let _ = open.engines.log.compact(first);
-    let _ = open.engines.log.purge();
-    let _ = open.engines.db.flush();
-    let _ = open.engines.db.drop_replaced();
+    let first = member.store.applied().saturating_sub(5);
+    let _ = member.stores.log.compact(first);
+    let _ = member.stores.log.purge();
+    let _ = member.stores.db.flush();
+    let _ = member.stores.db.drop_replaced();
     std::process::abort();
 }
 
@@ -124,8 +124,8 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
         return;
     };
     let path = temp.path().join("state");
-    let ring = node_key(&StateDir::open(&path).expect("a directory"), None);
-    member(&path, &ring).create();
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    open_member(&path, &ring).create_service();
     for round in 0..scaled(200) {
         let child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", "full::filling_child", "--nocapture"])
@@ -139,13 +139,13 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
         });
         let acknowledged = indexes.max().expect("a write");
         disk.clear();
-        let open = member(&path, &ring);
-        assert!(open.store.applied() >= acknowledged, "round {round}");
-        let report = open.store.check().expect("a check");
+        let member = open_member(&path, &ring);
+        assert!(member.store.applied() >= acknowledged, "round {round}");
+        let report = member.store.check().expect("a check");
         assert!(report.is_clean(), "round {round}: {report:?}");
-        assert_eq!(open.store.len(Table::Config), open.store.applied() - 1);
+        assert_eq!(member.store.len(Table::Config), member.store.applied() - 1);
         // Stop before the data itself fills the disk.
-        if open.store.len(Table::Config) > 1500 {
+        if member.store.len(Table::Config) > 1500 {
             break;
         }
     }
@@ -159,13 +159,13 @@ fn key_rotation_resumes_after_full_disk() {
         return;
     };
     let path = temp.path().join("state");
-    let first = node_key(&StateDir::open(&path).expect("a directory"), None);
-    let mut open = member(&path, &first);
-    open.create();
+    let first = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    let mut member = open_member(&path, &first);
+    member.create_service();
     for _ in 0..200 {
-        write(&mut open).expect("a write");
+        write(&mut member).expect("a write");
     }
-    drop(open);
+    drop(member);
     let mut failures = 0;
     for phase in [
         Phase::Pending,
@@ -175,18 +175,19 @@ fn key_rotation_resumes_after_full_disk() {
         Phase::Finishing,
     ] {
         let keys = key_file(&StateDir::open(&path).expect("the directory"));
-        let old = current(&keys);
-        let Member { engines, store, .. } = member(&path, &keys.data_keys().expect("data keys"));
-        let log = SharedLog(Arc::new(Mutex::new(engines.log)));
+        let old = current_key(&keys);
+        let Member { stores, store, .. } =
+            open_member(&path, &keys.data_keys().expect("data keys"));
+        let log = SharedLog(Arc::new(Mutex::new(stores.log)));
         let mut filled = false;
-        let done = rotate(&keys, &store, &log, &mut |progress| {
+        let result = rotate(&keys, &store, &log, &mut |progress| {
             if progress.phase == phase && !filled {
                 disk.fill(0);
                 filled = true;
             }
             ControlFlow::Continue(())
         });
-        if let Err(error) = done {
+        if let Err(error) = result {
             failures += 1;
             assert!(keys.deks().rotation_due(), "{phase:?}: {error}");
         }
@@ -195,15 +196,15 @@ fn key_rotation_resumes_after_full_disk() {
         // The same manager tries again until it is done.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
-            let again = rotate(&keys, &store, &log, &mut |_| ControlFlow::Continue(()));
-            if let Err(error) = again {
+            let retry = rotate(&keys, &store, &log, &mut |_| ControlFlow::Continue(()));
+            if let Err(error) = retry {
                 assert!(Instant::now() < deadline, "{phase:?}: {error}");
                 std::thread::yield_now();
             }
         }
         assert_eq!(store.len(Table::Config), 200, "{phase:?}");
-        drop((log, store, engines.db));
-        check_done(&path, &old);
+        drop((log, store, stores.db));
+        assert_rotated(&path, &old);
     }
     assert!(failures >= 3, "only {failures} phases met the full disk");
 }
@@ -226,7 +227,7 @@ fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
         membership: Some(Default::default()),
         ..Snapshot::default()
     };
-    spool.push(&head.encode_to_vec()).expect("a piece");
+    spool.push(&head.encode_to_vec()).expect("a chunk");
     for first in (0..CONFIGS).step_by(10) {
         let chunk = Snapshot {
             store: Some(StoreSnapshot {
@@ -235,9 +236,9 @@ fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
             }),
             ..Snapshot::default()
         };
-        spool.push(&chunk.encode_to_vec()).expect("a piece");
+        spool.push(&chunk.encode_to_vec()).expect("a chunk");
     }
-    spool.finish().expect("a whole snapshot");
+    spool.finish().expect("a complete snapshot");
     assert!(incoming.accept(5000, 3).expect("an acceptance"));
 }
 
@@ -249,12 +250,12 @@ fn snapshot_install_preserves_disk_reserve() {
         return;
     };
     let path = temp.path().join("state");
-    let ring = node_key(&StateDir::open(&path).expect("a directory"), None);
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let Member {
-        engines: _engines,
+        stores: _stores,
         store,
         dir,
-    } = member(&path, &ring);
+    } = open_member(&path, &ring);
     let incoming = Incoming::new(Arc::new(dir), store.clone());
     let payload = config(0).spec.expect("a spec").data;
     receive(&incoming, |number| {
@@ -284,16 +285,12 @@ fn startup_install_fails_until_space_is_freed() {
         return;
     };
     let path = temp.path().join("state");
-    let ring = node_key(&StateDir::open(&path).expect("a directory"), None);
-    let open = member(&path, &ring);
-    let Member {
-        engines,
-        store,
-        dir,
-    } = open;
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    let member = open_member(&path, &ring);
+    let Member { stores, store, dir } = member;
     let incoming = Incoming::new(Arc::new(dir), store.clone());
     receive(&incoming, config);
-    drop((incoming, engines, store));
+    drop((incoming, stores, store));
 
     disk.fill(20 << 20);
     let start = || {
@@ -305,9 +302,9 @@ fn startup_install_fails_until_space_is_freed() {
         assert!(error.contains("free") && error.contains("space"), "{error}");
     }
     disk.clear();
-    let engines = start().expect("a start");
-    assert_eq!(engines.applied.index, 5000);
-    let store = swarm_manager::storage::Store::open(engines.db).expect("a store");
+    let stores = start().expect("a start");
+    assert_eq!(stores.applied.index, 5000);
+    let store = swarm_manager::storage::Store::open(stores.db).expect("a store");
     assert_eq!(store.len(Table::Config), CONFIGS);
     assert!(store.check().expect("a check").is_clean());
 }
@@ -319,20 +316,20 @@ fn log_accepts_appends_after_space_is_freed() {
         return;
     };
     let path = temp.path().join("state");
-    let ring = node_key(&StateDir::open(&path).expect("a directory"), None);
-    let mut open = member(&path, &ring);
-    open.create();
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    let mut member = open_member(&path, &ring);
+    member.create_service();
     disk.fill(0);
     let error = loop {
-        if let Err(error) = append(&mut open) {
+        if let Err(error) = append(&mut member) {
             break error;
         }
     };
     assert!(error.contains("no space left"), "{error}");
-    let last = open.engines.log.last_index();
+    let last = member.stores.log.last_index();
     disk.clear();
-    let next = append(&mut open).expect("space").index;
+    let next = append(&mut member).expect("space").index;
     assert_eq!(next, last + 1);
-    let read = open.engines.log.entries(1, next + 1, u64::MAX);
+    let read = member.stores.log.entries(1, next + 1, u64::MAX);
     assert_eq!(read.expect("entries").len() as u64, next);
 }

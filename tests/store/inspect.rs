@@ -1,60 +1,47 @@
 //! `swarm-db inspect`, `ls` and `get`.
 
-use crate::member::{Member, files_below, files_with, node_key, service, service_name};
+use crate::member::{Member, create_node_key, files_containing, read_files, service, service_name};
 use crate::mounts::with_read_only;
+use crate::tools::{stderr, stdout};
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};
 use swarm_manager::storage::state_dir::StateDir;
 
-fn swarm_db(arguments: &[&str], dir: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_swarm-db"))
-        .arg("inspect")
-        .arg(dir)
-        .args(arguments)
-        .env_remove("SWARM_UNLOCK_KEY")
-        .output()
-        .expect("swarm-db runs")
-}
-
-fn stdout(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-fn stderr(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
+fn inspect(arguments: &[&str], dir: &Path) -> Output {
+    swarm_db("inspect", dir, arguments)
 }
 
 fn json(dir: &Path, arguments: &[&str]) -> Value {
     let arguments = [&["--format", "json"], arguments].concat();
-    let output = swarm_db(&arguments, dir);
+    let output = inspect(&arguments, dir);
     serde_json::from_str(&stdout(&output)).unwrap_or_else(|error| {
         panic!("{error}: {}{}", stdout(&output), stderr(&output));
     })
 }
 
 /// Creates a stopped manager with services 2 to `last` and one unapplied entry.
-fn stopped(dir: &Path, last: u64, kek: Option<&[u8]>) {
+fn create_stopped_manager(dir: &Path, last: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
-    let ring = node_key(&dir, kek);
+    let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
     for _ in 0..last {
-        member.create();
+        member.create_service();
     }
     member.append();
-    member.engines.log.update_watermark().expect("a mark");
+    member.stores.log.update_watermark().expect("a watermark");
 }
 
 #[test]
 fn inspect_reports_state_without_modifying_it() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 6, None);
-    let before = files_below(temp.path());
+    create_stopped_manager(temp.path(), 6, None);
+    let before = read_files(temp.path());
 
-    let output = swarm_db(&[], temp.path());
+    let output = inspect(&[], temp.path());
     assert!(output.status.success(), "{}", stderr(&output));
     let text = stdout(&output);
-    let flat: Vec<String> = text
+    let lines: Vec<String> = text
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
@@ -71,12 +58,13 @@ fn inspect_reports_state_without_modifying_it() {
         "task 0",
     ] {
         assert!(
-            flat.iter().any(|line| line == expected),
+            lines.iter().any(|line| line == expected),
             "{expected} in\n{text}"
         );
     }
     assert!(
-        flat.iter()
+        lines
+            .iter()
             .any(|line| line.starts_with("Log entries 1 to 7, 2 files")),
         "{text}"
     );
@@ -95,9 +83,12 @@ fn inspect_reports_state_without_modifying_it() {
     assert_eq!(objects.len(), 2);
     assert_eq!(objects[0]["name"], service_name(2));
     assert_eq!(objects[0]["version"], 1);
-    assert!(files_below(temp.path()) == before, "a byte has changed");
+    assert!(
+        read_files(temp.path()) == before,
+        "the directory was modified"
+    );
     assert_eq!(
-        files_with(temp.path(), b"needle-service"),
+        files_containing(temp.path(), b"needle-service"),
         Vec::<std::path::PathBuf>::new()
     );
 }
@@ -105,7 +96,7 @@ fn inspect_reports_state_without_modifying_it() {
 #[test]
 fn inspect_works_on_read_only_mount() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 3, None);
+    create_stopped_manager(temp.path(), 3, None);
     let dir = temp.path().to_str().expect("a printable path");
     let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
     if let Some(output) = with_read_only(temp.path(), &command) {
@@ -117,27 +108,30 @@ fn inspect_works_on_read_only_mount() {
 #[test]
 fn inspect_reports_corruption_and_lists_objects() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 6, None);
+    create_stopped_manager(temp.path(), 6, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     let mut content = std::fs::read(&log).expect("a log");
     content[100] ^= 1;
     std::fs::write(&log, content).expect("a write");
-    let before = files_below(temp.path());
-    let output = swarm_db(&[], temp.path());
+    let before = read_files(temp.path());
+    let output = inspect(&[], temp.path());
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     let text = stdout(&output);
     assert!(text.contains("0000000000000001.raftlog"), "{text}");
     assert!(text.contains("--accept-log-loss"), "{text}");
     assert!(text.contains(&service_name(6)), "{text}");
-    assert!(files_below(temp.path()) == before, "a byte has changed");
+    assert!(
+        read_files(temp.path()) == before,
+        "the directory was modified"
+    );
 }
 
 #[test]
 fn locked_node_needs_its_unlock_key() {
     let temp = tempfile::tempdir().expect("a directory");
     let kek: Vec<u8> = (0..32).collect();
-    stopped(temp.path(), 3, Some(&kek));
-    let output = swarm_db(&[], temp.path());
+    create_stopped_manager(temp.path(), 3, Some(&kek));
+    let output = inspect(&[], temp.path());
     assert_eq!(output.status.code(), Some(1));
     assert!(
         stderr(&output).contains("--unlock-key"),
@@ -147,7 +141,7 @@ fn locked_node_needs_its_unlock_key() {
     let key = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
     let found = json(temp.path(), &["--unlock-key", key]);
     assert_eq!(found["tables"]["service"]["count"], 2);
-    let output = swarm_db(&["--unlock-key", "SWMKEY-1-AAAA"], temp.path());
+    let output = inspect(&["--unlock-key", "SWMKEY-1-AAAA"], temp.path());
     assert!(stderr(&output).contains("is wrong"), "{}", stderr(&output));
 }
 
@@ -161,7 +155,7 @@ fn non_manager_directory_gives_one_line_error() {
         (&missing, "there is no state directory"),
         (&worker, "node key"),
     ] {
-        let output = swarm_db(&[], dir);
+        let output = inspect(&[], dir);
         assert_eq!(output.status.code(), Some(1));
         let text = stderr(&output);
         assert!(
@@ -172,7 +166,7 @@ fn non_manager_directory_gives_one_line_error() {
     assert!(!missing.exists());
 }
 
-fn objects(verb: &str, dir: &Path, arguments: &[&str]) -> Output {
+fn swarm_db(verb: &str, dir: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg(verb)
         .arg(dir)
@@ -185,13 +179,13 @@ fn objects(verb: &str, dir: &Path, arguments: &[&str]) -> Output {
 #[test]
 fn objects_are_listed_by_name_and_printed_in_full() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 6, None);
-    let before = files_below(temp.path());
+    create_stopped_manager(temp.path(), 6, None);
+    let before = read_files(temp.path());
     let expected = service_name(3);
 
     let listed = |arguments: &[&str]| -> Vec<Value> {
         let arguments = [&["service", "--format", "json"], arguments].concat();
-        let output = objects("ls", temp.path(), &arguments);
+        let output = swarm_db("ls", temp.path(), &arguments);
         assert!(output.status.success(), "{}", stderr(&output));
         serde_json::from_slice(&output.stdout).expect("JSON")
     };
@@ -204,23 +198,23 @@ fn objects_are_listed_by_name_and_printed_in_full() {
     assert!(listed(&["--name", "missing"]).is_empty());
 
     for object in [&id, &expected] {
-        let output = objects("get", temp.path(), &["service", object]);
+        let output = swarm_db("get", temp.path(), &["service", object]);
         let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(found["id"], id.as_str());
         assert_eq!(found["spec"]["annotations"]["name"], expected.as_str());
     }
-    let output = objects("get", temp.path(), &["service", "missing"]);
+    let output = swarm_db("get", temp.path(), &["service", "missing"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
         stderr(&output).contains("service missing not found"),
         "{}",
         stderr(&output)
     );
-    let output = objects("ls", temp.path(), &["things"]);
+    let output = swarm_db("ls", temp.path(), &["things"]);
     assert!(
         stderr(&output).contains("unknown table things"),
         "{}",
         stderr(&output)
     );
-    assert_eq!(files_below(temp.path()), before);
+    assert_eq!(read_files(temp.path()), before);
 }

@@ -32,7 +32,7 @@ pub fn scaled(full: u64) -> u64 {
 }
 
 /// Creates a node key file and returns its data key.
-pub fn node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
+pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     let file = KeyFile::new(&dir.certificates(), Kek::default());
     let key = PrivateKey::generate().expect("a key");
     let kek = kek.map(|key| Kek::new(key, 1));
@@ -76,6 +76,7 @@ pub fn service(index: u64) -> Service {
     }
 }
 
+/// Encodes the request that creates the service of entry `index`.
 pub fn request(index: u64) -> Vec<u8> {
     InternalRaftRequest {
         id: index,
@@ -89,7 +90,7 @@ pub fn request(index: u64) -> Vec<u8> {
 
 /// An open member.
 pub struct Member {
-    pub engines: RaftStores,
+    pub stores: RaftStores,
     pub store: Store,
     pub dir: StateDir,
 }
@@ -101,9 +102,9 @@ impl Member {
     }
 
     pub fn open_with(dir: StateDir, ring: &DekRing, options: &RaftStoreOptions) -> Member {
-        let mut engines = RaftStores::open(&dir, ring, options).expect("engines open");
-        let store = Store::open(engines.db.clone()).expect("the store opens");
-        if engines.log.identity().is_none() {
+        let mut stores = RaftStores::open(&dir, ring, options).expect("the stores open");
+        let store = Store::open(stores.db.clone()).expect("the store opens");
+        if stores.log.identity().is_none() {
             let identity = Identity {
                 raft_id: 0xabc,
                 node_id: "node1".into(),
@@ -116,23 +117,19 @@ impl Member {
                 vote: 0xabc,
                 ..HardState::default()
             };
-            engines.log.claim(identity, &state, &[]).expect("a claim");
+            stores.log.claim(identity, &state, &[]).expect("a claim");
         }
-        let mut member = Member {
-            engines,
-            store,
-            dir,
-        };
+        let mut member = Member { stores, store, dir };
         member.catch_up();
         member
     }
 
     /// Applies the unapplied log entries.
     fn catch_up(&mut self) {
-        let last = self.engines.log.last_index();
+        let last = self.stores.log.last_index();
         for index in self.store.applied() + 1..=last {
             let entries = self
-                .engines
+                .stores
                 .log
                 .entries(index, index + 1, 0)
                 .expect("an entry");
@@ -141,7 +138,7 @@ impl Member {
     }
 
     /// Appends and applies the next entry, which creates a service. Acknowledged when this returns.
-    pub fn create(&mut self) -> u64 {
+    pub fn create_service(&mut self) -> u64 {
         let index = self.append();
         self.apply(index, request(index));
         index
@@ -149,7 +146,7 @@ impl Member {
 
     /// Appends the next entry.
     pub fn append(&mut self) -> u64 {
-        append_to(&mut self.engines.log)
+        append_to(&mut self.stores.log)
     }
 
     fn apply(&self, index: u64, data: Vec<u8>) {
@@ -177,7 +174,7 @@ pub fn append_request(log: &mut RaftLog, data: Vec<u8>) -> Result<u64, String> {
     Ok(index)
 }
 
-/// Applies an entry.
+/// Applies an entry. Entry 1 is replaced by the initial membership, so services start at 2.
 pub fn apply_to(store: &Store, index: u64, data: Vec<u8>) {
     let payload = if index == 1 {
         Payload::Membership(Membership {
@@ -205,12 +202,12 @@ pub fn apply_to(store: &Store, index: u64, data: Vec<u8>) {
 }
 
 /// Reads every file under a directory.
-pub fn files_below(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn read_files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for item in std::fs::read_dir(path).expect("a directory") {
         let path = item.expect("an entry").path();
         if path.is_dir() {
-            files.append(&mut files_below(&path));
+            files.append(&mut read_files(&path));
         } else {
             let content = std::fs::read(&path).expect("a file");
             files.insert(path, content);
@@ -220,8 +217,8 @@ pub fn files_below(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Lists the files under a directory that contain `needle`.
-pub fn files_with(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
-    let found = files_below(path)
+pub fn files_containing(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
+    let found = read_files(path)
         .into_iter()
         .filter(|(_, content)| contains(content, needle));
     found.map(|(path, _)| path).collect()

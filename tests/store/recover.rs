@@ -1,7 +1,7 @@
 //! `swarm-db recover`.
 
-use crate::member::{Member, files_below, node_key};
-use crate::tools::{path, stderr, stdout, swarm_db};
+use crate::member::{Member, create_node_key, read_files};
+use crate::tools::{path_text, stderr, stdout, swarm_db};
 use std::path::Path;
 use swarm_manager::api::raftpb::ConfState;
 use swarm_manager::api::types::RaftMember;
@@ -10,11 +10,11 @@ use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Membership, Payload};
 
 /// Creates a stopped member of a five-member group.
-fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
+fn create_survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
     let dir = StateDir::open(dir).expect("a directory");
-    let ring = node_key(&dir, None);
+    let ring = create_node_key(&dir, None);
     let mut member = Member::open(dir, &ring);
-    member.create();
+    member.create_service();
     let identity = Identity {
         raft_id,
         node_id: format!("node{raft_id}"),
@@ -22,7 +22,7 @@ fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
         address: format!("10.0.0.{raft_id}:2377"),
         created_unix_s: 1_700_000_000,
     };
-    let log = &mut member.engines.log;
+    let log = &mut member.stores.log;
     log.set_identity(identity).expect("an identity");
     let group = Membership {
         conf_state: ConfState {
@@ -45,15 +45,15 @@ fn survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
         payload: Payload::Membership(group),
     };
     member.store.apply(vec![entry]).expect("an apply");
-    while member.create() < entries {}
-    member.engines.log.update_watermark().expect("a mark");
+    while member.create_service() < entries {}
+    member.stores.log.update_watermark().expect("a watermark");
 }
 
 #[test]
 fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = |name: &str| temp.path().join(name);
-    let of = |name: &str| path(&dir(name)).to_owned();
+    let path_of = |name: &str| path_text(&dir(name)).to_owned();
     for (name, raft_id, entries, cluster) in [
         ("short", 1, 12, "one"),
         ("long", 2, 52, "one"),
@@ -61,11 +61,11 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         ("foreign", 4, 80, "other"),
         ("duplicate", 2, 60, "one"),
     ] {
-        survivor(&dir(name), raft_id, entries, cluster);
+        create_survivor(&dir(name), raft_id, entries, cluster);
     }
-    let before = files_below(temp.path());
+    let before = read_files(temp.path());
     let recover = |names: &[&str]| {
-        let names: Vec<String> = names.iter().map(|name| of(name)).collect();
+        let names: Vec<String> = names.iter().map(|name| path_of(name)).collect();
         let mut arguments = vec!["recover", "--plan"];
         arguments.extend(names.iter().map(String::as_str));
         swarm_db(&arguments)
@@ -78,10 +78,13 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         text.contains("2 of 5 managers are available and quorum is 3"),
         "{text}"
     );
-    let start = format!("swarmd --state-dir {} --force-new-cluster", of("long"));
+    let start = format!("swarmd --state-dir {} --force-new-cluster", path_of("long"));
     assert!(text.contains(&start), "{text}");
-    let loses = format!("Choosing {} instead would lose 40 entries.", of("short"));
-    assert!(text.contains(&loses), "{text}");
+    let warning = format!(
+        "Choosing {} instead would lose 40 entries.",
+        path_of("short")
+    );
+    assert!(text.contains(&warning), "{text}");
 
     // With a majority there is nothing to recover.
     let text = stdout(&recover(&["short", "long", "third"]));
@@ -98,5 +101,5 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         assert!(!refused.status.success(), "{names:?}");
         assert!(stderr(&refused).contains(reason), "{}", stderr(&refused));
     }
-    assert!(files_below(temp.path()) == before, "something was changed");
+    assert!(read_files(temp.path()) == before, "something was changed");
 }

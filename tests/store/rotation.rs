@@ -1,6 +1,6 @@
 //! Data key rotation with concurrent writes and a crash at every step.
 
-use crate::member::{self, Member, files_with, node_key, service};
+use crate::member::{self, Member, create_node_key, files_containing, service};
 use std::io::{BufRead, BufReader, Write};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -19,7 +19,7 @@ use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
 /// Environment variables for the child's directory and the progress callback at which it dies.
 const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
-const CHILD_END: &str = "SWARM_TEST_ROTATION_END";
+const CHILD_KILL_AT: &str = "SWARM_TEST_ROTATION_KILL_AT";
 /// Enough services to need more than one reseal step.
 const SERVICES: u64 = 300;
 
@@ -43,12 +43,20 @@ pub fn key_file(dir: &StateDir) -> KeyFile {
     file
 }
 
-fn open(path: &Path) -> (KeyFile, SharedLog, Store) {
+/// The parts of a manager that a rotation works on.
+struct Manager {
+    keys: KeyFile,
+    log: SharedLog,
+    store: Store,
+}
+
+fn open(path: &Path) -> Manager {
     let dir = StateDir::open(path).expect("the directory");
     let keys = key_file(&dir);
     let member = Member::open(dir, &keys.data_keys().expect("data keys"));
-    let Member { engines, store, .. } = member;
-    (keys, SharedLog(Arc::new(Mutex::new(engines.log))), store)
+    let Member { stores, store, .. } = member;
+    let log = SharedLog(Arc::new(Mutex::new(stores.log)));
+    Manager { keys, log, store }
 }
 
 /// Maximum number of entries written during one rotation.
@@ -71,16 +79,16 @@ fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: 
 
 /// Rotates the key while a writer runs.
 fn rotate_with_writer(
-    (keys, log, store): &(KeyFile, SharedLog, Store),
+    Manager { keys, log, store }: &Manager,
     acknowledged: impl Fn(u64) + Send,
     observe: &mut dyn FnMut(&RotationProgress) -> ControlFlow<()>,
 ) -> Result<RotationProgress, RotationError> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| write_until(&stop, log, store, acknowledged));
-        let done = rotate(keys, store, log, observe);
+        let result = rotate(keys, store, log, observe);
         stop.store(true, Ordering::Release);
-        done
+        result
     })
 }
 
@@ -91,39 +99,39 @@ fn rotating_child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
         return;
     };
-    let end: u64 = std::env::var(CHILD_END)
+    let kill_at: u64 = std::env::var(CHILD_KILL_AT)
         .expect("a number")
         .parse()
         .expect("a number");
-    let parts = open(Path::new(&dir));
+    let manager = open(Path::new(&dir));
     let report = |text: String| {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{text}").expect("a pipe");
         out.flush().expect("a pipe");
     };
-    let mut seen = 0;
-    let done = rotate_with_writer(
-        &parts,
+    let mut callbacks = 0;
+    let result = rotate_with_writer(
+        &manager,
         |index| report(format!("acknowledged {index}")),
         &mut |progress| {
-            if seen == end {
+            if callbacks == kill_at {
                 report(format!("killed {}", progress.phase.name()));
-                let own = rustix::process::getpid();
-                let _ = rustix::process::kill_process(own, rustix::process::Signal::KILL);
+                let pid = rustix::process::getpid();
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
-            seen += 1;
+            callbacks += 1;
             ControlFlow::Continue(())
         },
     );
-    done.expect("rotation succeeds");
+    result.expect("rotation succeeds");
 }
 
 /// Runs a child; returns the last entry it acknowledged, and the phase in which it was killed.
-fn rotate_and_kill(dir: &Path, end: u64) -> (Option<u64>, Option<String>) {
+fn rotate_and_kill(dir: &Path, kill_at: u64) -> (Option<u64>, Option<String>) {
     let mut child = Command::new(std::env::current_exe().expect("this program"))
         .args(["--exact", "rotation::rotating_child", "--nocapture"])
         .env(CHILD_DIR, dir)
-        .env(CHILD_END, end.to_string())
+        .env(CHILD_KILL_AT, kill_at.to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -138,16 +146,16 @@ fn rotate_and_kill(dir: &Path, end: u64) -> (Option<u64>, Option<String>) {
             phase = Some(name.trim().to_owned());
         }
     }
-    child.wait().expect("an end");
+    child.wait().expect("an exit status");
     (last, phase)
 }
 
-pub fn current(keys: &KeyFile) -> DekRing {
+pub fn current_key(keys: &KeyFile) -> DekRing {
     let dek = keys.dek().expect("a data key");
     DekRing::single(Dek::from_bytes(dek.as_bytes()).expect("32 bytes"))
 }
 
-fn id(ring: &DekRing) -> KeyId {
+fn key_id(ring: &DekRing) -> KeyId {
     ring.current().id().expect("a name")
 }
 
@@ -164,32 +172,38 @@ fn check_services(store: &Store, last: u64, context: &str) {
     assert!(report.is_clean(), "{context}: {report:?}");
 }
 
-fn engines(path: &Path, ring: &DekRing) -> Result<RaftStores, swarm_manager::storage::OpenError> {
+fn open_stores(
+    path: &Path,
+    ring: &DekRing,
+) -> Result<RaftStores, swarm_manager::storage::OpenError> {
     let dir = StateDir::open(path).expect("the directory");
     RaftStores::open(&dir, ring, &RaftStoreOptions::default())
 }
 
 /// Asserts that the rotation is complete and nothing on disk uses the old key.
-pub fn check_done(path: &Path, old: &DekRing) {
+pub fn assert_rotated(path: &Path, old: &DekRing) {
     let keys = key_file(&StateDir::open(path).expect("the directory"));
     let deks = keys.deks();
     assert!(deks.pending.is_none() && !deks.needs_rotation);
-    let new = current(&keys);
-    assert_ne!(id(&new), id(old));
-    assert!(engines(path, old).is_err(), "the old key still opens it");
-    let engines = engines(path, &new).expect("the new key opens everything");
-    let (first, last) = (engines.log.first_index(), engines.log.last_index());
-    let read = engines.log.entries(first, last + 1, u64::MAX);
+    let new = current_key(&keys);
+    assert_ne!(key_id(&new), key_id(old));
+    assert!(
+        open_stores(path, old).is_err(),
+        "the old key still opens it"
+    );
+    let stores = open_stores(path, &new).expect("the new key opens everything");
+    let (first, last) = (stores.log.first_index(), stores.log.last_index());
+    let read = stores.log.entries(first, last + 1, u64::MAX);
     assert_eq!(read.expect("entries").len() as u64, last + 1 - first);
-    let store = Store::open(engines.db.clone()).expect("a store");
+    let store = Store::open(stores.db.clone()).expect("a store");
     assert!(store.check().expect("a check").is_clean());
-    drop((engines, store));
+    drop((stores, store));
     // A sealed record starts with a format byte and its key ID.
     for format in [1, 2] {
-        let mut mark = vec![format];
-        mark.extend_from_slice(&id(old).0);
+        let mut prefix = vec![format];
+        prefix.extend_from_slice(&key_id(old).0);
         // The open above removed the old log files.
-        let found = files_with(&path.join("raft"), &mark);
+        let found = files_containing(&path.join("raft"), &prefix);
         assert!(found.is_empty(), "sealed with the old key: {found:?}");
     }
 }
@@ -197,36 +211,36 @@ pub fn check_done(path: &Path, old: &DekRing) {
 #[test]
 fn rotation_survives_a_crash_at_every_step() {
     let temp = tempfile::tempdir().expect("a directory");
-    let first = node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    let first = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
     {
         let dir = StateDir::open(temp.path()).expect("the directory");
         let mut member = Member::open(dir, &first);
         for _ in 0..SERVICES {
-            member.create();
+            member.create_service();
         }
     }
     let mut phases = Vec::new();
     let mut last = SERVICES;
-    for end in 0.. {
-        assert!(end < 100, "the rotation never finishes");
-        let old = current(&key_file(
+    for kill_at in 0.. {
+        assert!(kill_at < 100, "the rotation never finishes");
+        let old = current_key(&key_file(
             &StateDir::open(temp.path()).expect("a directory"),
         ));
-        let (acknowledged, phase) = rotate_and_kill(temp.path(), end);
+        let (acknowledged, phase) = rotate_and_kill(temp.path(), kill_at);
         last = acknowledged.unwrap_or(last);
-        let context = format!("observation {end}, {phase:?}");
-        let parts = open(temp.path());
-        check_services(&parts.2, last, &context);
+        let context = format!("observation {kill_at}, {phase:?}");
+        let manager = open(temp.path());
+        check_services(&manager.store, last, &context);
         // A restart resumes the rotation.
-        if parts.0.deks().rotation_due() {
-            let done = rotate_with_writer(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
-            let done = done.expect("rotation succeeds");
-            assert_eq!((done.phase, done.corrupt), (Phase::Done, 0));
-            last = parts.2.applied();
+        if manager.keys.deks().rotation_due() {
+            let result = rotate_with_writer(&manager, |_| {}, &mut |_| ControlFlow::Continue(()));
+            let result = result.expect("rotation succeeds");
+            assert_eq!((result.phase, result.corrupt), (Phase::Done, 0));
+            last = manager.store.applied();
         }
-        check_services(&parts.2, last, &context);
-        drop(parts);
-        check_done(temp.path(), &old);
+        check_services(&manager.store, last, &context);
+        drop(manager);
+        assert_rotated(temp.path(), &old);
         match phase {
             Some(phase) => phases.push(phase),
             None => break,
@@ -248,21 +262,20 @@ fn rotation_survives_a_crash_at_every_step() {
 #[test]
 fn rows_are_readable_throughout() {
     let temp = tempfile::tempdir().expect("a directory");
-    let old = node_key(&StateDir::open(temp.path()).expect("a directory"), None);
-    drop({
+    let old = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    {
         let dir = StateDir::open(temp.path()).expect("the directory");
         let mut member = Member::open(dir, &old);
         for _ in 0..50 {
-            member.create();
+            member.create_service();
         }
-        member
-    });
+    }
     // Reopen to empty the cache.
-    let parts = open(temp.path());
-    let store = parts.2.clone();
+    let manager = open(temp.path());
+    let store = manager.store.clone();
     let before = service(2);
     store.view(|old_view| {
-        let done = rotate_with_writer(&parts, |_| {}, &mut |progress| {
+        let result = rotate_with_writer(&manager, |_| {}, &mut |progress| {
             store.view(|view| {
                 for index in 2..=50 {
                     let expected = service(index);
@@ -272,34 +285,33 @@ fn rows_are_readable_throughout() {
             });
             ControlFlow::Continue(())
         });
-        let done = done.expect("rotation succeeds");
-        assert!(done.rows_resealed >= 50 && done.rows_seen >= done.rows_resealed);
-        assert!(done.entries >= 50);
+        let result = result.expect("rotation succeeds");
+        assert!(result.rows_resealed >= 50 && result.rows_seen >= result.rows_resealed);
+        assert!(result.entries >= 50);
         // This view predates the rotation.
         let found = old_view.get::<Service>(&before.id).expect("a read");
         assert_eq!(found.as_deref(), Some(&before));
     });
-    drop((parts, store));
-    assert!(engines(temp.path(), &old).is_err());
-    let again = open(temp.path());
-    assert!(again.0.deks().pending.is_none());
-    check_services(&again.2, 51, "reopened");
+    drop((manager, store));
+    assert!(open_stores(temp.path(), &old).is_err());
+    let reopened = open(temp.path());
+    assert!(reopened.keys.deks().pending.is_none());
+    check_services(&reopened.store, 51, "reopened");
 }
 
 /// The data stays readable, and the retry uses the same pending key.
 #[test]
 fn unwritable_key_file_delays_rotation() {
     let temp = tempfile::tempdir().expect("a directory");
-    let old = node_key(&StateDir::open(temp.path()).expect("a directory"), None);
-    drop({
+    let old = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    {
         let dir = StateDir::open(temp.path()).expect("the directory");
         let mut member = Member::open(dir, &old);
         for _ in 0..50 {
-            member.create();
+            member.create_service();
         }
-        member
-    });
-    let parts = open(temp.path());
+    }
+    let manager = open(temp.path());
     let certificates = temp.path().join("certificates");
     let file = certificates.join("swarm-node.key");
     let content = || std::fs::read(&file).expect("the key file");
@@ -308,36 +320,47 @@ fn unwritable_key_file_delays_rotation() {
     let obstacle = certificates.join(".tmp-swarm-node.key");
     let block = || std::fs::create_dir(&obstacle).expect("a directory");
     let unblock = || std::fs::remove_dir(&obstacle).expect("the directory");
-    let check_refused = |done: Result<RotationProgress, RotationError>| {
-        let error = done.expect_err("an error");
+    let check_refused = |result: Result<RotationProgress, RotationError>| {
+        let error = result.expect_err("an error");
         assert!(matches!(error, RotationError::KeyFile(_)), "{error}");
         assert!(error.to_string().contains("swarm-node.key"), "{error}");
-        check_services(&parts.2, 50, "refused");
+        check_services(&manager.store, 50, "refused");
     };
 
     block();
-    check_refused(rotate(&parts.0, &parts.2, &parts.1, &mut |_| {
-        ControlFlow::Continue(())
-    }));
+    check_refused(rotate(
+        &manager.keys,
+        &manager.store,
+        &manager.log,
+        &mut |_| ControlFlow::Continue(()),
+    ));
     assert_eq!(content(), before);
-    assert!(!parts.0.deks().rotation_due());
+    assert!(!manager.keys.deks().rotation_due());
     unblock();
 
     // Now fail only the final key file update.
-    check_refused(rotate(&parts.0, &parts.2, &parts.1, &mut |progress| {
-        if progress.phase == Phase::Finishing {
-            block();
-        }
-        ControlFlow::Continue(())
-    }));
-    let pending = parts.0.deks().ring().expect("both keys");
-    assert_ne!(id(&pending), id(&old));
+    check_refused(rotate(
+        &manager.keys,
+        &manager.store,
+        &manager.log,
+        &mut |progress| {
+            if progress.phase == Phase::Finishing {
+                block();
+            }
+            ControlFlow::Continue(())
+        },
+    ));
+    let pending = manager.keys.deks().ring().expect("both keys");
+    assert_ne!(key_id(&pending), key_id(&old));
     unblock();
 
-    let done = rotate_with_writer(&parts, |_| {}, &mut |_| ControlFlow::Continue(()));
-    let done = done.expect("rotation succeeds");
-    assert_eq!((done.phase, done.key), (Phase::Done, Some(id(&pending))));
-    check_services(&parts.2, 50, "done");
-    drop(parts);
-    check_done(temp.path(), &old);
+    let result = rotate_with_writer(&manager, |_| {}, &mut |_| ControlFlow::Continue(()));
+    let result = result.expect("rotation succeeds");
+    assert_eq!(
+        (result.phase, result.key),
+        (Phase::Done, Some(key_id(&pending)))
+    );
+    check_services(&manager.store, 50, "done");
+    drop(manager);
+    assert_rotated(temp.path(), &old);
 }

@@ -1,6 +1,8 @@
 //! `swarm-db log`, `ls`, `diff`, `stats`, `export` and `decrypt`.
 
-use crate::member::{Member, apply_to, files_below, node_key, request, service, service_name};
+use crate::member::{
+    Member, apply_to, create_node_key, read_files, request, service, service_name,
+};
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use serde_json::Value;
@@ -44,7 +46,7 @@ pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-pub fn path(dir: &Path) -> &str {
+pub fn path_text(dir: &Path) -> &str {
     dir.to_str().expect("a printable path")
 }
 
@@ -56,14 +58,14 @@ fn json(arguments: &[&str]) -> Value {
 
 /// Creates a stopped manager with `applied` applied entries, followed by a committed empty entry
 /// and an uncommitted membership change.
-pub fn stopped(dir: &Path, applied: u64, kek: Option<&[u8]>) {
+pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
-    let ring = node_key(&dir, kek);
+    let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
     for _ in 0..applied {
-        member.create();
+        member.create_service();
     }
-    let log = &mut member.engines.log;
+    let log = &mut member.stores.log;
     let state = HardState {
         commit: applied + 1,
         ..log.hard_state()
@@ -98,15 +100,15 @@ pub fn stopped(dir: &Path, applied: u64, kek: Option<&[u8]>) {
         ),
     ];
     log.append(&entries, Some(&state)).expect("an append");
-    log.update_watermark().expect("a mark");
+    log.update_watermark().expect("a watermark");
 }
 
 #[test]
 fn log_describes_each_entry() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 5, None);
-    let before = files_below(temp.path());
-    let dir = path(temp.path());
+    create_stopped_manager(temp.path(), 5, None);
+    let before = read_files(temp.path());
+    let dir = path_text(temp.path());
 
     let text = stdout(&swarm_db(&["log", dir]));
     let lines: Vec<String> = text
@@ -138,19 +140,19 @@ fn log_describes_each_entry() {
         found[0]["objects"][0]["spec"]["annotations"]["name"],
         service_name(4).as_str()
     );
-    assert_eq!(files_below(temp.path()), before);
+    assert_eq!(read_files(temp.path()), before);
 }
 
 #[test]
 fn log_reports_corrupt_entry() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 5, None);
+    create_stopped_manager(temp.path(), 5, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     let mut content = std::fs::read(&log).expect("a log");
     // This offset is inside the third entry's ciphertext.
     content[700] ^= 1;
     std::fs::write(&log, content).expect("a write");
-    let output = swarm_db(&["log", path(temp.path())]);
+    let output = swarm_db(&["log", path_text(temp.path())]);
     assert_eq!(output.status.code(), Some(2), "{}", stdout(&output));
     let printed = stdout(&output) + &stderr(&output);
     assert!(printed.contains("0000000000000001.raftlog"), "{printed}");
@@ -159,8 +161,8 @@ fn log_reports_corrupt_entry() {
 #[test]
 fn objects_are_found_through_indexes() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 6, None);
-    let dir = path(temp.path());
+    create_stopped_manager(temp.path(), 6, None);
+    let dir = path_text(temp.path());
     let all = json(&["ls", dir, "service", "--index", "name"]);
     assert_eq!(all.as_array().map(Vec::len), Some(5));
     let name = service_name(3).to_uppercase();
@@ -199,8 +201,8 @@ fn objects_are_found_through_indexes() {
 #[test]
 fn yaml_output() {
     let temp = tempfile::tempdir().expect("a directory");
-    stopped(temp.path(), 3, None);
-    let dir = path(temp.path());
+    create_stopped_manager(temp.path(), 3, None);
+    let dir = path_text(temp.path());
     let id = service(2).id;
     let text = stdout(&swarm_db(&["get", dir, "service", &id, "--format", "yaml"]));
     assert!(text.contains(&format!("id: \"{id}\"\n")), "{text}");
@@ -220,8 +222,8 @@ fn yaml_output() {
 fn the_unlock_key_may_come_from_a_file() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
-    stopped(&state, 3, Some(&kek()));
-    let dir = path(&state);
+    create_stopped_manager(&state, 3, Some(&kek()));
+    let dir = path_text(&state);
     let file = temp.path().join("key");
     std::fs::write(&file, format!("{UNLOCK_KEY}\n")).expect("a write");
     let locked = swarm_db(&["log", dir]);
@@ -231,7 +233,7 @@ fn the_unlock_key_may_come_from_a_file() {
         "{}",
         stderr(&locked)
     );
-    let output = swarm_db(&["log", dir, "--unlock-key-file", path(&file)]);
+    let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
     assert!(output.status.success(), "{}", stderr(&output));
 
     let mut child = command(&["check", dir, "--unlock-key-file", "-"])
@@ -242,16 +244,16 @@ fn the_unlock_key_may_come_from_a_file() {
     let mut stdin = child.stdin.take().expect("a pipe");
     stdin.write_all(UNLOCK_KEY.as_bytes()).expect("a write");
     drop(stdin);
-    assert!(child.wait().expect("an end").success());
+    assert!(child.wait().expect("an exit status").success());
 
     std::fs::write(&file, "\n").expect("a write");
-    let output = swarm_db(&["log", dir, "--unlock-key-file", path(&file)]);
+    let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
     assert!(
         stderr(&output).contains("no unlock key"),
         "{}",
         stderr(&output)
     );
-    let missing = path(temp.path()).to_owned() + "/missing";
+    let missing = path_text(temp.path()).to_owned() + "/missing";
     let output = swarm_db(&["log", dir, "--unlock-key-file", &missing]);
     assert!(
         stderr(&output).contains("cannot read the unlock key"),
@@ -263,19 +265,24 @@ fn the_unlock_key_may_come_from_a_file() {
 #[test]
 fn unlock_key_flag_overrides_environment() {
     let temp = tempfile::tempdir().expect("a directory");
-    let (locked, open) = (temp.path().join("locked"), temp.path().join("open"));
-    stopped(&locked, 3, Some(&kek()));
-    stopped(&open, 3, None);
+    let (locked, unlocked) = (temp.path().join("locked"), temp.path().join("open"));
+    create_stopped_manager(&locked, 3, Some(&kek()));
+    create_stopped_manager(&unlocked, 3, None);
     let file = temp.path().join("key");
     std::fs::write(&file, UNLOCK_KEY).expect("a write");
     let other = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&[7; 32]));
     for (variable, arguments) in [
-        (UNLOCK_KEY, &["check", path(&locked)][..]),
+        (UNLOCK_KEY, &["check", path_text(&locked)][..]),
         (
             other.as_str(),
-            &["check", path(&locked), "--unlock-key-file", path(&file)],
+            &[
+                "check",
+                path_text(&locked),
+                "--unlock-key-file",
+                path_text(&file),
+            ],
         ),
-        ("", &["check", path(&open)]),
+        ("", &["check", path_text(&unlocked)]),
     ] {
         let output = command(arguments)
             .env("SWARM_UNLOCK_KEY", variable)
@@ -290,9 +297,9 @@ fn append_request(dir: &Path, ring: &DekRing, request: InternalRaftRequest) {
     let dir = StateDir::open(dir).expect("a directory");
     let mut member = Member::open(dir, ring);
     let data = request.encode_to_vec();
-    let log = &mut member.engines.log;
+    let log = &mut member.stores.log;
     let index = crate::member::append_request(log, data.clone()).expect("an append");
-    log.update_watermark().expect("a mark");
+    log.update_watermark().expect("a watermark");
     apply_to(&member.store, index, data);
 }
 
@@ -334,12 +341,12 @@ fn create_secret() -> InternalRaftRequest {
 }
 
 /// Creates a stopped member with services 2 to 6 and a secret.
-fn with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
+fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
     let state_dir = StateDir::open(dir).expect("a directory");
-    let ring = node_key(&state_dir, kek);
+    let ring = create_node_key(&state_dir, kek);
     let mut member = Member::open(state_dir, &ring);
     for _ in 0..6 {
-        member.create();
+        member.create_service();
     }
     drop(member);
     append_request(dir, &ring, create_secret());
@@ -350,10 +357,10 @@ fn with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
 fn diff_lists_changed_objects() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
-    let ring = with_secret(&first, None);
+    let ring = create_manager_with_secret(&first, None);
     copy(&first, &second);
-    let (a, b) = (path(&first), path(&second));
-    let before = files_below(temp.path());
+    let (a, b) = (path_text(&first), path_text(&second));
+    let before = read_files(temp.path());
     let output = swarm_db(&["diff", a, b]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 
@@ -385,7 +392,7 @@ fn diff_lists_changed_objects() {
     let output = swarm_db(&["diff", a, b]);
     assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
     let text = stdout(&output);
-    let flat: Vec<String> = text
+    let lines: Vec<String> = text
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
@@ -400,7 +407,7 @@ fn diff_lists_changed_objects() {
         "service 3 1 1 1 0".to_owned(),
         "secret 0 0 0 1 0".to_owned(),
     ] {
-        assert!(flat.contains(&expected), "{expected} in\n{text}");
+        assert!(lines.contains(&expected), "{expected} in\n{text}");
     }
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(3));
@@ -421,7 +428,7 @@ fn diff_lists_changed_objects() {
         files.retain(|file, _| file.starts_with(&first));
         files
     };
-    assert!(first_only(&files_below(temp.path())) == first_only(&before));
+    assert!(first_only(&read_files(temp.path())) == first_only(&before));
 }
 
 #[test]
@@ -429,19 +436,19 @@ fn directories_with_different_unlock_keys_are_compared() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let other: Vec<u8> = (100..132).collect();
-    stopped(&first, 4, Some(&kek()));
-    stopped(&second, 4, Some(&other));
+    create_stopped_manager(&first, 4, Some(&kek()));
+    create_stopped_manager(&second, 4, Some(&other));
     let file = temp.path().join("second.key");
     let key = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&other));
     std::fs::write(&file, key).expect("a write");
     let output = swarm_db(&[
         "diff",
-        path(&first),
-        path(&second),
+        path_text(&first),
+        path_text(&second),
         "--unlock-key",
         UNLOCK_KEY,
         "--second-unlock-key-file",
-        path(&file),
+        path_text(&file),
     ]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
 }
@@ -450,24 +457,30 @@ fn directories_with_different_unlock_keys_are_compared() {
 fn diff_exit_status_survives_closed_pipe() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
-    stopped(&first, 2, None);
+    create_stopped_manager(&first, 2, None);
     // Enough differences to overflow the output buffer.
-    stopped(&second, 150, None);
-    let mut child = command(&["diff", path(&first), path(&second), "--format", "json"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("swarm-db runs");
+    create_stopped_manager(&second, 150, None);
+    let mut child = command(&[
+        "diff",
+        path_text(&first),
+        path_text(&second),
+        "--format",
+        "json",
+    ])
+    .stdout(Stdio::piped())
+    .spawn()
+    .expect("swarm-db runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("an end").code(), Some(3));
+    assert_eq!(child.wait().expect("an exit status").code(), Some(3));
 }
 
 #[test]
 fn one_key_on_standard_input_opens_several_directories() {
     let temp = tempfile::tempdir().expect("a directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
-    stopped(&first, 4, Some(&kek()));
+    create_stopped_manager(&first, 4, Some(&kek()));
     copy(&first, &second);
-    let (first, second) = (path(&first), path(&second));
+    let (first, second) = (path_text(&first), path_text(&second));
     let with_key = |arguments: &[&str]| {
         let mut child = command(&[arguments, &["--unlock-key-file", "-"]].concat())
             .stdin(Stdio::piped())
@@ -478,7 +491,7 @@ fn one_key_on_standard_input_opens_several_directories() {
         let mut stdin = child.stdin.take().expect("a pipe");
         stdin.write_all(UNLOCK_KEY.as_bytes()).expect("a write");
         drop(stdin);
-        child.wait_with_output().expect("an end")
+        child.wait_with_output().expect("an exit status")
     };
     let output = with_key(&["diff", first, second]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -494,10 +507,10 @@ fn one_key_on_standard_input_opens_several_directories() {
 #[test]
 fn statistics_add_up() {
     let temp = tempfile::tempdir().expect("a directory");
-    with_secret(temp.path(), None);
+    create_manager_with_secret(temp.path(), None);
     std::fs::create_dir(temp.path().join("raft/db/7")).expect("a directory");
     std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("a write");
-    let found = json(&["stats", path(temp.path())]);
+    let found = json(&["stats", path_text(temp.path())]);
     let tables = found["tables"].as_array().expect("a list");
     let table = |name: &str| tables.iter().find(|table| table["table"] == name);
     let services = table("service").expect("a table");
@@ -523,14 +536,14 @@ fn statistics_add_up() {
     assert_eq!(found["unreadable_rows"], 0);
     let kinds = found["files"].as_array().expect("a list");
     let bytes: u64 = kinds.iter().filter_map(|kind| kind["bytes"].as_u64()).sum();
-    let all: usize = files_below(temp.path()).values().map(Vec::len).sum();
+    let all: usize = read_files(temp.path()).values().map(Vec::len).sum();
     assert_eq!(bytes, all as u64);
-    let text = stdout(&swarm_db(&["stats", path(temp.path())]));
+    let text = stdout(&swarm_db(&["stats", path_text(temp.path())]));
     assert!(text.contains("100 at the next start"), "{text}");
 }
 
 /// Decodes length-prefixed entries.
-fn messages(mut content: &[u8]) -> Vec<raftpb::Entry> {
+fn decode_entries(mut content: &[u8]) -> Vec<raftpb::Entry> {
     let mut found = Vec::new();
     while !content.is_empty() {
         found.push(raftpb::Entry::decode_length_delimited(&mut content).expect("an entry"));
@@ -542,7 +555,7 @@ fn mode_of(file: &Path) -> u32 {
     std::fs::metadata(file).expect("a file").mode() & 0o777
 }
 
-fn names(snapshot: &Snapshot) -> Vec<String> {
+fn service_names(snapshot: &Snapshot) -> Vec<String> {
     let services = snapshot.store.as_ref().map(|store| &store.services);
     let specs = services
         .into_iter()
@@ -557,10 +570,10 @@ fn names(snapshot: &Snapshot) -> Vec<String> {
 fn export_writes_swarmkit_snapshot() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
-    with_secret(&state, Some(&kek()));
-    let before = files_below(&state);
+    create_manager_with_secret(&state, Some(&kek()));
+    let before = read_files(&state);
     let file = temp.path().join("state.pb");
-    let (dir, out) = (path(&state), path(&file));
+    let (dir, out) = (path_text(&state), path_text(&file));
     // Without the key there is no file, not even a part of one.
     assert_eq!(swarm_db(&["export", dir, out]).status.code(), Some(1));
     assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 1);
@@ -576,7 +589,7 @@ fn export_writes_swarmkit_snapshot() {
     let content = std::fs::read(&file).expect("a file");
     let snapshot = Snapshot::decode(content.as_slice()).expect("a snapshot");
     let expected: Vec<String> = (2..=6).map(service_name).collect();
-    assert_eq!(names(&snapshot), expected);
+    assert_eq!(service_names(&snapshot), expected);
     let secrets = &snapshot.store.as_ref().expect("a store").secrets;
     assert_eq!(
         secrets[0].spec.as_ref().expect("a spec").data,
@@ -595,24 +608,24 @@ fn export_writes_swarmkit_snapshot() {
         "{}",
         stderr(&again)
     );
-    let inside = path(&state).to_owned() + "/raft/state.pb";
+    let inside = path_text(&state).to_owned() + "/raft/state.pb";
     let refused = swarm_db(&["export", dir, &inside, "--unlock-key", UNLOCK_KEY]);
     assert!(
         stderr(&refused).contains("is inside the state directory"),
         "{}",
         stderr(&refused)
     );
-    assert!(files_below(&state) == before, "a byte has changed");
+    assert!(read_files(&state) == before, "the directory was modified");
 }
 
 #[test]
 fn state_and_log_are_decrypted() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
-    stopped(&state, 5, Some(&kek()));
-    let before = files_below(&state);
+    create_stopped_manager(&state, 5, Some(&kek()));
+    let before = read_files(&state);
     let plain = temp.path().join("plain");
-    let (dir, out) = (path(&state), path(&plain));
+    let (dir, out) = (path_text(&state), path_text(&plain));
     assert_eq!(swarm_db(&["decrypt", dir, out]).status.code(), Some(1));
     assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 1);
 
@@ -640,8 +653,8 @@ fn state_and_log_are_decrypted() {
         std::fs::read(&file).expect("a file")
     };
     let snapshot = Snapshot::decode(read("snapshot.pb").as_slice()).expect("a snapshot");
-    assert_eq!(names(&snapshot).len(), 4);
-    let entries = messages(&read("entries.pb"));
+    assert_eq!(service_names(&snapshot).len(), 4);
+    let entries = decode_entries(&read("entries.pb"));
     let indexes: Vec<u64> = entries.iter().map(|entry| entry.index()).collect();
     assert_eq!(indexes, (1..=7).collect::<Vec<_>>());
     assert_eq!(entries[2].data(), request(3));
@@ -653,24 +666,24 @@ fn state_and_log_are_decrypted() {
         "must not overwrite"
     );
     assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 2);
-    assert!(files_below(&state) == before, "a byte has changed");
+    assert!(read_files(&state) == before, "the directory was modified");
 }
 
 #[test]
 fn commands_accept_a_backup_as_directory() {
     let temp = tempfile::tempdir().expect("a directory");
     let state = temp.path().join("state");
-    let ring = with_secret(&state, None);
+    let ring = create_manager_with_secret(&state, None);
     let backups = temp.path().join("backups");
-    let output = swarm_db(&["backup", path(&state), path(&backups)]);
+    let output = swarm_db(&["backup", path_text(&state), path_text(&backups)]);
     assert!(output.status.success(), "{}", stderr(&output));
     let backup = stdout(&output).trim_end().to_owned();
-    let before = files_below(&backups);
-    let exit = |arguments: &[&str]| swarm_db(arguments).status.code();
-    assert_eq!(exit(&["diff", path(&state), &backup]), Some(0));
-    assert_eq!(exit(&["stats", &backup]), Some(0));
+    let before = read_files(&backups);
+    let exit_code = |arguments: &[&str]| swarm_db(arguments).status.code();
+    assert_eq!(exit_code(&["diff", path_text(&state), &backup]), Some(0));
+    assert_eq!(exit_code(&["stats", &backup]), Some(0));
     assert_eq!(
-        exit(&["export", &backup, &(backup.clone() + ".pb")]),
+        exit_code(&["export", &backup, &(backup.clone() + ".pb")]),
         Some(0)
     );
     let output = swarm_db(&["verify", &backup, "--index"]);
@@ -680,9 +693,9 @@ fn commands_accept_a_backup_as_directory() {
         "{}",
         stdout(&output)
     );
-    let mut after = files_below(&backups);
-    after.retain(|file, _| !path(file).ends_with(".pb"));
-    assert!(after == before, "a byte has changed");
+    let mut after = read_files(&backups);
+    after.retain(|file, _| !path_text(file).ends_with(".pb"));
+    assert!(after == before, "the directory was modified");
 
     let request = InternalRaftRequest {
         id: 3,
@@ -692,5 +705,5 @@ fn commands_accept_a_backup_as_directory() {
         )],
     };
     append_request(&state, &ring, request);
-    assert_eq!(exit(&["diff", path(&state), &backup]), Some(3));
+    assert_eq!(exit_code(&["diff", path_text(&state), &backup]), Some(3));
 }

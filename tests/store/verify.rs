@@ -1,7 +1,7 @@
 //! `swarm-db verify` detects corruption in any file, including data that startup never reads.
 
-use crate::member::{Member, files_below, node_key, scaled};
-use crate::tools::{path, stderr, stdout, swarm_db};
+use crate::member::{Member, create_node_key, read_files, scaled};
+use crate::tools::{path_text, stderr, stdout, swarm_db};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -15,24 +15,24 @@ use swarm_manager::storage::inspect::verify::{Part, Verification};
 use swarm_manager::storage::state_dir::StateDir;
 
 /// Creates a stopped member with SST files, a WAL and a partly compacted log.
-fn member(dir: &Path) -> DekRing {
+fn create_member(dir: &Path) -> DekRing {
     let dir = StateDir::open(dir).expect("a directory");
-    let ring = node_key(&dir, None);
+    let ring = create_node_key(&dir, None);
     let mut member = Member::open(dir, &ring);
     for index in 1..=300 {
-        member.create();
+        member.create_service();
         match index {
             // The bottom level uses different compression.
-            100 => member.engines.db.drop_replaced().expect("a merge"),
-            200 | 300 => member.engines.db.flush().expect("a flush"),
+            100 => member.stores.db.drop_replaced().expect("a merge"),
+            200 | 300 => member.stores.db.flush().expect("a flush"),
             _ => {}
         }
     }
-    member.engines.log.compact(150).expect("a compaction");
+    member.stores.log.compact(150).expect("a compaction");
     for _ in 0..50 {
-        member.create();
+        member.create_service();
     }
-    member.engines.log.update_watermark().expect("a mark");
+    member.stores.log.update_watermark().expect("a watermark");
     ring
 }
 
@@ -54,7 +54,7 @@ fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
         ["sst", "log", "raftlog", "rewrite"].contains(&&*extension.to_string_lossy())
             || name.starts_with("MANIFEST")
     };
-    let files = files_below(&raft).into_iter();
+    let files = read_files(&raft).into_iter();
     files
         .filter(|(path, _)| has_checksums(path))
         .filter_map(|(path, content)| {
@@ -68,13 +68,13 @@ fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
 #[test]
 fn intact_directory_verifies_every_part() {
     let temp = tempfile::tempdir().expect("a directory");
-    let ring = member(temp.path());
-    let before = files_below(temp.path());
-    let found = verify(temp.path(), &ring).expect("a verification");
-    assert!(found.is_clean() && found.notes.is_empty(), "{found:?}");
+    let ring = create_member(temp.path());
+    let before = read_files(temp.path());
+    let report = verify(temp.path(), &ring).expect("a verification");
+    assert!(report.is_clean() && report.notes.is_empty(), "{report:?}");
     let verified = |part| {
-        let found = found.parts.iter().find(|summary| summary.part == part);
-        found.map_or(0, |summary| summary.verified)
+        let report = report.parts.iter().find(|summary| summary.part == part);
+        report.map_or(0, |summary| summary.verified)
     };
     assert_eq!(verified(Part::LogEntries), 200);
     assert_eq!(verified(Part::Rows), 349);
@@ -86,34 +86,38 @@ fn intact_directory_verifies_every_part() {
         Part::IndexEntries,
         Part::LocalRecords,
     ] {
-        assert!(verified(part) > 0, "{part:?}: {found:?}");
+        assert!(verified(part) > 0, "{part:?}: {report:?}");
     }
-    let output = swarm_db(&["verify", path(temp.path()), "--index"]);
+    let output = swarm_db(&["verify", path_text(temp.path()), "--index"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let text = stdout(&output);
     assert!(text.contains("no corruption found\n"), "{text}");
     assert!(text.contains("indexes are consistent\n"), "{text}");
-    assert_eq!(files_below(temp.path()), before);
+    assert_eq!(read_files(temp.path()), before);
 }
 
 #[test]
 fn flipped_bit_in_any_file_is_found() {
     let temp = tempfile::tempdir().expect("a directory");
-    let ring = member(temp.path());
+    let ring = create_member(temp.path());
     let files = checksummed_files(temp.path());
-    let kinds = |extension: &str| files.keys().any(|file| path(file).ends_with(extension));
-    assert!(kinds(".sst") && kinds(".log") && kinds(".raftlog"));
+    let has_file = |extension: &str| {
+        files
+            .keys()
+            .any(|file| path_text(file).ends_with(extension))
+    };
+    assert!(has_file(".sst") && has_file(".log") && has_file(".raftlog"));
     let mut rng = StdRng::seed_from_u64(7);
     let mut noted_only = 0;
     let rounds = scaled(50);
     for (file, used) in &files {
         let content = fs::read(file).expect("a file");
         for _ in 0..rounds {
-            let at = rng.random_range(0..*used);
+            let offset = rng.random_range(0..*used);
             let mut corrupt = content.clone();
-            corrupt[at] ^= 1 << rng.random_range(0..8);
+            corrupt[offset] ^= 1 << rng.random_range(0..8);
             fs::write(file, corrupt).expect("a write");
-            let location = format!("{}, offset {at} of {used}", file.display());
+            let location = format!("{}, offset {offset} of {used}", file.display());
             match verify(temp.path(), &ring) {
                 Ok(found) if !found.is_clean() => {}
                 // A flip in a file's last write is indistinguishable from a torn write.
@@ -136,16 +140,16 @@ fn flipped_bit_in_any_file_is_found() {
 #[test]
 fn each_corrupt_file_is_reported() {
     let temp = tempfile::tempdir().expect("a directory");
-    member(temp.path());
-    let flip = |file: &Path, at: usize| {
+    create_member(temp.path());
+    let flip = |file: &Path, offset: usize| {
         let mut content = fs::read(file).expect("a file");
-        content[at] ^= 0x40;
+        content[offset] ^= 0x40;
         fs::write(file, content).expect("a write");
     };
     let files = checksummed_files(temp.path());
     let mut tables: Vec<_> = files
         .iter()
-        .filter(|(file, _)| path(file).ends_with(".sst"))
+        .filter(|(file, _)| path_text(file).ends_with(".sst"))
         .collect();
     // The largest files hold objects.
     tables.sort_by_key(|(_, used)| **used);
@@ -158,7 +162,7 @@ fn each_corrupt_file_is_reported() {
     }
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     flip(&log, 2000);
-    let output = swarm_db(&["verify", path(temp.path()), "--format", "json"]);
+    let output = swarm_db(&["verify", path_text(temp.path()), "--format", "json"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     let text = stdout(&output);
     for file in [first, last, &log] {
@@ -166,7 +170,7 @@ fn each_corrupt_file_is_reported() {
         assert!(text.contains(&*name), "{name} in {text}");
     }
     assert!(text.contains("\"clean\": false"), "{text}");
-    let output = swarm_db(&["verify", path(temp.path())]);
+    let output = swarm_db(&["verify", path_text(temp.path())]);
     assert!(
         stdout(&output).contains("to recover"),
         "{}",
@@ -179,12 +183,12 @@ fn misplaced_row_is_reported() {
     let temp = tempfile::tempdir().expect("a directory");
     let ring = {
         let dir = StateDir::open(temp.path()).expect("a directory");
-        let ring = node_key(&dir, None);
+        let ring = create_node_key(&dir, None);
         let mut member = Member::open(dir, &ring);
         for _ in 0..5 {
-            member.create();
+            member.create_service();
         }
-        let db = &member.engines.db;
+        let db = &member.stores.db;
         let mut rows = Vec::new();
         let view = db.view();
         let mut stored = view.rows_with_prefix(ColumnFamily::Obj, &[]).expect("rows");
@@ -194,7 +198,7 @@ fn misplaced_row_is_reported() {
         let mut changes = db.changes();
         changes.put(ColumnFamily::Obj, &rows[1].0, &rows[2].1);
         changes.commit_synced().expect("a write");
-        member.engines.log.update_watermark().expect("a mark");
+        member.stores.log.update_watermark().expect("a watermark");
         ring
     };
     let found = verify(temp.path(), &ring).expect("a verification");

@@ -14,6 +14,7 @@ use prost_types::{
 use serde_json::Value;
 use swarm_manager::api::{FILE_DESCRIPTOR_SET, roles};
 
+/// One-line descriptions by fully qualified name.
 type Lines = BTreeMap<String, String>;
 
 fn schema() -> Value {
@@ -55,8 +56,6 @@ fn assert_same(what: &str, ours: &Lines, schema: &Lines) {
         differences.join("\n")
     );
 }
-
-// ---- descriptors as lines ----
 
 /// Calls `visit` with the full name of each message, skipping map entries.
 fn each_message(
@@ -135,8 +134,6 @@ fn each_enum(file: &FileDescriptorProto, visit: &mut dyn FnMut(&str, &EnumDescri
         }
     });
 }
-
-// ---- the comparisons ----
 
 #[test]
 fn packages_match_schema() {
@@ -297,8 +294,6 @@ fn only_known_lists_are_unpacked() {
     ];
     assert_eq!(unpacked, expected);
 }
-
-// ---- the authorization table ----
 
 #[test]
 fn role_table_matches_schema() {

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for results that depend on a manager's background services.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-const SETTLE_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum attempts at an update that races with background services.
 const UPDATES_MAX: usize = 100;
 
@@ -22,7 +22,7 @@ const UPDATES_MAX: usize = 100;
 const CONFLICT: &str = "update out of sequence";
 
 /// A well-formed ID that does not exist.
-pub const MISSING: &str = "0000000000000000000000000";
+pub const MISSING_ID: &str = "0000000000000000000000000";
 
 /// The objects last returned by one side, by name.
 #[derive(Default)]
@@ -41,28 +41,28 @@ impl LastObjects {
     /// Returns a service by name, or a placeholder with a nonexistent ID.
     pub fn service(&self, name: &str) -> Service {
         self.services.get(name).cloned().unwrap_or_else(|| Service {
-            id: MISSING.into(),
+            id: MISSING_ID.into(),
             ..Default::default()
         })
     }
 
     pub fn secret(&self, name: &str) -> Secret {
         self.secrets.get(name).cloned().unwrap_or_else(|| Secret {
-            id: MISSING.into(),
+            id: MISSING_ID.into(),
             ..Default::default()
         })
     }
 
     pub fn config(&self, name: &str) -> Config {
         self.configs.get(name).cloned().unwrap_or_else(|| Config {
-            id: MISSING.into(),
+            id: MISSING_ID.into(),
             ..Default::default()
         })
     }
 
     pub fn network(&self, name: &str) -> Network {
         self.networks.get(name).cloned().unwrap_or_else(|| Network {
-            id: MISSING.into(),
+            id: MISSING_ID.into(),
             ..Default::default()
         })
     }
@@ -72,26 +72,26 @@ impl LastObjects {
 #[derive(Clone)]
 pub struct Side {
     channel: Channel,
-    known: Arc<Mutex<LastObjects>>,
+    objects: Arc<Mutex<LastObjects>>,
 }
 
 impl Side {
     pub fn new(channel: Channel) -> Side {
         Side {
             channel,
-            known: Arc::default(),
+            objects: Arc::default(),
         }
     }
 
-    fn known<R>(&self, f: impl FnOnce(&mut LastObjects) -> R) -> R {
-        f(&mut self.known.lock().expect("not poisoned"))
+    fn with_objects<R>(&self, f: impl FnOnce(&mut LastObjects) -> R) -> R {
+        f(&mut self.objects.lock().expect("not poisoned"))
     }
 
     async fn call<Q: Request>(&self, request: Q) -> Result<String, Status> {
         let response = tokio::time::timeout(CALL_TIMEOUT, request.send(self.channel.clone()))
             .await
             .expect("a response in time")?;
-        Ok(self.known(|known| Q::summarize(response, known)))
+        Ok(self.with_objects(|objects| Q::summarize(response, objects)))
     }
 
     /// Reloads the versions of all updatable objects.
@@ -113,7 +113,7 @@ pub trait Request: Sized + Send + 'static {
     fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Response, Status>>;
 
     /// Records the response and returns a summary that must match on both sides.
-    fn summarize(response: Self::Response, known: &mut LastObjects) -> String;
+    fn summarize(response: Self::Response, objects: &mut LastObjects) -> String;
 }
 
 macro_rules! requests {
@@ -126,76 +126,76 @@ macro_rules! requests {
                 Box::pin(async move { Ok(client.$method(self).await?.into_inner()) })
             }
 
-            fn summarize(response: $response, known: &mut LastObjects) -> String {
+            fn summarize(response: $response, objects: &mut LastObjects) -> String {
                 let summarize: fn($response, &mut LastObjects) -> String = $summarize;
-                summarize(response, known)
+                summarize(response, objects)
             }
         }
     )+};
 }
 
-fn ignore_response<T>(_response: T, _known: &mut LastObjects) -> String {
+fn ignore_response<T>(_response: T, _objects: &mut LastObjects) -> String {
     String::new()
 }
 
 requests! {
     ControlClient get_node: GetNodeRequest => GetNodeResponse,
-        |response, known| summary::node(response.node, known);
+        |response, objects| summary::node(response.node, objects);
     ControlClient list_nodes: ListNodesRequest => ListNodesResponse,
-        |response, known| summary::nodes(response.nodes, known);
+        |response, objects| summary::nodes(response.nodes, objects);
     ControlClient update_node: UpdateNodeRequest => UpdateNodeResponse,
-        |response, known| summary::node(response.node, known);
+        |response, objects| summary::node(response.node, objects);
     ControlClient remove_node: RemoveNodeRequest => RemoveNodeResponse, ignore_response;
     ControlClient get_task: GetTaskRequest => GetTaskResponse,
-        |response, known| summary::tasks(response.task.into_iter().collect(), known);
+        |response, objects| summary::tasks(response.task.into_iter().collect(), objects);
     ControlClient list_tasks: ListTasksRequest => ListTasksResponse,
-        |response, known| summary::tasks(response.tasks, known);
+        |response, objects| summary::tasks(response.tasks, objects);
     ControlClient remove_task: RemoveTaskRequest => RemoveTaskResponse, ignore_response;
     ControlClient get_service: GetServiceRequest => GetServiceResponse,
-        |response, known| summary::service(response.service, known);
+        |response, objects| summary::service(response.service, objects);
     ControlClient list_services: ListServicesRequest => ListServicesResponse,
-        |response, known| summary::services(response.services, known);
+        |response, objects| summary::services(response.services, objects);
     ControlClient create_service: CreateServiceRequest => CreateServiceResponse,
-        |response, known| summary::service(response.service, known);
+        |response, objects| summary::service(response.service, objects);
     ControlClient update_service: UpdateServiceRequest => UpdateServiceResponse,
-        |response, known| summary::service(response.service, known);
+        |response, objects| summary::service(response.service, objects);
     ControlClient remove_service: RemoveServiceRequest => RemoveServiceResponse, ignore_response;
     ControlClient list_service_statuses: ListServiceStatusesRequest => ListServiceStatusesResponse,
         |response, _| summary::statuses(&response.statuses);
     ControlClient get_network: GetNetworkRequest => GetNetworkResponse,
-        |response, known| summary::networks(response.network.into_iter().collect(), known);
+        |response, objects| summary::networks(response.network.into_iter().collect(), objects);
     ControlClient list_networks: ListNetworksRequest => ListNetworksResponse,
-        |response, known| summary::networks(response.networks, known);
+        |response, objects| summary::networks(response.networks, objects);
     ControlClient create_network: CreateNetworkRequest => CreateNetworkResponse,
-        |response, known| summary::networks(response.network.into_iter().collect(), known);
+        |response, objects| summary::networks(response.network.into_iter().collect(), objects);
     ControlClient remove_network: RemoveNetworkRequest => RemoveNetworkResponse, ignore_response;
     ControlClient get_cluster: GetClusterRequest => GetClusterResponse,
-        |response, known| summary::clusters(response.cluster.into_iter().collect(), known);
+        |response, objects| summary::clusters(response.cluster.into_iter().collect(), objects);
     ControlClient list_clusters: ListClustersRequest => ListClustersResponse,
-        |response, known| summary::clusters(response.clusters, known);
+        |response, objects| summary::clusters(response.clusters, objects);
     ControlClient update_cluster: UpdateClusterRequest => UpdateClusterResponse,
-        |response, known| summary::clusters(response.cluster.into_iter().collect(), known);
+        |response, objects| summary::clusters(response.cluster.into_iter().collect(), objects);
     ControlClient get_secret: GetSecretRequest => GetSecretResponse,
-        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
+        |response, objects| summary::secrets(response.secret.into_iter().collect(), objects);
     ControlClient list_secrets: ListSecretsRequest => ListSecretsResponse,
-        |response, known| summary::secrets(response.secrets, known);
+        |response, objects| summary::secrets(response.secrets, objects);
     ControlClient create_secret: CreateSecretRequest => CreateSecretResponse,
-        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
+        |response, objects| summary::secrets(response.secret.into_iter().collect(), objects);
     ControlClient update_secret: UpdateSecretRequest => UpdateSecretResponse,
-        |response, known| summary::secrets(response.secret.into_iter().collect(), known);
+        |response, objects| summary::secrets(response.secret.into_iter().collect(), objects);
     ControlClient remove_secret: RemoveSecretRequest => RemoveSecretResponse, ignore_response;
     ControlClient get_config: GetConfigRequest => GetConfigResponse,
-        |response, known| summary::configs(response.config.into_iter().collect(), known);
+        |response, objects| summary::configs(response.config.into_iter().collect(), objects);
     ControlClient list_configs: ListConfigsRequest => ListConfigsResponse,
-        |response, known| summary::configs(response.configs, known);
+        |response, objects| summary::configs(response.configs, objects);
     ControlClient create_config: CreateConfigRequest => CreateConfigResponse,
-        |response, known| summary::configs(response.config.into_iter().collect(), known);
+        |response, objects| summary::configs(response.config.into_iter().collect(), objects);
     ControlClient update_config: UpdateConfigRequest => UpdateConfigResponse,
-        |response, known| summary::configs(response.config.into_iter().collect(), known);
+        |response, objects| summary::configs(response.config.into_iter().collect(), objects);
     ControlClient remove_config: RemoveConfigRequest => RemoveConfigResponse, ignore_response;
     ControlClient get_extension: GetExtensionRequest => GetExtensionResponse, ignore_response;
     ControlClient create_extension: CreateExtensionRequest => CreateExtensionResponse,
-        |response, known| summary::extension(response.extension, known);
+        |response, objects| summary::extension(response.extension, objects);
     ControlClient remove_extension: RemoveExtensionRequest => RemoveExtensionResponse, ignore_response;
     ControlClient get_resource: GetResourceRequest => GetResourceResponse, ignore_response;
     ControlClient create_resource: CreateResourceRequest => CreateResourceResponse, ignore_response;
@@ -210,45 +210,46 @@ requests! {
 type Run = dyn Fn(Side) -> BoxFuture<'static, Result<String, Status>>;
 
 /// One test case.
-pub struct Row {
+pub struct Case {
     pub name: &'static str,
     run: Box<Run>,
     /// A substring required in both sides' errors.
-    pub text: Option<&'static str>,
+    pub expected_error: Option<&'static str>,
     /// True if version conflicts come from background services and should be retried.
-    is_fresh: bool,
+    retries_conflicts: bool,
     /// A summary to poll for.
-    settled: Option<&'static str>,
+    awaited_summary: Option<&'static str>,
 }
 
 /// Creates a case whose request is built from the side's known objects.
-pub fn row<Q: Request>(name: &'static str, make: impl Fn(&LastObjects) -> Q + 'static) -> Row {
+pub fn case<Q: Request>(name: &'static str, build: impl Fn(&LastObjects) -> Q + 'static) -> Case {
     let run = move |side: Side| -> BoxFuture<'static, Result<String, Status>> {
-        let request = side.known(|known| make(known));
+        let request = side.with_objects(|objects| build(objects));
         Box::pin(async move { side.call(request).await })
     };
-    Row {
+    Case {
         name,
         run: Box::new(run),
-        text: None,
-        is_fresh: false,
-        settled: None,
+        expected_error: None,
+        retries_conflicts: false,
+        awaited_summary: None,
     }
 }
 
-impl Row {
-    pub fn expect_error(mut self, text: &'static str) -> Row {
-        self.text = Some(text);
+impl Case {
+    pub fn expect_error(mut self, expected_error: &'static str) -> Case {
+        self.expected_error = Some(expected_error);
         self
     }
 
-    pub fn fresh(mut self) -> Row {
-        self.is_fresh = true;
+    pub fn retry_conflicts(mut self) -> Case {
+        self.retries_conflicts = true;
         self
     }
 
-    pub fn until(mut self, summary: &'static str) -> Row {
-        self.settled = Some(summary);
+    /// Repeats the call until its response has this summary.
+    pub fn until(mut self, summary: &'static str) -> Case {
+        self.awaited_summary = Some(summary);
         self
     }
 
@@ -258,14 +259,14 @@ impl Row {
         let mut updates = 0;
         loop {
             let result = (self.run)(side.clone()).await;
-            match (&result, self.settled) {
+            match (&result, self.awaited_summary) {
                 (Ok(summary), Some(expected))
                     if summary != expected && Instant::now() < deadline =>
                 {
-                    tokio::time::sleep(SETTLE_PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 (Err(status), _)
-                    if self.is_fresh
+                    if self.retries_conflicts
                         && status.message().ends_with(CONFLICT)
                         && updates < UPDATES_MAX =>
                 {

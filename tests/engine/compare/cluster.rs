@@ -1,47 +1,49 @@
-//! Nodes and the cluster itself.
+//! Comparison cases for nodes and the cluster object.
 
-use super::calls::{LastObjects, MISSING, Row, row};
+use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
-pub fn rows() -> Vec<Row> {
-    let mut rows = nodes();
-    rows.extend(cluster());
-    rows
+pub fn cases() -> Vec<Case> {
+    let mut cases = nodes();
+    cases.extend(cluster());
+    cases
 }
 
-fn update_node(name: &'static str, change: fn(&mut NodeSpec)) -> Row {
-    row(name, move |known| {
-        let mut spec = known.node.spec.clone().unwrap_or_default();
+fn update_node(name: &'static str, change: fn(&mut NodeSpec)) -> Case {
+    case(name, move |objects| {
+        let mut spec = objects.node.spec.clone().unwrap_or_default();
         change(&mut spec);
         UpdateNodeRequest {
-            node_id: known.node.id.clone(),
-            node_version: known.node.meta.unwrap_or_default().version,
+            node_id: objects.node.id.clone(),
+            node_version: objects.node.meta.unwrap_or_default().version,
             spec: Some(spec),
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn nodes() -> Vec<Row> {
+fn nodes() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| GetNodeRequest { node_id: id(known) })
+        case(name, move |objects| GetNodeRequest {
+            node_id: id(objects),
+        })
     };
     let list = |name, filters: fn() -> list_nodes_request::Filters| {
-        row(name, move |_| ListNodesRequest {
+        case(name, move |_| ListNodesRequest {
             filters: Some(filters()),
         })
     };
     let remove = |name, id: fn(&LastObjects) -> String, force| {
-        row(name, move |known| RemoveNodeRequest {
-            node_id: id(known),
+        case(name, move |objects| RemoveNodeRequest {
+            node_id: id(objects),
             force,
         })
     };
     vec![
         get("get node without ID", |_| String::new()).expect_error("invalid argument"),
-        get("get node that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        get("get node", |known| known.node.id.clone()),
+        get("get node that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
+        get("get node", |objects| objects.node.id.clone()),
         list("list workers", || list_nodes_request::Filters {
             roles: vec![NodeRole::Worker as i32],
             ..Default::default()
@@ -84,33 +86,45 @@ fn nodes() -> Vec<Row> {
             spec.desired_role = NodeRole::Worker as i32;
         })
         .expect_error("attempting to demote the last manager of the swarm"),
-        row("update node with a stale version", |known| {
+        case("update node with a stale version", |objects| {
             UpdateNodeRequest {
-                node_id: known.node.id.clone(),
+                node_id: objects.node.id.clone(),
                 node_version: Some(Version { index: 1 }),
-                spec: known.node.spec.clone(),
+                spec: objects.node.spec.clone(),
             }
         })
         .expect_error("update out of sequence"),
-        row("update node without spec", |known| UpdateNodeRequest {
-            node_id: known.node.id.clone(),
+        case("update node without spec", |objects| UpdateNodeRequest {
+            node_id: objects.node.id.clone(),
             node_version: Some(Version { index: 1 }),
             spec: None,
         })
         .expect_error("invalid argument"),
-        row("update node that is missing", |known| UpdateNodeRequest {
-            node_id: MISSING.to_owned(),
+        case("update node that is missing", |objects| UpdateNodeRequest {
+            node_id: MISSING_ID.to_owned(),
             node_version: Some(Version { index: 1 }),
-            spec: known.node.spec.clone(),
+            spec: objects.node.spec.clone(),
         })
         .expect_error("not found"),
         remove("remove node without ID", |_| String::new(), false).expect_error("invalid argument"),
-        remove("remove node that is missing", |_| MISSING.to_owned(), true)
-            .expect_error("not found"),
-        remove("remove the manager", |known| known.node.id.clone(), false)
-            .expect_error("must be demoted to worker before removal"),
-        remove("force out the manager", |known| known.node.id.clone(), true)
-            .expect_error("must be demoted to worker before removal"),
+        remove(
+            "remove node that is missing",
+            |_| MISSING_ID.to_owned(),
+            true,
+        )
+        .expect_error("not found"),
+        remove(
+            "remove the manager",
+            |objects| objects.node.id.clone(),
+            false,
+        )
+        .expect_error("must be demoted to worker before removal"),
+        remove(
+            "force out the manager",
+            |objects| objects.node.id.clone(),
+            true,
+        )
+        .expect_error("must be demoted to worker before removal"),
         update_node("unknown availability", |spec| spec.availability = 99),
         update_node("a known availability again", |spec| {
             spec.availability = node_spec::Availability::Active as i32;
@@ -118,70 +132,70 @@ fn nodes() -> Vec<Row> {
     ]
 }
 
-fn update_cluster(name: &'static str, change: fn(&mut ClusterSpec)) -> Row {
+fn update_cluster(name: &'static str, change: fn(&mut ClusterSpec)) -> Case {
     rotate(name, KeyRotation::default(), change)
 }
 
-fn rotate(name: &'static str, rotation: KeyRotation, change: fn(&mut ClusterSpec)) -> Row {
-    row(name, move |known| {
-        let mut spec = known.cluster.spec.clone().unwrap_or_default();
+fn rotate(name: &'static str, rotation: KeyRotation, change: fn(&mut ClusterSpec)) -> Case {
+    case(name, move |objects| {
+        let mut spec = objects.cluster.spec.clone().unwrap_or_default();
         change(&mut spec);
         UpdateClusterRequest {
-            cluster_id: known.cluster.id.clone(),
-            cluster_version: known.cluster.meta.unwrap_or_default().version,
+            cluster_id: objects.cluster.id.clone(),
+            cluster_version: objects.cluster.meta.unwrap_or_default().version,
             spec: Some(spec),
             rotation: Some(rotation),
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn cluster() -> Vec<Row> {
+fn cluster() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| GetClusterRequest {
-            cluster_id: id(known),
+        case(name, move |objects| GetClusterRequest {
+            cluster_id: id(objects),
         })
     };
     vec![
         get("get cluster without ID", |_| String::new()).expect_error("invalid argument"),
-        get("get cluster that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        get("get cluster", |known| known.cluster.id.clone()),
-        row("list clusters by another name", |_| ListClustersRequest {
+        get("get cluster that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
+        get("get cluster", |objects| objects.cluster.id.clone()),
+        case("list clusters by another name", |_| ListClustersRequest {
             filters: Some(list_clusters_request::Filters {
                 names: vec!["other".to_owned()],
                 ..Default::default()
             }),
         }),
-        row("update cluster without version", |known| {
+        case("update cluster without version", |objects| {
             UpdateClusterRequest {
-                cluster_id: known.cluster.id.clone(),
-                spec: known.cluster.spec.clone(),
+                cluster_id: objects.cluster.id.clone(),
+                spec: objects.cluster.spec.clone(),
                 ..Default::default()
             }
         })
         .expect_error("invalid argument"),
-        row("update cluster without spec", |known| {
+        case("update cluster without spec", |objects| {
             UpdateClusterRequest {
-                cluster_id: known.cluster.id.clone(),
+                cluster_id: objects.cluster.id.clone(),
                 cluster_version: Some(Version { index: 1 }),
                 ..Default::default()
             }
         })
         .expect_error("invalid argument"),
-        row("update cluster that is missing", |known| {
+        case("update cluster that is missing", |objects| {
             UpdateClusterRequest {
-                cluster_id: MISSING.to_owned(),
+                cluster_id: MISSING_ID.to_owned(),
                 cluster_version: Some(Version { index: 1 }),
-                spec: known.cluster.spec.clone(),
+                spec: objects.cluster.spec.clone(),
                 rotation: None,
             }
         })
         .expect_error("not found"),
-        row("update cluster with a stale version", |known| {
+        case("update cluster with a stale version", |objects| {
             UpdateClusterRequest {
-                cluster_id: known.cluster.id.clone(),
+                cluster_id: objects.cluster.id.clone(),
                 cluster_version: Some(Version { index: 1 }),
-                spec: known.cluster.spec.clone(),
+                spec: objects.cluster.spec.clone(),
                 rotation: None,
             }
         })

@@ -1,6 +1,6 @@
-//! Creating services: every rule for a spec, in the order in which they are checked.
+//! Comparison cases for `CreateService`: each validation rule, in the order in which it is checked.
 
-use super::calls::{LastObjects, MISSING, Row, row};
+use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
 use swarm_manager::api::types::port_config::Protocol::{Tcp, Udp};
 use swarm_manager::api::types::port_config::PublishMode::{Host, Ingress};
@@ -8,27 +8,27 @@ use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::*;
 
-pub fn rows() -> Vec<Row> {
-    let mut rows = Vec::new();
-    rows.extend(names());
-    rows.extend(task_templates());
-    rows.extend(references());
-    rows.extend(runtimes());
-    rows.extend(containers());
-    rows.extend(modes_and_updates());
-    rows.extend(endpoints());
-    rows
+pub fn cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    cases.extend(names());
+    cases.extend(task_templates());
+    cases.extend(references());
+    cases.extend(runtimes());
+    cases.extend(containers());
+    cases.extend(modes_and_updates());
+    cases.extend(endpoints());
+    cases
 }
 
-fn create(name: &'static str, make: impl Fn(&LastObjects) -> ServiceSpec + 'static) -> Row {
-    row(name, move |known| CreateServiceRequest {
-        spec: Some(make(known)),
+fn create(name: &'static str, build: impl Fn(&LastObjects) -> ServiceSpec + 'static) -> Case {
+    case(name, move |objects| CreateServiceRequest {
+        spec: Some(build(objects)),
     })
 }
 
-fn names() -> Vec<Row> {
+fn names() -> Vec<Case> {
     vec![
-        row("service without spec", |_| CreateServiceRequest::default())
+        case("service without spec", |_| CreateServiceRequest::default())
             .expect_error("invalid argument"),
         create("service without name", |_| service("")),
         create("service with underscore first", |_| service("_name")),
@@ -44,7 +44,7 @@ fn names() -> Vec<Row> {
     ]
 }
 
-fn task_templates() -> Vec<Row> {
+fn task_templates() -> Vec<Case> {
     let named = || GenericResource {
         resource: Some(generic_resource::Resource::NamedResourceSpec(
             NamedGenericResource {
@@ -91,16 +91,16 @@ fn task_templates() -> Vec<Row> {
             )
         }),
         create("negative restart delay", |_| {
-            restarting("delay", 0, seconds(-1), None)
+            with_restart("delay", 0, seconds(-1), None)
         }),
         create("negative restart window", |_| {
-            restarting("window", 0, None, seconds(-1))
+            with_restart("window", 0, None, seconds(-1))
         }),
         create("malformed restart delay", |_| {
-            restarting("malformed", 0, malformed_duration(), None)
+            with_restart("malformed", 0, malformed_duration(), None)
         }),
         create("unknown restart condition", |_| {
-            restarting("condition", 99, None, None)
+            with_restart("condition", 99, None, None)
         }),
         create("constraint without operator", |_| {
             with_constraint("operator", "node.id")
@@ -114,7 +114,7 @@ fn task_templates() -> Vec<Row> {
     ]
 }
 
-fn restarting(
+fn with_restart(
     name: &str,
     condition: i32,
     delay: Option<prost_types::Duration>,
@@ -130,82 +130,82 @@ fn restarting(
     })
 }
 
-fn references() -> Vec<Row> {
-    let secret = |known: &LastObjects, file: Option<&str>| {
-        secret_reference(&known.secret("key").id, "key", file)
+fn references() -> Vec<Case> {
+    let secret = |objects: &LastObjects, file: Option<&str>| {
+        secret_reference(&objects.secret("key").id, "key", file)
     };
-    let config = |known: &LastObjects, file: Option<&str>| {
-        config_reference(&known.config("conf").id, "conf", file)
+    let config = |objects: &LastObjects, file: Option<&str>| {
+        config_reference(&objects.config("conf").id, "conf", file)
     };
     vec![
         create("secret without ID", |_| {
             with_secrets("s1", vec![secret_reference("", "key", Some("f"))])
         })
         .expect_error("malformed secret reference"),
-        create("secret without target", move |known| {
-            with_secrets("s2", vec![secret(known, None)])
+        create("secret without target", move |objects| {
+            with_secrets("s2", vec![secret(objects, None)])
         })
         .expect_error("malformed secret reference, no target provided"),
-        create("secret without file name", move |known| {
-            with_secrets("s3", vec![secret(known, Some(""))])
+        create("secret without file name", move |objects| {
+            with_secrets("s3", vec![secret(objects, Some(""))])
         }),
-        create("secret twice under one file name", move |known| {
-            let reference = secret(known, Some("f"));
+        create("secret twice under one file name", move |objects| {
+            let reference = secret(objects, Some("f"));
             with_secrets("s4", vec![reference.clone(), reference])
         }),
         create("secret that is missing", |_| {
-            with_secrets("s5", vec![secret_reference(MISSING, "ghost", Some("f"))])
+            with_secrets("s5", vec![secret_reference(MISSING_ID, "ghost", Some("f"))])
         })
         .expect_error("secret not found: ghost"),
         create("two secrets that are missing", |_| {
             let ghosts = ["ghost", "other"];
-            let ghosts = ghosts.map(|name| secret_reference(MISSING, name, Some(name)));
+            let ghosts = ghosts.map(|name| secret_reference(MISSING_ID, name, Some(name)));
             with_secrets("s6", ghosts.to_vec())
         })
         .expect_error("secrets not found: ghost, other"),
-        create("secret under a wrong name", |known| {
-            let id = known.secret("key").id;
+        create("secret under a wrong name", |objects| {
+            let id = objects.secret("key").id;
             with_secrets("s7", vec![secret_reference(&id, "wrong", Some("f"))])
         }),
-        create("secret under two file names", move |known| {
-            let references = [Some("one"), Some("two")].map(|file| secret(known, file));
+        create("secret under two file names", move |objects| {
+            let references = [Some("one"), Some("two")].map(|file| secret(objects, file));
             with_secrets("s8", references.to_vec())
         }),
-        create("secret in a parent directory", move |known| {
-            with_secrets("s9", vec![secret(known, Some("../x"))])
+        create("secret in a parent directory", move |objects| {
+            with_secrets("s9", vec![secret(objects, Some("../x"))])
         }),
         create("config without name", |_| {
             with_configs("c1", vec![config_reference("id", "", Some("f"))])
         })
         .expect_error("malformed config reference"),
-        create("config without target", move |known| {
-            with_configs("c2", vec![config(known, None)])
+        create("config without target", move |objects| {
+            with_configs("c2", vec![config(objects, None)])
         })
         .expect_error("malformed config reference, no target provided"),
-        create("config twice under one file name", move |known| {
-            let reference = config(known, Some("f"));
+        create("config twice under one file name", move |objects| {
+            let reference = config(objects, Some("f"));
             with_configs("c3", vec![reference.clone(), reference])
         }),
         create("config that is missing", |_| {
-            with_configs("c4", vec![config_reference(MISSING, "ghost", Some("f"))])
+            with_configs("c4", vec![config_reference(MISSING_ID, "ghost", Some("f"))])
         })
         .expect_error("config not found: ghost"),
-        create("config in use", move |known| {
-            with_configs("c5", vec![config(known, Some("f"))])
+        create("config in use", move |objects| {
+            with_configs("c5", vec![config(objects, Some("f"))])
         }),
-        create("credential spec without runtime target", move |known| {
-            let references = vec![config(known, Some("f"))];
-            credentials("c6", &known.config("conf").id, references)
+        create("credential spec without runtime target", move |objects| {
+            let references = vec![config(objects, Some("f"))];
+            with_credential_spec("c6", &objects.config("conf").id, references)
         }),
-        create("credential spec with runtime target", move |known| {
-            let mut reference = config(known, None);
+        create("credential spec with runtime target", move |objects| {
+            let mut reference = config(objects, None);
             reference.target = Some(config_reference::Target::Runtime(RuntimeTarget {}));
-            credentials("c7", &known.config("conf").id, vec![reference])
+            with_credential_spec("c7", &objects.config("conf").id, vec![reference])
         }),
     ]
 }
 
-fn credentials(name: &str, config_id: &str, configs: Vec<ConfigReference>) -> ServiceSpec {
+fn with_credential_spec(name: &str, config_id: &str, configs: Vec<ConfigReference>) -> ServiceSpec {
     with_container(name, |container| {
         container.configs = configs;
         container.privileges = Some(Privileges {
@@ -219,7 +219,7 @@ fn credentials(name: &str, config_id: &str, configs: Vec<ConfigReference>) -> Se
     })
 }
 
-fn runtimes() -> Vec<Row> {
+fn runtimes() -> Vec<Case> {
     let payload = Some(("com.example/type", &b"payload"[..]));
     vec![
         create("no runtime", |_| with_runtime("r1", None)),
@@ -251,7 +251,7 @@ fn runtimes() -> Vec<Row> {
     ]
 }
 
-fn containers() -> Vec<Row> {
+fn containers() -> Vec<Case> {
     let env = |name: &str, text: &str| {
         let mut spec = with_container(name, |container| container.env = vec![text.to_owned()]);
         let annotations = spec.annotations.get_or_insert_default();
@@ -333,7 +333,7 @@ fn containers() -> Vec<Row> {
     ]
 }
 
-fn modes_and_updates() -> Vec<Row> {
+fn modes_and_updates() -> Vec<Case> {
     let negative = -4_i64 as u64;
     let job = |max_concurrent, total_completions| {
         Some(Mode::ReplicatedJob(ReplicatedJob {
@@ -406,14 +406,14 @@ fn modes_and_updates() -> Vec<Row> {
     ]
 }
 
-fn endpoints() -> Vec<Row> {
+fn endpoints() -> Vec<Case> {
     let dnsrr = |name: &str, mode| {
         let mut spec = with_ports(name, vec![port(8080, mode, Tcp)]);
         let endpoint = spec.endpoint.get_or_insert_default();
         endpoint.mode = endpoint_spec::ResolutionMode::Dnsrr as i32;
         spec
     };
-    let changed = |change: fn(&mut PortConfig)| {
+    let edited_port = |change: fn(&mut PortConfig)| {
         let mut port = port(8089, Host, Tcp);
         change(&mut port);
         vec![port]
@@ -453,19 +453,19 @@ fn endpoints() -> Vec<Row> {
             with_ports("e11", vec![port(8080, Ingress, Udp)])
         }),
         create("published port 70000", move |_| {
-            with_ports("e12", changed(|port| port.published_port = 70_000))
+            with_ports("e12", edited_port(|port| port.published_port = 70_000))
         }),
         create("target port 70000", move |_| {
-            with_ports("e13", changed(|port| port.target_port = 70_000))
+            with_ports("e13", edited_port(|port| port.target_port = 70_000))
         }),
         create("unknown publish mode", move |_| {
-            with_ports("e14", changed(|port| port.publish_mode = 99))
+            with_ports("e14", edited_port(|port| port.publish_mode = 99))
         }),
         create("unknown protocol", move |_| {
-            with_ports("e17", changed(|port| port.protocol = 99))
+            with_ports("e17", edited_port(|port| port.protocol = 99))
         }),
-        create("attached to the ingress network", |known| {
-            let target = known.network("ingress").id;
+        create("attached to the ingress network", |objects| {
+            let target = objects.network("ingress").id;
             with_task("e15", |task| {
                 task.networks = vec![NetworkAttachmentConfig {
                     target,
@@ -477,7 +477,7 @@ fn endpoints() -> Vec<Row> {
         create("attached to an unknown network", |_| {
             with_task("e16", |task| {
                 task.networks = vec![NetworkAttachmentConfig {
-                    target: MISSING.to_owned(),
+                    target: MISSING_ID.to_owned(),
                     ..Default::default()
                 }];
             })

@@ -6,7 +6,7 @@ use tonic::Code;
 
 /// A case for which the two sides return different codes.
 pub struct Difference {
-    pub row: &'static str,
+    pub case: &'static str,
     pub engine: Code,
     pub ours: Code,
     pub reason: Reason,
@@ -24,15 +24,15 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SwarmKitBug(flaw) => write!(f, "a flaw of the peer: {flaw}"),
+            SwarmKitBug(bug) => write!(f, "SwarmKit bug: {bug}"),
             OlderEngine(part) => write!(f, "the Engine is older: {part}"),
         }
     }
 }
 
-const fn differs(row: &'static str, engine: Code, ours: Code, reason: Reason) -> Difference {
+const fn differs(case: &'static str, engine: Code, ours: Code, reason: Reason) -> Difference {
     Difference {
-        row,
+        case,
         engine,
         ours,
         reason,
@@ -52,6 +52,7 @@ const NO_VOLUMES: Reason = OlderEngine("Docker Engine 20.10 has no cluster volum
 
 use Code::{AlreadyExists, InvalidArgument, Ok, Unimplemented, Unknown};
 
+/// Each entry gives the case, the Engine's code, our code and the reason.
 #[rustfmt::skip] // One difference per line.
 pub const DIFFERENCES: &[Difference] = &[
     differs("malformed restart delay", Unknown, InvalidArgument, DURATION),

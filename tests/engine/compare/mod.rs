@@ -17,7 +17,7 @@ mod summary;
 use crate::harness::engine::Engine;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{engine_available, free_port};
-use calls::{Row, Side};
+use calls::{Case, Side};
 use differences::DIFFERENCES;
 use std::collections::HashSet;
 use swarm_manager::identity::Clock;
@@ -27,13 +27,13 @@ use tonic::{Code, Status};
 /// Guards against accidentally dropping cases.
 const CALLS_MIN: usize = 40;
 
-fn rows() -> Vec<Row> {
-    let mut rows = objects::first_rows();
-    rows.extend(create_service::rows());
-    rows.extend(services::rows());
-    rows.extend(cluster::rows());
-    rows.extend(objects::last_rows());
-    rows
+fn cases() -> Vec<Case> {
+    let mut cases = objects::setup_cases();
+    cases.extend(create_service::cases());
+    cases.extend(services::cases());
+    cases.extend(cluster::cases());
+    cases.extend(objects::final_cases());
+    cases
 }
 
 fn code(result: &Result<String, Status>) -> Code {
@@ -50,39 +50,39 @@ fn message(result: &Result<String, Status>) -> &str {
 
 async fn engine_side(engine: &Engine) -> Side {
     let address = Address::Unix(engine.control_socket());
-    let protection = TransportSecurity::unverified(&Clock::system()).expect("a TLS configuration");
-    let channel = connect(&address, protection).await;
+    let security = TransportSecurity::unverified(&Clock::system()).expect("a TLS configuration");
+    let channel = connect(&address, security).await;
     Side::new(channel.expect("the Engine's control socket answers"))
 }
 
 /// Runs a case on both sides and describes the mismatch, if any.
-async fn compare(row: &Row, engine: &Side, ours: &Side) -> Option<String> {
-    let (theirs, ours) = (row.run(engine).await, row.run(ours).await);
-    let seen = (code(&theirs), code(&ours));
+async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
+    let (theirs, ours) = (case.run(engine).await, case.run(ours).await);
+    let (their_code, our_code) = (code(&theirs), code(&ours));
     let texts = [message(&theirs), message(&ours)].map(str::to_owned);
-    let both = format!(
+    let details = format!(
         "\n    Engine: {:?} {:?}\n    ours:   {:?} {:?}",
-        seen.0, texts[0], seen.1, texts[1]
+        their_code, texts[0], our_code, texts[1]
     );
     assert!(
-        seen.0 != Code::Unavailable && seen.1 != Code::Unavailable,
-        "{}: one side is gone:{both}",
-        row.name
+        their_code != Code::Unavailable && our_code != Code::Unavailable,
+        "{}: a manager is unavailable:{details}",
+        case.name
     );
     let listed = DIFFERENCES
         .iter()
-        .find(|difference| difference.row == row.name);
+        .find(|difference| difference.case == case.name);
     if let Some(difference) = listed {
-        let as_listed = seen == (difference.engine, difference.ours);
+        let as_listed = (their_code, our_code) == (difference.engine, difference.ours);
         let reason = difference.reason;
-        return (!as_listed).then(|| format!("{}: not as listed, {reason}:{both}", row.name));
+        return (!as_listed).then(|| format!("{}: not as listed, {reason}:{details}", case.name));
     }
-    if seen.0 != seen.1 || (theirs.is_ok() && theirs.ok() != ours.ok()) {
-        return Some(format!("{}: differs:{both}", row.name));
+    if their_code != our_code || (theirs.is_ok() && theirs.ok() != ours.ok()) {
+        return Some(format!("{}: differs:{details}", case.name));
     }
-    let text = row.text?;
+    let text = case.expected_error?;
     let both_match = texts.iter().all(|message| message.contains(text));
-    (!both_match).then(|| format!("{}: not both say {text:?}:{both}", row.name))
+    (!both_match).then(|| format!("{}: both errors must contain {text:?}:{details}", case.name))
 }
 
 #[tokio::test]
@@ -104,22 +104,26 @@ async fn control_api_matches_docker_engine() {
     let theirs = engine_side(&engine).await;
     let ours = Side::new(node.channel().await);
 
-    let rows = rows();
-    assert!(rows.len() >= CALLS_MIN);
-    let names: HashSet<&str> = rows.iter().map(|row| row.name).collect();
-    assert_eq!(names.len(), rows.len(), "two rows have the same name");
+    let cases = cases();
+    assert!(cases.len() >= CALLS_MIN);
+    let names: HashSet<&str> = cases.iter().map(|case| case.name).collect();
+    assert_eq!(names.len(), cases.len(), "two cases have the same name");
     for difference in DIFFERENCES {
-        assert!(names.contains(difference.row), "no row {}", difference.row);
+        assert!(
+            names.contains(difference.case),
+            "no case {}",
+            difference.case
+        );
     }
-    let mut wrong = Vec::new();
-    for row in &rows {
-        wrong.extend(compare(row, &theirs, &ours).await);
+    let mut mismatches = Vec::new();
+    for case in &cases {
+        mismatches.extend(compare(case, &theirs, &ours).await);
     }
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "{} of {} calls:\n{}",
-        wrong.len(),
-        rows.len(),
-        wrong.join("\n")
+        mismatches.len(),
+        cases.len(),
+        mismatches.join("\n")
     );
 }

@@ -1,6 +1,6 @@
-//! Secrets, configs, networks and the remaining object kinds.
+//! Comparison cases for secrets, configs, networks and the remaining object kinds.
 
-use super::calls::{LastObjects, MISSING, Row, row};
+use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
 use swarm_manager::api::types::*;
 
@@ -11,39 +11,40 @@ const CONFIG_BYTES_MAX: usize = 1_023_999;
 const TOO_LARGE_BYTES: usize = 5 << 20;
 
 /// Creates the objects that later cases refer to.
-pub fn first_rows() -> Vec<Row> {
-    let mut rows = vec![
-        row("list networks", |_| ListNetworksRequest {
+pub fn setup_cases() -> Vec<Case> {
+    let mut cases = vec![
+        case("list networks", |_| ListNetworksRequest {
             filters: Some(list_networks_request::Filters {
                 names: vec!["ingress".to_owned()],
                 ..Default::default()
             }),
             ..Default::default()
         }),
-        row("list clusters", |_| ListClustersRequest::default()),
-        row("list nodes", |_| ListNodesRequest::default())
-            .until("Manager wanted Manager Accepted 0 {} manager Some((true, Reachable))"),
+        case("list clusters", |_| ListClustersRequest::default()),
+        case("list nodes", |_| ListNodesRequest::default())
+            .until("Manager desired Manager Accepted 0 {} manager Some((true, Reachable))"),
     ];
-    rows.extend(creating_secrets());
-    rows.extend(creating_configs());
-    rows
+    cases.extend(creating_secrets());
+    cases.extend(creating_configs());
+    cases
 }
 
-pub fn last_rows() -> Vec<Row> {
-    let mut rows = Vec::new();
-    rows.extend(secrets());
-    rows.extend(configs());
-    rows.extend(other_kinds());
-    rows.extend(networks());
-    rows.extend(health());
-    rows
+/// Returns the cases that need the services of earlier cases to exist.
+pub fn final_cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    cases.extend(secrets());
+    cases.extend(configs());
+    cases.extend(other_kinds());
+    cases.extend(networks());
+    cases.extend(health());
+    cases
 }
 
-fn create_secret(name: &'static str, spec: impl Fn() -> Option<SecretSpec> + 'static) -> Row {
-    row(name, move |_| CreateSecretRequest { spec: spec() })
+fn create_secret(name: &'static str, spec: impl Fn() -> Option<SecretSpec> + 'static) -> Case {
+    case(name, move |_| CreateSecretRequest { spec: spec() })
 }
 
-fn creating_secrets() -> Vec<Row> {
+fn creating_secrets() -> Vec<Case> {
     vec![
         create_secret("secret without spec", || None).expect_error("invalid argument"),
         create_secret("secret without name", || secret("", b"x")),
@@ -52,7 +53,7 @@ fn creating_secrets() -> Vec<Row> {
         create_secret("secret with 65 characters", || {
             secret(&"a".repeat(65), b"x")
         }),
-        create_secret("secret with all signs", || {
+        create_secret("secret with all special characters", || {
             secret("name.with-all_special", b"x")
         }),
         create_secret("secret without data", || secret("empty", b"")),
@@ -73,11 +74,11 @@ fn creating_secrets() -> Vec<Row> {
     ]
 }
 
-fn create_config(name: &'static str, spec: impl Fn() -> Option<ConfigSpec> + 'static) -> Row {
-    row(name, move |_| CreateConfigRequest { spec: spec() })
+fn create_config(name: &'static str, spec: impl Fn() -> Option<ConfigSpec> + 'static) -> Case {
+    case(name, move |_| CreateConfigRequest { spec: spec() })
 }
 
-fn creating_configs() -> Vec<Row> {
+fn creating_configs() -> Vec<Case> {
     vec![
         create_config("config without spec", || None).expect_error("invalid argument"),
         create_config("config with a blank", || config("a b", b"x")),
@@ -97,9 +98,9 @@ fn creating_configs() -> Vec<Row> {
     ]
 }
 
-fn update_secret(name: &'static str, change: fn(&mut SecretSpec)) -> Row {
-    row(name, move |known| {
-        let secret = known.secret("key");
+fn update_secret(name: &'static str, change: fn(&mut SecretSpec)) -> Case {
+    case(name, move |objects| {
+        let secret = objects.secret("key");
         let mut spec = secret.spec.unwrap_or_default();
         change(&mut spec);
         UpdateSecretRequest {
@@ -108,30 +109,30 @@ fn update_secret(name: &'static str, change: fn(&mut SecretSpec)) -> Row {
             spec: Some(spec),
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn remove_secret(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
-    row(name, move |known| RemoveSecretRequest {
-        secret_id: id(known),
+fn remove_secret(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Case {
+    case(name, move |objects| RemoveSecretRequest {
+        secret_id: id(objects),
     })
 }
 
-fn secrets() -> Vec<Row> {
+fn secrets() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| GetSecretRequest {
-            secret_id: id(known),
+        case(name, move |objects| GetSecretRequest {
+            secret_id: id(objects),
         })
     };
     vec![
         get("get secret without ID", |_| String::new()),
-        get("get secret that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        get("get secret", |known| known.secret("key").id),
-        row("list secrets as a union", |known| ListSecretsRequest {
+        get("get secret that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
+        get("get secret", |objects| objects.secret("key").id),
+        case("list secrets as a union", |objects| ListSecretsRequest {
             filters: Some(list_secrets_request::Filters {
                 names: vec!["BIG".to_owned()],
                 name_prefixes: vec!["name.".to_owned()],
-                id_prefixes: vec![known.secret("key").id],
+                id_prefixes: vec![objects.secret("key").id],
                 ..Default::default()
             }),
         }),
@@ -145,41 +146,41 @@ fn secrets() -> Vec<Row> {
         update_secret("labels for a secret", |spec| {
             spec.annotations = labelled("key", "a", "b");
         }),
-        row("update secret with a stale version", |known| {
+        case("update secret with a stale version", |objects| {
             UpdateSecretRequest {
-                secret_id: known.secret("key").id,
+                secret_id: objects.secret("key").id,
                 secret_version: Some(Version { index: 1 }),
-                spec: known.secret("key").spec,
+                spec: objects.secret("key").spec,
             }
         })
         .expect_error("update out of sequence"),
-        row("update secret without version", |known| {
+        case("update secret without version", |objects| {
             UpdateSecretRequest {
-                secret_id: known.secret("key").id,
-                spec: known.secret("key").spec,
+                secret_id: objects.secret("key").id,
+                spec: objects.secret("key").spec,
                 ..Default::default()
             }
         })
         .expect_error("invalid argument"),
-        row("update secret that is missing", |known| {
+        case("update secret that is missing", |objects| {
             UpdateSecretRequest {
-                secret_id: MISSING.to_owned(),
+                secret_id: MISSING_ID.to_owned(),
                 secret_version: Some(Version { index: 1 }),
-                spec: known.secret("key").spec,
+                spec: objects.secret("key").spec,
             }
         })
         .expect_error("not found"),
-        remove_secret("remove secret in use", |known| known.secret("key").id)
+        remove_secret("remove secret in use", |objects| objects.secret("key").id)
             .expect_error("is in use by the following services: "),
-        remove_secret("remove secret", |known| known.secret("big").id),
-        remove_secret("remove secret again", |known| known.secret("big").id),
+        remove_secret("remove secret", |objects| objects.secret("big").id),
+        remove_secret("remove secret again", |objects| objects.secret("big").id),
         remove_secret("remove secret without ID", |_| String::new()),
     ]
 }
 
-fn update_config(name: &'static str, change: fn(&mut ConfigSpec)) -> Row {
-    row(name, move |known| {
-        let config = known.config("conf");
+fn update_config(name: &'static str, change: fn(&mut ConfigSpec)) -> Case {
+    case(name, move |objects| {
+        let config = objects.config("conf");
         let mut spec = config.spec.unwrap_or_default();
         change(&mut spec);
         UpdateConfigRequest {
@@ -188,88 +189,88 @@ fn update_config(name: &'static str, change: fn(&mut ConfigSpec)) -> Row {
             spec: Some(spec),
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn configs() -> Vec<Row> {
+fn configs() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| GetConfigRequest {
-            config_id: id(known),
+        case(name, move |objects| GetConfigRequest {
+            config_id: id(objects),
         })
     };
     let remove = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| RemoveConfigRequest {
-            config_id: id(known),
+        case(name, move |objects| RemoveConfigRequest {
+            config_id: id(objects),
         })
     };
     vec![
         get("get config without ID", |_| String::new()),
-        get("get config that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        get("get config", |known| known.config("conf").id),
-        row("list configs", |_| ListConfigsRequest::default()),
+        get("get config that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
+        get("get config", |objects| objects.config("conf").id),
+        case("list configs", |_| ListConfigsRequest::default()),
         update_config("new data for a config", |spec| spec.data = b"new".to_vec()),
         update_config("labels for a config", |spec| {
             spec.annotations = labelled("conf", "a", "b");
         }),
-        row("update config with a stale version", |known| {
+        case("update config with a stale version", |objects| {
             UpdateConfigRequest {
-                config_id: known.config("conf").id,
+                config_id: objects.config("conf").id,
                 config_version: Some(Version { index: 1 }),
-                spec: known.config("conf").spec,
+                spec: objects.config("conf").spec,
             }
         })
         .expect_error("update out of sequence"),
-        remove("remove config in use", |known| known.config("conf").id)
+        remove("remove config in use", |objects| objects.config("conf").id)
             .expect_error("is in use by the following services: "),
-        remove("remove config", |known| known.config("big").id),
-        remove("remove config again", |known| known.config("big").id),
+        remove("remove config", |objects| objects.config("big").id),
+        remove("remove config again", |objects| objects.config("big").id),
     ]
 }
 
-fn other_kinds() -> Vec<Row> {
+fn other_kinds() -> Vec<Case> {
     vec![
-        row("get extension without ID", |_| {
+        case("get extension without ID", |_| {
             GetExtensionRequest::default()
         }),
-        row("get extension that is missing", |_| GetExtensionRequest {
-            extension_id: MISSING.to_owned(),
+        case("get extension that is missing", |_| GetExtensionRequest {
+            extension_id: MISSING_ID.to_owned(),
         })
         .expect_error("not found"),
-        row("get resource without ID", |_| GetResourceRequest::default()),
-        row("get resource that is missing", |_| GetResourceRequest {
-            resource_id: MISSING.to_owned(),
+        case("get resource without ID", |_| GetResourceRequest::default()),
+        case("get resource that is missing", |_| GetResourceRequest {
+            resource_id: MISSING_ID.to_owned(),
         })
         .expect_error("not found"),
-        row("list resources", |_| ListResourcesRequest::default()),
-        row("create extension without name", |_| {
+        case("list resources", |_| ListResourcesRequest::default()),
+        case("create extension without name", |_| {
             CreateExtensionRequest::default()
         }),
-        row("create extension", |_| CreateExtensionRequest {
+        case("create extension", |_| CreateExtensionRequest {
             annotations: annotations("gadgets"),
             description: String::new(),
         }),
-        row("create resource of an unknown kind", |_| {
+        case("create resource of an unknown kind", |_| {
             CreateResourceRequest {
                 annotations: annotations("one"),
                 kind: "ghost".to_owned(),
                 payload: None,
             }
         }),
-        row("create resource", |_| CreateResourceRequest {
+        case("create resource", |_| CreateResourceRequest {
             annotations: annotations("one"),
             kind: "gadgets".to_owned(),
             payload: None,
         }),
-        row("remove extension without ID", |_| {
+        case("remove extension without ID", |_| {
             RemoveExtensionRequest::default()
         }),
-        row("create volume", |_| CreateVolumeRequest::default()),
-        row("list volumes", |_| ListVolumesRequest::default()),
+        case("create volume", |_| CreateVolumeRequest::default()),
+        case("list volumes", |_| ListVolumesRequest::default()),
     ]
 }
 
-fn create_network(name: &'static str, spec: fn() -> NetworkSpec) -> Row {
-    row(name, move |_| CreateNetworkRequest { spec: Some(spec()) })
+fn create_network(name: &'static str, spec: fn() -> NetworkSpec) -> Case {
+    case(name, move |_| CreateNetworkRequest { spec: Some(spec()) })
 }
 
 fn named_network(name: &str) -> NetworkSpec {
@@ -279,31 +280,31 @@ fn named_network(name: &str) -> NetworkSpec {
     }
 }
 
-fn networks() -> Vec<Row> {
+fn networks() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| GetNetworkRequest {
-            network_id: id(known),
+        case(name, move |objects| GetNetworkRequest {
+            network_id: id(objects),
             ..Default::default()
         })
     };
     let remove = |name, id: fn(&LastObjects) -> String| {
-        row(name, move |known| RemoveNetworkRequest {
-            network_id: id(known),
+        case(name, move |objects| RemoveNetworkRequest {
+            network_id: id(objects),
             ..Default::default()
         })
     };
     vec![
         get("get network without ID", |_| String::new()).expect_error("invalid argument"),
-        get("get network that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        get("get network", |known| known.network("ingress").id),
-        row("list networks by another name", |_| ListNetworksRequest {
+        get("get network that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
+        get("get network", |objects| objects.network("ingress").id),
+        case("list networks by another name", |_| ListNetworksRequest {
             filters: Some(list_networks_request::Filters {
                 names: vec!["ghost".to_owned()],
                 ..Default::default()
             }),
             ..Default::default()
         }),
-        row("create network without spec", |_| {
+        case("create network without spec", |_| {
             CreateNetworkRequest::default()
         }),
         create_network("create network without name", || named_network("")),
@@ -314,20 +315,20 @@ fn networks() -> Vec<Row> {
             ..named_network("ingress2")
         }),
         remove("remove network without ID", |_| String::new()),
-        remove("remove network that is missing", |_| MISSING.to_owned()),
-        remove("remove network", |known| known.network("back").id),
+        remove("remove network that is missing", |_| MISSING_ID.to_owned()),
+        remove("remove network", |objects| objects.network("back").id),
     ]
 }
 
-fn health() -> Vec<Row> {
+fn health() -> Vec<Case> {
     let check = |name, service: &'static str| {
-        row(name, move |_| HealthCheckRequest {
+        case(name, move |_| HealthCheckRequest {
             service: service.to_owned(),
         })
     };
     vec![
         check("health of the process", ""),
         check("health of the Control API", "ControlAPI"),
-        check("health of nothing", "nothing"),
+        check("health of an unknown service", "nothing"),
     ]
 }

@@ -1,6 +1,6 @@
-//! Services after their creation: reading, listing, updating, rolling back, removing; their tasks.
+//! Comparison cases for reading, updating, rolling back and removing services, and for their tasks.
 
-use super::calls::{LastObjects, MISSING, Row, row};
+use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
 use swarm_manager::api::types::port_config::Protocol::Tcp;
 use swarm_manager::api::types::port_config::PublishMode::Host;
@@ -8,19 +8,19 @@ use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::update_service_request::Rollback;
 use swarm_manager::api::types::*;
 
-pub fn rows() -> Vec<Row> {
-    let mut rows = Vec::new();
-    rows.extend(reading());
-    rows.extend(updating());
-    rows.extend(rolling_back());
-    rows.extend(tasks());
-    rows.extend(removing());
-    rows
+pub fn cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    cases.extend(reading());
+    cases.extend(updating());
+    cases.extend(rolling_back());
+    cases.extend(tasks());
+    cases.extend(removing());
+    cases
 }
 
-fn get(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
-    row(name, move |known| GetServiceRequest {
-        service_id: id(known),
+fn get(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Case {
+    case(name, move |objects| GetServiceRequest {
+        service_id: id(objects),
         insert_defaults: false,
     })
 }
@@ -28,9 +28,9 @@ fn get(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row
 fn list(
     name: &'static str,
     filters: impl Fn(&LastObjects) -> list_services_request::Filters + 'static,
-) -> Row {
-    row(name, move |known| ListServicesRequest {
-        filters: Some(filters(known)),
+) -> Case {
+    case(name, move |objects| ListServicesRequest {
+        filters: Some(filters(objects)),
     })
 }
 
@@ -38,14 +38,14 @@ fn strings(values: &[&str]) -> Vec<String> {
     values.iter().map(|value| value.to_string()).collect()
 }
 
-fn reading() -> Vec<Row> {
+fn reading() -> Vec<Case> {
     vec![
         get("get service without ID", |_| String::new()).expect_error("invalid argument"),
-        get("get service that is missing", |_| MISSING.to_owned()).expect_error("not found"),
+        get("get service that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
         get("get service by name", |_| "web".to_owned()).expect_error("not found"),
-        get("get service", |known| known.service("web").id),
-        row("get service with defaults", |known| GetServiceRequest {
-            service_id: known.service("web").id,
+        get("get service", |objects| objects.service("web").id),
+        case("get service with defaults", |objects| GetServiceRequest {
+            service_id: objects.service("web").id,
             insert_defaults: true,
         }),
         list("list services by name", |_| {
@@ -66,9 +66,9 @@ fn reading() -> Vec<Row> {
                 ..Default::default()
             }
         }),
-        list("list services by ID prefix", |known| {
+        list("list services by ID prefix", |objects| {
             list_services_request::Filters {
-                id_prefixes: vec![known.service("web").id[..12].to_owned()],
+                id_prefixes: vec![objects.service("web").id[..12].to_owned()],
                 ..Default::default()
             }
         }),
@@ -91,28 +91,28 @@ fn reading() -> Vec<Row> {
                 ..Default::default()
             }
         }),
-        row("statuses", |known| ListServiceStatusesRequest {
+        case("statuses", |objects| ListServiceStatusesRequest {
             services: vec![
-                known.service("web").id,
-                known.service("job").id,
-                MISSING.to_owned(),
-                known.service("web").id,
+                objects.service("web").id,
+                objects.service("job").id,
+                MISSING_ID.to_owned(),
+                objects.service("web").id,
             ],
         }),
-        row("statuses of nothing", |_| {
+        case("statuses of nothing", |_| {
             ListServiceStatusesRequest::default()
         }),
     ]
 }
 
-/// An update of the service of that name, as last seen.
+/// Returns a case that applies `change` to the last seen spec of `service`.
 fn update(
     name: &'static str,
     service: &'static str,
     change: impl Fn(&mut ServiceSpec) + 'static,
-) -> Row {
-    row(name, move |known| {
-        let service = known.service(service);
+) -> Case {
+    case(name, move |objects| {
+        let service = objects.service(service);
         let mut spec = service.spec.unwrap_or_default();
         change(&mut spec);
         UpdateServiceRequest {
@@ -122,16 +122,16 @@ fn update(
             rollback: 0,
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn stale(
+fn stale_update(
     name: &'static str,
     service: &'static str,
     change: impl Fn(&mut ServiceSpec) + 'static,
-) -> Row {
-    row(name, move |known| {
-        let service = known.service(service);
+) -> Case {
+    case(name, move |objects| {
+        let service = objects.service(service);
         let mut spec = service.spec.unwrap_or_default();
         change(&mut spec);
         UpdateServiceRequest {
@@ -147,42 +147,44 @@ fn rename(spec: &mut ServiceSpec) {
     spec.annotations = annotations("renamed");
 }
 
-fn updating() -> Vec<Row> {
+fn updating() -> Vec<Case> {
     vec![
-        row("update service without ID", |known| UpdateServiceRequest {
-            spec: known.service("web").spec,
-            service_version: Some(Version::default()),
-            ..Default::default()
-        })
-        .expect_error("invalid argument"),
-        row("update service without version", |known| {
+        case("update service without ID", |objects| {
             UpdateServiceRequest {
-                service_id: known.service("web").id,
-                spec: known.service("web").spec,
+                spec: objects.service("web").spec,
+                service_version: Some(Version::default()),
                 ..Default::default()
             }
         })
         .expect_error("invalid argument"),
-        row("update service without spec", |known| {
+        case("update service without version", |objects| {
             UpdateServiceRequest {
-                service_id: known.service("web").id,
+                service_id: objects.service("web").id,
+                spec: objects.service("web").spec,
+                ..Default::default()
+            }
+        })
+        .expect_error("invalid argument"),
+        case("update service without spec", |objects| {
+            UpdateServiceRequest {
+                service_id: objects.service("web").id,
                 service_version: Some(Version { index: 1 }),
                 ..Default::default()
             }
         })
         .expect_error("invalid argument"),
-        row("update service that is missing", |known| {
+        case("update service that is missing", |objects| {
             UpdateServiceRequest {
-                service_id: MISSING.to_owned(),
+                service_id: MISSING_ID.to_owned(),
                 service_version: Some(Version { index: 1 }),
-                spec: known.service("web").spec,
+                spec: objects.service("web").spec,
                 rollback: 0,
             }
         })
         .expect_error("not found"),
-        stale("update service with a stale version", "web", |_| {})
+        stale_update("update service with a stale version", "web", |_| {})
             .expect_error("update out of sequence"),
-        stale("rename service with a stale version", "web", rename)
+        stale_update("rename service with a stale version", "web", rename)
             .expect_error("renaming services is not supported"),
         update("rename service", "web", rename).expect_error("renaming services is not supported"),
         update("change the mode of a service", "web", |spec| {
@@ -194,13 +196,13 @@ fn updating() -> Vec<Row> {
         }),
         update("change only the old list of networks", "web", |spec| {
             spec.networks = vec![NetworkAttachmentConfig {
-                target: MISSING.to_owned(),
+                target: MISSING_ID.to_owned(),
                 ..Default::default()
             }];
         })
         .expect_error("networks must be migrated to TaskSpec before being changed"),
         update("update service to use a missing secret", "web", |spec| {
-            let references = vec![secret_reference(MISSING, "ghost", Some("f"))];
+            let references = vec![secret_reference(MISSING_ID, "ghost", Some("f"))];
             spec.task = with_secrets("web", references).task;
         })
         .expect_error("secret not found: ghost"),
@@ -224,9 +226,9 @@ fn updating() -> Vec<Row> {
     ]
 }
 
-fn roll_back(name: &'static str, service: &'static str) -> Row {
-    row(name, move |known| {
-        let service = known.service(service);
+fn roll_back(name: &'static str, service: &'static str) -> Case {
+    case(name, move |objects| {
+        let service = objects.service(service);
         UpdateServiceRequest {
             service_id: service.id,
             service_version: service.meta.unwrap_or_default().version,
@@ -234,10 +236,10 @@ fn roll_back(name: &'static str, service: &'static str) -> Row {
             rollback: Rollback::Previous as i32,
         }
     })
-    .fresh()
+    .retry_conflicts()
 }
 
-fn rolling_back() -> Vec<Row> {
+fn rolling_back() -> Vec<Case> {
     vec![
         roll_back("roll back without a previous spec", "web")
             .expect_error("does not have a previous spec"),
@@ -245,8 +247,8 @@ fn rolling_back() -> Vec<Row> {
             spec.annotations = labelled("web", "version", "2");
         }),
         roll_back("roll back", "web"),
-        row("roll back without spec", |known| UpdateServiceRequest {
-            service_id: known.service("web").id,
+        case("roll back without spec", |objects| UpdateServiceRequest {
+            service_id: objects.service("web").id,
             service_version: Some(Version { index: 1 }),
             spec: None,
             rollback: Rollback::Previous as i32,
@@ -256,14 +258,14 @@ fn rolling_back() -> Vec<Row> {
 }
 
 /// A service whose tasks fit on no node, so that they are the same on both sides.
-fn tasks() -> Vec<Row> {
-    let of_nowhere = |known: &LastObjects| list_tasks_request::Filters {
-        service_ids: vec![known.service("nowhere").id],
+fn tasks() -> Vec<Case> {
+    let service_filter = |objects: &LastObjects| list_tasks_request::Filters {
+        service_ids: vec![objects.service("nowhere").id],
         ..Default::default()
     };
-    let listed = move |name, change: fn(&mut list_tasks_request::Filters)| {
-        row(name, move |known| {
-            let mut filters = of_nowhere(known);
+    let list_tasks = move |name, change: fn(&mut list_tasks_request::Filters)| {
+        case(name, move |objects| {
+            let mut filters = service_filter(objects);
             change(&mut filters);
             ListTasksRequest {
                 filters: Some(filters),
@@ -271,91 +273,94 @@ fn tasks() -> Vec<Row> {
         })
     };
     vec![
-        row("service that fits nowhere", |_| CreateServiceRequest {
+        case("service that fits nowhere", |_| CreateServiceRequest {
             spec: Some(ServiceSpec {
                 mode: replicated(2),
                 ..with_constraint("nowhere", "node.labels.nowhere == yes")
             }),
         }),
-        listed("tasks of a service", |_| {})
+        list_tasks("tasks of a service", |_| {})
             .until("nowhere.1 Pending Running; nowhere.2 Pending Running"),
-        listed("tasks by desired state", |filters| {
+        list_tasks("tasks by desired state", |filters| {
             filters.desired_states = vec![TaskState::Running as i32];
         }),
-        listed("tasks by another desired state", |filters| {
+        list_tasks("tasks by another desired state", |filters| {
             filters.desired_states = vec![TaskState::Shutdown as i32];
         }),
-        listed("tasks that are up to date", |filters| {
+        list_tasks("tasks that are up to date", |filters| {
             filters.up_to_date = true;
         }),
-        listed("tasks by runtime", |filters| {
+        list_tasks("tasks by runtime", |filters| {
             filters.runtimes = vec!["container".to_owned()];
         }),
-        listed("tasks by another runtime", |filters| {
+        list_tasks("tasks by another runtime", |filters| {
             filters.runtimes = vec!["attachment".to_owned()];
         }),
-        listed("tasks of a node", |filters| {
-            filters.node_ids = vec![MISSING.to_owned()];
+        list_tasks("tasks of a node", |filters| {
+            filters.node_ids = vec![MISSING_ID.to_owned()];
         }),
-        listed("tasks by name prefix", |filters| {
+        list_tasks("tasks by name prefix", |filters| {
             filters.name_prefixes = vec!["nowhere.1".to_owned()];
         }),
-        row("statuses of a pending service", |known| {
+        case("statuses of a pending service", |objects| {
             ListServiceStatusesRequest {
-                services: vec![known.service("nowhere").id],
+                services: vec![objects.service("nowhere").id],
             }
         }),
-        row("get task without ID", |_| GetTaskRequest::default()).expect_error("invalid argument"),
-        row("get task that is missing", |_| GetTaskRequest {
-            task_id: MISSING.to_owned(),
+        case("get task without ID", |_| GetTaskRequest::default()).expect_error("invalid argument"),
+        case("get task that is missing", |_| GetTaskRequest {
+            task_id: MISSING_ID.to_owned(),
         })
         .expect_error("not found"),
-        row("get task", |known| GetTaskRequest {
-            task_id: known.tasks.first().cloned().unwrap_or_default().id,
+        case("get task", |objects| GetTaskRequest {
+            task_id: objects.tasks.first().cloned().unwrap_or_default().id,
         }),
-        row("remove task without ID", |_| RemoveTaskRequest::default())
+        case("remove task without ID", |_| RemoveTaskRequest::default())
             .expect_error("invalid argument"),
-        row("remove task that is missing", |_| RemoveTaskRequest {
-            task_id: MISSING.to_owned(),
+        case("remove task that is missing", |_| RemoveTaskRequest {
+            task_id: MISSING_ID.to_owned(),
         })
         .expect_error("not found"),
-        row("remove task", |known| RemoveTaskRequest {
-            task_id: known.tasks.first().cloned().unwrap_or_default().id,
+        case("remove task", |objects| RemoveTaskRequest {
+            task_id: objects.tasks.first().cloned().unwrap_or_default().id,
         }),
-        listed("the removed task is replaced", |_| {})
+        list_tasks("the removed task is replaced", |_| {})
             .until("nowhere.1 Pending Running; nowhere.2 Pending Running"),
         update("scale up", "nowhere", |spec| spec.mode = replicated(3)),
-        listed("tasks after scaling up", |_| {}).until(
+        list_tasks("tasks after scaling up", |_| {}).until(
             "nowhere.1 Pending Running; nowhere.2 Pending Running; nowhere.3 Pending Running",
         ),
     ]
 }
 
-fn remove(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Row {
-    row(name, move |known| RemoveServiceRequest {
-        service_id: id(known),
+fn remove(name: &'static str, id: impl Fn(&LastObjects) -> String + 'static) -> Case {
+    case(name, move |objects| RemoveServiceRequest {
+        service_id: id(objects),
     })
 }
 
-fn removing() -> Vec<Row> {
+fn removing() -> Vec<Case> {
     vec![
         remove("remove service without ID", |_| String::new()).expect_error("invalid argument"),
-        remove("remove service that is missing", |_| MISSING.to_owned()).expect_error("not found"),
-        remove("remove service", |known| known.service("nowhere").id),
-        remove("remove service again", |known| known.service("nowhere").id)
+        remove("remove service that is missing", |_| MISSING_ID.to_owned())
             .expect_error("not found"),
-        row("tasks of a removed service", |known| ListTasksRequest {
+        remove("remove service", |objects| objects.service("nowhere").id),
+        remove("remove service again", |objects| {
+            objects.service("nowhere").id
+        })
+        .expect_error("not found"),
+        case("tasks of a removed service", |objects| ListTasksRequest {
             filters: Some(list_tasks_request::Filters {
-                service_ids: vec![known.service("nowhere").id],
+                service_ids: vec![objects.service("nowhere").id],
                 ..Default::default()
             }),
         })
         .until(""),
-        row("service under a freed name", |_| CreateServiceRequest {
+        case("service under a freed name", |_| CreateServiceRequest {
             spec: Some(service("nowhere")),
         }),
-        remove("remove e5", |known| known.service("e5").id),
-        row("service with a freed port", |_| CreateServiceRequest {
+        remove("remove e5", |objects| objects.service("e5").id),
+        case("service with a freed port", |_| CreateServiceRequest {
             spec: Some(with_ports("freed", vec![port(8082, Host, Tcp)])),
         }),
     ]

@@ -11,7 +11,7 @@ fn labels(annotations: &Annotations) -> String {
     format!("{{{}}}", pairs.join(","))
 }
 
-fn joined(mut parts: Vec<String>) -> String {
+fn join_sorted(mut parts: Vec<String>) -> String {
     parts.sort();
     parts.join("; ")
 }
@@ -40,18 +40,18 @@ fn describe_service(service: &Service) -> String {
     )
 }
 
-pub fn service(service: Option<Service>, known: &mut LastObjects) -> String {
-    services(service.into_iter().collect(), known)
+pub fn service(service: Option<Service>, objects: &mut LastObjects) -> String {
+    services(service.into_iter().collect(), objects)
 }
 
-pub fn services(services: Vec<Service>, known: &mut LastObjects) -> String {
+pub fn services(services: Vec<Service>, objects: &mut LastObjects) -> String {
     let describe = |service: &Service| {
         let annotations = service.spec.clone().unwrap_or_default().annotations;
         let name = annotations.unwrap_or_default().name;
-        remember(&mut known.services, &name, service);
+        remember(&mut objects.services, &name, service);
         describe_service(service)
     };
-    joined(services.iter().map(describe).collect())
+    join_sorted(services.iter().map(describe).collect())
 }
 
 pub fn statuses(statuses: &[ServiceStatus]) -> String {
@@ -65,7 +65,7 @@ pub fn statuses(statuses: &[ServiceStatus]) -> String {
     parts.join("; ")
 }
 
-pub fn tasks(tasks: Vec<Task>, known: &mut LastObjects) -> String {
+pub fn tasks(tasks: Vec<Task>, objects: &mut LastObjects) -> String {
     let describe = |task: &Task| {
         let service = task.service_annotations.clone().unwrap_or_default();
         let slot = task.slot;
@@ -76,23 +76,23 @@ pub fn tasks(tasks: Vec<Task>, known: &mut LastObjects) -> String {
             task.desired_state()
         )
     };
-    let summary = joined(tasks.iter().map(describe).collect());
-    known.tasks = tasks;
+    let summary = join_sorted(tasks.iter().map(describe).collect());
+    objects.tasks = tasks;
     summary
 }
 
-pub fn node(node: Option<Node>, known: &mut LastObjects) -> String {
-    nodes(node.into_iter().collect(), known)
+pub fn node(node: Option<Node>, objects: &mut LastObjects) -> String {
+    nodes(node.into_iter().collect(), objects)
 }
 
-pub fn nodes(nodes: Vec<Node>, known: &mut LastObjects) -> String {
+pub fn nodes(nodes: Vec<Node>, objects: &mut LastObjects) -> String {
     let describe = |node: &Node| {
         let spec = node.spec.clone().unwrap_or_default();
         let manager = node.manager_status.clone();
         let manager = manager.map(|status| (status.leader, status.reachability()));
-        known.node = node.clone();
+        objects.node = node.clone();
         format!(
-            "{:?} wanted {:?} {:?} {:?} {} manager {manager:?}",
+            "{:?} desired {:?} {:?} {:?} {} manager {manager:?}",
             node.role(),
             spec.desired_role(),
             spec.membership(),
@@ -100,28 +100,28 @@ pub fn nodes(nodes: Vec<Node>, known: &mut LastObjects) -> String {
             labels(&spec.annotations.unwrap_or_default()),
         )
     };
-    joined(nodes.iter().map(describe).collect())
+    join_sorted(nodes.iter().map(describe).collect())
 }
 
-pub fn networks(networks: Vec<Network>, known: &mut LastObjects) -> String {
+pub fn networks(networks: Vec<Network>, objects: &mut LastObjects) -> String {
     let mut describe = |network: &Network| {
         let spec = network.spec.clone().unwrap_or_default();
         let name = spec.annotations.unwrap_or_default().name;
-        remember(&mut known.networks, &name, network);
+        remember(&mut objects.networks, &name, network);
         format!("{name} ingress {}", spec.ingress)
     };
-    joined(networks.iter().map(&mut describe).collect())
+    join_sorted(networks.iter().map(&mut describe).collect())
 }
 
 /// Summarizes clusters, including their redacted fields and whether the tokens changed.
-pub fn clusters(clusters: Vec<Cluster>, known: &mut LastObjects) -> String {
+pub fn clusters(clusters: Vec<Cluster>, objects: &mut LastObjects) -> String {
     let describe = |cluster: &Cluster| {
         let tokens = |cluster: &Cluster| {
             let root_ca = cluster.root_ca.clone().unwrap_or_default();
             root_ca.join_tokens.unwrap_or_default()
         };
-        let (before, now) = (tokens(&known.cluster), tokens(cluster));
-        known.cluster = cluster.clone();
+        let (before, after) = (tokens(&objects.cluster), tokens(cluster));
+        objects.cluster = cluster.clone();
         let spec = cluster.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
         let ca_config = spec.ca_config.unwrap_or_default();
@@ -137,8 +137,8 @@ pub fn clusters(clusters: Vec<Cluster>, known: &mut LastObjects) -> String {
             cluster.subnet_size,
             cluster.vxlanudp_port,
             cluster.blacklisted_certificates.len(),
-            before.worker != now.worker,
-            before.manager != now.manager,
+            before.worker != after.worker,
+            before.manager != after.manager,
             (
                 root_ca.ca_key.len(),
                 ca_config.signing_ca_key.len(),
@@ -148,14 +148,14 @@ pub fn clusters(clusters: Vec<Cluster>, known: &mut LastObjects) -> String {
             ),
         )
     };
-    joined(clusters.iter().map(describe).collect())
+    join_sorted(clusters.iter().map(describe).collect())
 }
 
-pub fn secrets(secrets: Vec<Secret>, known: &mut LastObjects) -> String {
+pub fn secrets(secrets: Vec<Secret>, objects: &mut LastObjects) -> String {
     let describe = |secret: &Secret| {
         let spec = secret.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
-        remember(&mut known.secrets, &annotations.name, secret);
+        remember(&mut objects.secrets, &annotations.name, secret);
         format!(
             "{} {} {} bytes",
             annotations.name,
@@ -163,14 +163,14 @@ pub fn secrets(secrets: Vec<Secret>, known: &mut LastObjects) -> String {
             spec.data.len()
         )
     };
-    joined(secrets.iter().map(describe).collect())
+    join_sorted(secrets.iter().map(describe).collect())
 }
 
-pub fn configs(configs: Vec<Config>, known: &mut LastObjects) -> String {
+pub fn configs(configs: Vec<Config>, objects: &mut LastObjects) -> String {
     let describe = |config: &Config| {
         let spec = config.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
-        remember(&mut known.configs, &annotations.name, config);
+        remember(&mut objects.configs, &annotations.name, config);
         format!(
             "{} {} {} bytes",
             annotations.name,
@@ -178,12 +178,12 @@ pub fn configs(configs: Vec<Config>, known: &mut LastObjects) -> String {
             spec.data.len()
         )
     };
-    joined(configs.iter().map(describe).collect())
+    join_sorted(configs.iter().map(describe).collect())
 }
 
-pub fn extension(extension: Option<Extension>, known: &mut LastObjects) -> String {
+pub fn extension(extension: Option<Extension>, objects: &mut LastObjects) -> String {
     let extension = extension.unwrap_or_default();
     let name = extension.annotations.clone().unwrap_or_default().name;
-    remember(&mut known.extensions, &name, &extension);
+    remember(&mut objects.extensions, &name, &extension);
     name
 }

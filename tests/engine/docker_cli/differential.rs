@@ -71,12 +71,12 @@ fn cli_sees_the_same_behaviour_as_on_an_engine() {
 
 /// Runs all commands against the server at `socket`.
 fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
-    let seen = Observations::default();
+    let observations = Observations::default();
     let scratch = tempfile::tempdir().unwrap();
     let proxy = scratch.path().join("proxy.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(async { UnixListener::bind(&proxy).unwrap() });
-    let (target, sink) = (socket.to_owned(), seen.clone());
+    let (target, sink) = (socket.to_owned(), observations.clone());
     let router = Router::new().fallback(move |request: Request| forward(request, target, sink));
     runtime.spawn(axum::serve(listener, router).into_future());
 
@@ -104,10 +104,15 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
             ));
         }
     }
-    seen.lock().iter().cloned().chain(failures).collect()
+    observations
+        .lock()
+        .iter()
+        .cloned()
+        .chain(failures)
+        .collect()
 }
 
-async fn forward(request: Request, target: PathBuf, seen: Observations) -> Response {
+async fn forward(request: Request, target: PathBuf, observations: Observations) -> Response {
     let (_, path) = ApiVersion::split_path(request.uri().path());
     let is_stream = path == "/events" || path.ends_with("/logs");
     let route = format!("{} /{}", request.method(), path.split('/').nth(1).unwrap());
@@ -118,13 +123,13 @@ async fn forward(request: Request, target: PathBuf, seen: Observations) -> Respo
     let (mut head, body) = sender.send_request(request).await.unwrap().into_parts();
     head.headers.remove("transfer-encoding");
     let route = format!("{route} {} ", head.status.as_u16());
-    seen.lock().insert(route.clone());
+    observations.lock().insert(route.clone());
     let record = move |bytes: &[u8]| match serde_json::from_slice(bytes) {
         // Lists and single objects share their shape.
         Ok(Value::Array(items)) => items
             .iter()
-            .for_each(|item| record_shape(item, &route, &seen)),
-        Ok(value) => record_shape(&value, &route, &seen),
+            .for_each(|item| record_shape(item, &route, &observations)),
+        Ok(value) => record_shape(&value, &route, &observations),
         Err(_) => {}
     };
     let body = if is_stream {
@@ -141,7 +146,7 @@ async fn forward(request: Request, target: PathBuf, seen: Observations) -> Respo
 }
 
 /// Records the path and type of every value in a document.
-fn record_shape(value: &Value, path: &str, seen: &Observations) {
+fn record_shape(value: &Value, path: &str, observations: &Observations) {
     let kind = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -150,16 +155,16 @@ fn record_shape(value: &Value, path: &str, seen: &Observations) {
         Value::Array(items) => {
             items
                 .iter()
-                .for_each(|item| record_shape(item, &format!("{path}[]"), seen));
+                .for_each(|item| record_shape(item, &format!("{path}[]"), observations));
             "array"
         }
         Value::Object(_) if MAPS.iter().any(|map| path.ends_with(map)) => "map",
         Value::Object(members) => {
             for (key, member) in members {
-                record_shape(member, &format!("{path}.{key}"), seen);
+                record_shape(member, &format!("{path}.{key}"), observations);
             }
             "object"
         }
     };
-    seen.lock().insert(format!("{path} {kind}"));
+    observations.lock().insert(format!("{path} {kind}"));
 }

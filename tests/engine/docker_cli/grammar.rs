@@ -19,7 +19,7 @@ impl Client {
     fn start(program: &'static str) -> Client {
         let mut manager = Swarmd::prepare(&["--executor", "none"]);
         let listen = format!("--listen-docker-api={}", api_socket(&manager).display());
-        manager.extra.push(listen);
+        manager.flags.push(listen);
         manager.restart();
         wait_output(&manager, "docker node ls --format {{.Status}}", "Ready");
         let write = |name, text| std::fs::write(manager.dir.path().join(name), text).unwrap();
