@@ -1,8 +1,8 @@
 //! The initial objects of a cluster: the cluster object with its network keys, the first manager's
 //! node and the ingress network.
 //!
-//! Every leader runs [`ensure_initial_objects`] at the start of its term. It creates the missing objects in one
-//! transaction. Its failure ends the term.
+//! Every leader runs [`ensure_initial_objects`] at the start of its term. It creates the missing
+//! objects in one transaction, and a failure ends the term.
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 pub const DEFAULT_CLUSTER: &str = "default";
 
 /// Finished tasks kept per slot.
-const TASK_HISTORY: i64 = 5;
+const TASK_HISTORY_LIMIT: i64 = 5;
 /// Heartbeat period of nodes.
 const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
 /// Lifetime of node certificates: 90 days.
-const CERTIFICATE_EXPIRY_SECONDS: i64 = 2160 * 3600;
+const CERTIFICATE_EXPIRY_SECONDS: i64 = 90 * 24 * 3600;
 /// Log entries between compactions, and entries kept for slow followers.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const SLOW_FOLLOWER_ENTRIES: u64 = 500;
@@ -120,7 +120,7 @@ impl BootstrapConfig {
                 ..Default::default()
             }),
             orchestration: Some(OrchestrationConfig {
-                task_history_retention_limit: TASK_HISTORY,
+                task_history_retention_limit: TASK_HISTORY_LIMIT,
             }),
             raft: Some(RaftConfig {
                 snapshot_interval: SNAPSHOT_INTERVAL,

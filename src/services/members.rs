@@ -28,7 +28,7 @@ pub struct Member {
     pub addr: String,
     /// Whether this manager considers the member the leader.
     pub leader: bool,
-    /// True for the answering manager itself and for members it has contact with.
+    /// True for this manager itself and for members it has contact with.
     pub reachable: bool,
     /// The member is still catching up and does not count towards the quorum.
     pub learner: bool,
@@ -67,11 +67,11 @@ pub trait MembershipView: Send + Sync + 'static {
 
 /// Checks that a quorum would remain after removing the member.
 pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
-    let known = members
+    let voters = members
         .iter()
         .filter(|member| !member.learner)
         .map(|member| (member.raft_id, member.reachable));
-    raft::check_removal(known, raft_id)
+    raft::check_removal(voters, raft_id)
 }
 
 /// Returns the ID of a Docker Engine among the `managers`. Features that an Engine leader would
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn overlay() {
+    fn manager_status_is_filled_in_for_members_only() {
         let mut node = Node {
             id: "node2".into(),
             ..Default::default()

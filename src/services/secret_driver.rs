@@ -73,10 +73,10 @@ impl SecretDrivers {
     /// Returns the socket of a plugin.
     pub fn resolve(&self, name: &str) -> Result<PathBuf, DriverError> {
         let file = format!("{name}.sock");
-        let escapes = name.starts_with('/') || name.contains("..");
+        let escapes_dir = name.starts_with('/') || name.contains("..");
         [self.dir.join(&file), self.dir.join(name).join(&file)]
             .into_iter()
-            .find(|path| !escapes && path.exists())
+            .find(|path| !escapes_dir && path.exists())
             .ok_or_else(|| DriverError::NotFound {
                 name: name.to_owned(),
                 dir: self.dir.clone(),

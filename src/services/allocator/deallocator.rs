@@ -10,23 +10,23 @@ use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, Tx};
 
 /// An object that is marked for deletion, by ID. Services sort first, as they pin networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Marked {
+pub(super) enum PendingDelete {
     Service(String),
     Network(String),
 }
 
-impl AsRef<str> for Marked {
+impl AsRef<str> for PendingDelete {
     fn as_ref(&self) -> &str {
-        let (Marked::Service(id) | Marked::Network(id)) = self;
+        let (PendingDelete::Service(id) | PendingDelete::Network(id)) = self;
         id
     }
 }
 
-impl Marked {
+impl PendingDelete {
     /// Deletes a service that has no tasks, or a network that no service references.
     pub fn delete_if_unused(&self, tx: &mut Tx) -> Result<(), StoreError> {
         match self {
-            Marked::Service(id) => {
+            PendingDelete::Service(id) => {
                 if tx
                     .get::<Service>(id)?
                     .is_some_and(|service| service.pending_delete)
@@ -36,7 +36,7 @@ impl Marked {
                     tx.delete::<Service>(id)?;
                 }
             }
-            Marked::Network(id) => {
+            PendingDelete::Network(id) => {
                 if tx
                     .get::<Network>(id)?
                     .is_some_and(|network| network.pending_delete)
@@ -53,7 +53,7 @@ impl Marked {
 /// The set of marked objects.
 #[derive(Debug, Default)]
 pub(super) struct Deallocator {
-    marked: BTreeSet<Marked>,
+    marked: BTreeSet<PendingDelete>,
     /// Whether a marked object may have become unused since the last sweep.
     dirty: bool,
 }
@@ -65,14 +65,14 @@ impl Deallocator {
             marked.extend(
                 service
                     .pending_delete
-                    .then(|| Marked::Service(service.id.clone())),
+                    .then(|| PendingDelete::Service(service.id.clone())),
             );
         })?;
         view.each::<Network>(By::All, |network| {
             marked.extend(
                 network
                     .pending_delete
-                    .then(|| Marked::Network(network.id.clone())),
+                    .then(|| PendingDelete::Network(network.id.clone())),
             );
         })?;
         Ok(Deallocator {
@@ -84,8 +84,14 @@ impl Deallocator {
     pub fn observe(&mut self, change: &Change) {
         let removed = change.action == Action::Remove;
         let (object, pending_delete) = match &change.object {
-            AnyObject::Service(s) => (Marked::Service(s.id.clone()), s.pending_delete),
-            AnyObject::Network(n) => (Marked::Network(n.id.clone()), n.pending_delete),
+            AnyObject::Service(service) => (
+                PendingDelete::Service(service.id.clone()),
+                service.pending_delete,
+            ),
+            AnyObject::Network(network) => (
+                PendingDelete::Network(network.id.clone()),
+                network.pending_delete,
+            ),
             _ => {
                 self.dirty |= removed;
                 return;
@@ -104,7 +110,7 @@ impl Deallocator {
     }
 
     /// Returns the objects to try to delete.
-    pub fn plan(&mut self) -> Vec<Marked> {
+    pub fn plan(&mut self) -> Vec<PendingDelete> {
         if !std::mem::take(&mut self.dirty) {
             return Vec::new();
         }

@@ -39,12 +39,12 @@ pub enum AllocError {
     #[error("network {network}: 0 of {capacity} addresses free")]
     AddressesExhausted { network: String, capacity: u128 },
     #[error(
-        "network {network}: 0 of {capacity} addresses free (and {held} reserved for nodes that may attach)"
+        "network {network}: 0 of {capacity} addresses free (and {reserved_for_nodes} reserved for nodes that may attach)"
     )]
     AddressesHeldBack {
         network: String,
         capacity: u128,
-        held: u128,
+        reserved_for_nodes: u128,
     },
     #[error("network {network}: address {address} is already in use")]
     AddressInUse { network: String, address: IpAddr },

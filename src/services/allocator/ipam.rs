@@ -48,14 +48,14 @@ impl Subnet {
     pub fn parse(config: &IpamConfig) -> Result<Subnet, AllocError> {
         let invalid =
             |problem: String| AllocError::InvalidSpec(format!("ipam configuration: {problem}"));
-        let block = |field: &str, text: &str| match text.parse::<IpNet>() {
+        let parse_cidr = |field: &str, text: &str| match text.parse::<IpNet>() {
             Ok(block) => Ok(block.trunc()),
             Err(_) => Err(invalid(format!("invalid {field} {text}"))),
         };
-        let cidr = block("subnet", &config.subnet)?;
+        let cidr = parse_cidr("subnet", &config.subnet)?;
         let range = match config.range.as_str() {
             "" => cidr,
-            text => block("range", text)?,
+            text => parse_cidr("range", text)?,
         };
         let range = if range.contains(&cidr) { cidr } else { range };
         if !cidr.contains(&range) {
@@ -135,13 +135,13 @@ pub(super) struct Ipam {
     /// Number of automatic addresses in the empty network.
     capacity: u128,
     /// Number of addresses held, indexed by [`Holder`].
-    held: [u128; 4],
+    addresses_by_holder: [u128; 4],
     usage_warned: bool,
 }
 
 impl PartialEq for Ipam {
     fn eq(&self, other: &Ipam) -> bool {
-        self.subnets == other.subnets && self.held == other.held
+        self.subnets == other.subnets && self.addresses_by_holder == other.addresses_by_holder
     }
 }
 
@@ -158,7 +158,7 @@ impl Ipam {
             subnets: subnets.collect(),
             network,
             capacity: 0,
-            held: [0; 4],
+            addresses_by_holder: [0; 4],
             usage_warned: false,
         };
         ipam.capacity = ipam.free();
@@ -175,7 +175,7 @@ impl Ipam {
     }
 
     pub fn is_unused(&self) -> bool {
-        self.held == [0; 4]
+        self.addresses_by_holder == [0; 4]
     }
 
     /// Returns the number of free automatic addresses.
@@ -190,8 +190,9 @@ impl Ipam {
     /// address, none would start. So one address is held back for each task that may yet be
     /// assigned to an unattached node.
     pub fn free_for_tasks(&self, nodes: usize) -> u128 {
-        let unattached = (nodes as u128).saturating_sub(self.held[Holder::Node as usize]);
-        let unassigned = self.held[Holder::UnassignedTask as usize] + 1;
+        let unattached =
+            (nodes as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
+        let unassigned = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
         self.free().saturating_sub(unattached.min(unassigned))
     }
 
@@ -203,14 +204,15 @@ impl Ipam {
     pub fn insert(&mut self, address: IpAddr, holder: Holder) {
         if let Some(index) = self.subnet_index(address) {
             self.subnets[index].pool.insert(to_bits(address));
-            self.held[holder as usize] += 1;
+            self.addresses_by_holder[holder as usize] += 1;
         }
     }
 
     pub fn remove(&mut self, address: IpAddr, holder: Holder) {
         if let Some(index) = self.subnet_index(address) {
             self.subnets[index].pool.remove(to_bits(address));
-            self.held[holder as usize] = self.held[holder as usize].saturating_sub(1);
+            self.addresses_by_holder[holder as usize] =
+                self.addresses_by_holder[holder as usize].saturating_sub(1);
         }
     }
 
@@ -227,7 +229,7 @@ impl Ipam {
         let mut subnets = self.subnets.iter_mut().filter(|subnet| subnet.is_ipv4());
         subnets
             .find_map(Subnet::next_free)
-            .ok_or_else(|| self.exhausted())
+            .ok_or_else(|| self.exhausted_error())
     }
 
     /// Checks that a requested address is free and returns it with its subnet's prefix length.
@@ -251,14 +253,14 @@ impl Ipam {
     }
 
     /// Returns the error for a request that found no usable address.
-    pub fn exhausted(&self) -> AllocError {
+    pub fn exhausted_error(&self) -> AllocError {
         let (network, capacity) = (self.name(), self.capacity);
         match self.free() {
             0 => AllocError::AddressesExhausted { network, capacity },
-            held => AllocError::AddressesHeldBack {
+            reserved_for_nodes => AllocError::AddressesHeldBack {
                 network,
                 capacity,
-                held,
+                reserved_for_nodes,
             },
         }
     }

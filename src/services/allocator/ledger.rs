@@ -162,17 +162,21 @@ impl Ledger {
 
     /// Returns the IDs of the networks that a node must be attached to, ingress first.
     pub fn networks_of_node(&self, node_id: &str) -> Vec<String> {
-        let of_tasks = self
+        let task_networks = self
             .node_networks
             .get(node_id)
             .into_iter()
             .flat_map(BTreeMap::keys);
-        let of_tasks = of_tasks
+        let task_networks = task_networks
             .filter(|&id| self.networks.contains_key(id) && self.ingress_id.as_ref() != Some(id));
-        self.ingress_id.iter().chain(of_tasks).cloned().collect()
+        self.ingress_id
+            .iter()
+            .chain(task_networks)
+            .cloned()
+            .collect()
     }
 
-    /// Adds an allocated network, unless it is known: an allocation never changes.
+    /// Adds an allocated network, unless it is already present: an allocation never changes.
     pub fn insert_network(&mut self, network: &Arc<Network>) {
         let entry = self.networks.entry(network.id.clone());
         entry.or_insert_with(|| Ipam::new(network.clone()));

@@ -37,13 +37,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
 
-use self::deallocator::{Deallocator, Marked};
+use self::deallocator::{Deallocator, PendingDelete};
 pub(crate) use self::error::AllocError;
 pub use self::error::remedy;
 pub(crate) use self::ipam::parse_address;
 pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 use self::state::State;
-use self::update::{Applied, Update};
+use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
 use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches, read};
 use crate::services::leader::{LeaderService, Ready, Term};
@@ -91,7 +91,7 @@ pub struct Allocation {
     deallocator: Deallocator,
     due: Option<Instant>,
     /// Whether a pass has started and not settled. This stays set if the pass fails.
-    unsettled: bool,
+    pass_in_flight: bool,
     audit_due: Option<Instant>,
     /// The state's revision at the start of the last audit.
     audited_revision: u64,
@@ -103,7 +103,7 @@ pub struct Allocation {
 pub struct Pass(Work, Now);
 
 enum Work {
-    Write(Vec<Update>, Vec<Marked>),
+    Write(Vec<Update>, Vec<PendingDelete>),
     /// Waits until every write proposed so far is applied.
     Barrier,
     /// Rebuilds the state from the store.
@@ -161,7 +161,7 @@ impl Reconciler for Allocation {
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
         let work = self.next_work(now);
-        self.unsettled = work.is_some();
+        self.pass_in_flight = work.is_some();
         self.schedule(now);
         Some(Pass(work?, now))
     }
@@ -171,7 +171,7 @@ impl Reconciler for Allocation {
     }
 
     fn settle(&mut self, result: PassResult, now: Now) {
-        self.unsettled = false;
+        self.pass_in_flight = false;
         if result.has_stale_updates {
             self.state.lock().retry_conflicts();
         }
@@ -193,7 +193,7 @@ impl Allocation {
 
     fn next_work(&mut self, now: Now) -> Option<Work> {
         // A failed pass may have proposed writes that the reloaded state does not include yet.
-        if self.unsettled {
+        if self.pass_in_flight {
             return Some(Work::Barrier);
         }
         let mut state = self.state.lock();
@@ -252,7 +252,7 @@ async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, Stor
             write(errors).await?;
             result.has_stale_updates = applied
                 .iter()
-                .any(|(_, applied)| *applied != Some(Applied::Done));
+                .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
             each_in_batches(&store, marked, "delete a marked object", |tx, object| {
                 object.delete_if_unused(tx)
             })

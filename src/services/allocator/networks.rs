@@ -70,6 +70,7 @@ impl Usage {
 pub struct AddressSpace {
     config: NetworkConfig,
     taken: Usage,
+    /// See [`AddressSpace::avoid`].
     avoided: Usage,
     /// Name of the ingress network.
     ingress: Option<String>,
@@ -157,10 +158,10 @@ impl AddressSpace {
         // Explicit subnets go first, so that automatic ones do not take their place.
         let mut ordered: Vec<_> = configs.iter_mut().collect();
         ordered.sort_by_key(|config| self.automatic_prefix_len(config).is_some());
-        let mut own = Vec::new();
+        let mut own_blocks = Vec::new();
         for config in ordered {
             if let Some(prefix_len) = self.automatic_prefix_len(config) {
-                config.subnet = self.choose_subnet(prefix_len, &own)?.to_string();
+                config.subnet = self.choose_subnet(prefix_len, &own_blocks)?.to_string();
             }
             let mut subnet = Subnet::parse(config)?;
             let block = Block {
@@ -168,7 +169,7 @@ impl AddressSpace {
                 range: subnet.range(),
                 owner: network::name(network).to_owned(),
             };
-            check_overlap(&block, self.taken.blocks.iter().chain(&own))?;
+            check_overlap(&block, self.taken.blocks.iter().chain(&own_blocks))?;
             config.subnet = block.subnet.to_string();
             if config.gateway.is_empty() {
                 let gateway = subnet.next_free().ok_or_else(|| {
@@ -176,7 +177,7 @@ impl AddressSpace {
                 })?;
                 config.gateway = gateway.addr().to_string();
             }
-            own.push(block);
+            own_blocks.push(block);
         }
         Ok(configs)
     }
@@ -193,10 +194,10 @@ impl AddressSpace {
             .then(|| subnet.prefix_len().into())
     }
 
-    fn choose_subnet(&self, prefix_len: u32, own: &[Block]) -> Result<Ipv4Net, AllocError> {
+    fn choose_subnet(&self, prefix_len: u32, own_blocks: &[Block]) -> Result<Ipv4Net, AllocError> {
         let pools = self.config.pools();
         let choose = |avoided: &[Block]| {
-            let blocks = self.taken.blocks.iter().chain(own).chain(avoided);
+            let blocks = self.taken.blocks.iter().chain(own_blocks).chain(avoided);
             let mut used: Vec<IpNet> = blocks.map(|block| block.subnet).collect();
             used.retain(|subnet| subnet.addr().is_ipv4());
             used.sort_unstable();

@@ -162,7 +162,8 @@ impl<'a> Planner<'a> {
             .iter()
             .flat_map(|endpoint| &endpoint.virtual_ips)
         {
-            if is_valid(self.ledger, &vip.network_id, &vip.addr) && missing.remove(&vip.network_id)
+            if can_keep_address(self.ledger, &vip.network_id, &vip.addr)
+                && missing.remove(&vip.network_id)
             {
                 vips.push(vip.clone());
             }
@@ -190,8 +191,9 @@ impl<'a> Planner<'a> {
         if self.ipam(network_id)?.is_node_local() {
             return Ok(config.addresses.clone());
         }
-        let is_reusable =
-            |(id, address): &AttachmentKey| id == network_id && is_valid(self.ledger, id, address);
+        let is_reusable = |(id, address): &AttachmentKey| {
+            id == network_id && can_keep_address(self.ledger, id, address)
+        };
         if let Some((_, address)) = task.recorded.iter().map(attachment_key).find(is_reusable) {
             return Ok(vec![address]);
         }
@@ -213,7 +215,7 @@ impl<'a> Planner<'a> {
         } else {
             return Err(Blocked::new(
                 Wait::TaskCapacity(network_id.clone()),
-                ipam.exhausted(),
+                ipam.exhausted_error(),
             ));
         };
         Ok(vec![address])
@@ -278,7 +280,7 @@ impl<'a> Planner<'a> {
 }
 
 /// Returns whether a stored address can be kept: it is well-formed and the ledger accounts for it.
-pub(super) fn is_valid(ledger: &Ledger, network_id: &str, address: &str) -> bool {
+pub(super) fn can_keep_address(ledger: &Ledger, network_id: &str, address: &str) -> bool {
     ledger.ipam(network_id).is_some_and(|ipam| {
         ipam.is_node_local()
             || parse_address(address).is_some_and(|address| ipam.is_in_use(address))

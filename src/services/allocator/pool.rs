@@ -128,6 +128,8 @@ mod tests {
             steps in prop::collection::vec((0..3, 0..12_usize), 0..200),
         ) {
             let mut pool = Pool::new(base + 2..=base + 11);
+            // The model: a reference count for each of 12 values, of which the last 10 are in
+            // range.
             let (mut counts, mut cursor) = ([0_u32; 12], 2);
             for (operation, i) in steps {
                 match operation {

@@ -9,7 +9,7 @@ use tracing::warn;
 use super::ipam::Ipam;
 use super::ledger::{Claim, Ledger, claims};
 use super::networks::AddressSpace;
-use super::planner::{Blocked, Planner, Unallocated, is_valid};
+use super::planner::{Blocked, Planner, Unallocated, can_keep_address};
 use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use super::{AllocError, metrics};
@@ -195,7 +195,7 @@ impl State {
         match object {
             AnyObject::Network(network) if network::is_allocated(network) => {
                 self.ledger.insert_network(network);
-                self.network_settled(network);
+                self.wake_network_dependents(network);
             }
             AnyObject::Network(network) => {
                 self.unallocated.insert(
@@ -220,7 +220,7 @@ impl State {
                 if self
                     .services
                     .get(&service.id)
-                    .is_none_or(|(known, _)| *known != input)
+                    .is_none_or(|(tracked, _)| *tracked != input)
                 {
                     self.services.insert(id(), (input, ServiceStatus::Pending));
                     self.queue.push(Key::Service(id()));
@@ -247,7 +247,7 @@ impl State {
         match object {
             AnyObject::Network(network) => {
                 self.ledger.remove_network(id, now);
-                self.network_settled(network);
+                self.wake_network_dependents(network);
             }
             AnyObject::Node(_) => {
                 self.nodes.remove(id);
@@ -272,7 +272,7 @@ impl State {
     }
 
     /// Queues the objects that depend on a network that was allocated or removed.
-    fn network_settled(&mut self, network: &Network) {
+    fn wake_network_dependents(&mut self, network: &Network) {
         self.unallocated.remove(&network.id);
         self.queue.wake(&Wait::Networks);
         let is_ingress = network::is_ingress(network);
@@ -343,11 +343,13 @@ impl State {
         let mut keep = self.nodes.get(&id)?.clone();
         let current = keep.len();
         let mut missing = self.ledger.networks_of_node(&id);
-        keep.retain(|(id, address)| missing.contains(id) && is_valid(&self.ledger, id, address));
+        keep.retain(|(id, address)| {
+            missing.contains(id) && can_keep_address(&self.ledger, id, address)
+        });
         missing.retain(|id| keep.iter().all(|(kept, _)| kept != id));
         let mut add = Vec::new();
         for network_id in missing {
-            match self.attempt(|planner| planner.node_attachment(&network_id)) {
+            match self.try_allocate(|planner| planner.node_attachment(&network_id)) {
                 Ok(attachment) => add.push(attachment),
                 Err(blocked) => self.park(Key::Node(id.clone()), blocked),
             }
@@ -357,7 +359,7 @@ impl State {
 
     fn plan_service(&mut self, id: String) -> Option<Update> {
         let (input, previous) = self.services.get(&id)?.clone();
-        let status = match self.attempt(|planner| planner.endpoint(&input)) {
+        let status = match self.try_allocate(|planner| planner.endpoint(&input)) {
             Ok(endpoint) => {
                 let is_current = match &input.endpoint {
                     Some(current) => *current == endpoint,
@@ -399,7 +401,7 @@ impl State {
         };
         let allocation = service.and_then(|service| {
             let networks =
-                self.attempt(|planner| planner.task_attachments(&task, service.as_deref()));
+                self.try_allocate(|planner| planner.task_attachments(&task, service.as_deref()));
             Ok((networks?, service))
         });
         match allocation {
@@ -439,7 +441,7 @@ impl State {
     }
 
     /// Runs an allocation that takes either all of its resources or none.
-    fn attempt<T>(
+    fn try_allocate<T>(
         &mut self,
         allocate: impl FnOnce(&mut Planner<'_>) -> Result<T, Blocked>,
     ) -> Result<T, Blocked> {

@@ -137,7 +137,7 @@ pub(super) enum Update {
 
 /// The result of applying an [`Update`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Applied {
+pub(super) enum ApplyOutcome {
     Done,
     /// The object was removed or its input changed after the update was planned.
     Stale,
@@ -159,11 +159,11 @@ impl AsRef<str> for Update {
 
 impl Update {
     /// Applies the update to the current version of its object.
-    pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<Applied, StoreError> {
+    pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<ApplyOutcome, StoreError> {
         match self {
             Update::Network(allocated) => {
                 let Some(stored) = tx.get::<Network>(&allocated.id)? else {
-                    return Ok(Applied::Stale);
+                    return Ok(ApplyOutcome::Stale);
                 };
                 tx.update(Network {
                     driver_state: allocated.driver_state.clone(),
@@ -173,7 +173,7 @@ impl Update {
             }
             Update::Node { id, keep, add } => {
                 let Some(stored) = tx.get::<Node>(id)? else {
-                    return Ok(Applied::Stale);
+                    return Ok(ApplyOutcome::Stale);
                 };
                 let mut node = Node::clone(&stored);
                 node.attachments
@@ -190,7 +190,7 @@ impl Update {
                 let stored = tx.get::<Service>(id)?;
                 let Some(stored) = stored.filter(|stored| ServiceInput::of(stored) == **input)
                 else {
-                    return Ok(Applied::Stale);
+                    return Ok(ApplyOutcome::Stale);
                 };
                 tx.update(Service {
                     endpoint: Some(endpoint.clone()),
@@ -203,7 +203,7 @@ impl Update {
                 service,
             } => {
                 let Some(stored) = tx.get::<Task>(id)?.filter(|task| needs_allocation(task)) else {
-                    return Ok(Applied::Stale);
+                    return Ok(ApplyOutcome::Stale);
                 };
                 let mut task = Task::clone(&stored);
                 task.networks = networks.iter().map(Attachment::to_proto).collect();
@@ -236,6 +236,6 @@ impl Update {
                 })?;
             }
         }
-        Ok(Applied::Done)
+        Ok(ApplyOutcome::Done)
     }
 }

@@ -137,7 +137,9 @@ impl Explainer {
         let started = rebalance::begin(&self.store, ready).await?;
         response.in_progress += started.len() as u64;
         response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
-        response.moves.retain(|one| !started.contains(&one.task_id));
+        response
+            .moves
+            .retain(|planned_move| !started.contains(&planned_move.task_id));
         Ok(response)
     }
 
@@ -205,6 +207,6 @@ impl Orchestration for Explainer {
 }
 
 /// Returns the retryable error for a manager whose scheduler is not running.
-fn not_leading() -> ControlError {
+fn not_leader_error() -> ControlError {
     ControlError::Store(StoreError::Propose(ProposeError::NotLeader))
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ExplainContext, not_leading, text};
+use super::{ExplainContext, not_leader_error, text};
 use crate::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use crate::api::naming::short_task_name;
 use crate::api::types::update_config::UpdateOrder;
@@ -101,7 +101,7 @@ pub(super) fn plan(
         candidates.insert(candidate.service.id.clone(), candidate);
     }
     let moves = context.scheduler.rebalance(movable, MOVES_MAX);
-    let moves = moves.ok_or_else(not_leading)?;
+    let moves = moves.ok_or_else(not_leader_error)?;
 
     let parallelism = u64::from(request.parallelism_max.max(1));
     let mut capacity = parallelism.saturating_sub(response.in_progress);
@@ -118,16 +118,18 @@ pub(super) fn plan(
         let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
         let delay = u64::try_from(delay).unwrap_or(u64::MAX);
         response.delay_milliseconds = response.delay_milliseconds.max(delay);
-        let of_service = started.entry(task.service_id.clone()).or_default();
-        if candidate.waiting > candidate.moving && candidate.capacity() == 0 && *of_service == 0 {
-            *of_service = 1;
+        let service_moves = started.entry(task.service_id.clone()).or_default();
+        if candidate.waiting > candidate.moving && candidate.capacity() == 0 && *service_moves == 0
+        {
+            // Report each blocked service only once.
+            *service_moves = 1;
             let name = text::service_name(&candidate.service);
             let waiting = candidate.waiting;
             let note = format!("{name} is blocked: {waiting} of its tasks are not running");
             response.notes.push(note);
-        } else if !request.dry_run && capacity > 0 && *of_service < candidate.capacity() {
+        } else if !request.dry_run && capacity > 0 && *service_moves < candidate.capacity() {
             capacity -= 1;
-            *of_service += 1;
+            *service_moves += 1;
             steps.push(Step {
                 task_id: task.id.clone(),
                 stop_first: candidate.stops_first(),
@@ -148,7 +150,7 @@ pub(super) fn plan_drain(
     if !task::is_paused(&node) && !task::is_drained(&node) {
         return Err(ControlError::FailedPrecondition(format!(
             "cannot move tasks off node {}: it is active; pause it first",
-            text::name(&node)
+            text::node_name(&node)
         )));
     }
     let mut response = RebalanceResponse::default();
@@ -185,7 +187,7 @@ pub(super) fn plan_drain(
         response.moves.push(PlannedMove {
             task_id: task.id.clone(),
             name,
-            from_node: text::name(&node),
+            from_node: text::node_name(&node),
             to_node: String::new(),
         });
     }
@@ -219,11 +221,11 @@ fn drain_blocker(
             failures::cause(failed)
         )));
     }
-    let task = as_placed_now(task, service);
+    let task = with_current_placement(task, service);
     let survey = context
         .scheduler
         .survey(&service.id, &Requirements::of(&task), None)
-        .ok_or_else(not_leading)?;
+        .ok_or_else(not_leader_error)?;
     let reasons = text::reasons(&survey.rejections, &task.spec.unwrap_or_default());
     Ok((survey.suitable == 0).then(|| format!("no suitable node: {reasons}")))
 }
@@ -231,11 +233,11 @@ fn drain_blocker(
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
-    let done = each_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
+    let results = each_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
         rebalance::begin(tx, &step.task_id, step.stop_first, &factory)
     })
     .await?;
-    let started = done
+    let started = results
         .into_iter()
         .filter(|(_, started)| *started == Some(true));
     Ok(started.map(|(step, _)| step.task_id).collect())
@@ -273,13 +275,13 @@ fn survey(
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
-    for (id, found) in context.view.task_digests(by)? {
-        if found.desired_state > RUNNING {
+    for (id, digest) in context.view.task_digests(by)? {
+        if digest.desired_state > RUNNING {
             continue;
         }
-        if found.state == RUNNING && found.desired_state == RUNNING {
+        if digest.state == RUNNING && digest.desired_state == RUNNING {
             running += 1;
-            tasks.entry(found.node_id).or_default().push(id);
+            tasks.entry(digest.node_id).or_default().push(id);
         } else {
             waiting.push(id);
         }
@@ -294,7 +296,7 @@ fn survey(
         Some(id) => context.view.get::<Task>(id)?,
         None => None,
     };
-    let example = example.map(|example| Arc::new(as_placed_now(&example, &service)));
+    let example = example.map(|example| Arc::new(with_current_placement(&example, &service)));
     let candidate = Candidate {
         service,
         waiting: waiting.len() as u64,
@@ -305,7 +307,7 @@ fn survey(
 
 /// Returns the task with the service's current placement, which its replacement will use. The two
 /// can differ, since a placement change does not replace tasks that still satisfy it.
-fn as_placed_now(task: &Task, service: &Service) -> Task {
+fn with_current_placement(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
     let spec = service.spec().task.as_ref();
     task.spec.get_or_insert_default().placement = spec.and_then(|spec| spec.placement.clone());
@@ -320,7 +322,7 @@ fn to_proto(
 ) -> ControlResult<PlannedMove> {
     let node = |id: &str| {
         let node = context.view.get::<Node>(id)?;
-        Ok::<_, ControlError>(node.map_or_else(|| id.to_owned(), |node| text::name(&node)))
+        Ok::<_, ControlError>(node.map_or_else(|| id.to_owned(), |node| text::node_name(&node)))
     };
     Ok(PlannedMove {
         task_id: task.id.clone(),

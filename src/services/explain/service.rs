@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::ExplainContext;
-use super::task::{self as one, Stage};
+use super::task::{Stage, explain as explain_task};
 use crate::api::admin::{ExplainServiceResponse, WaitingTasks};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::short_task_name;
@@ -46,10 +46,10 @@ pub(super) fn explain(
     let scan = scan(context, service)?;
     let missing = unfilled(context, service, &scan)?;
     let update = service.update_status.clone().unwrap_or_default();
-    let annotations = service.spec().annotations.as_ref();
+
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
-        name: annotations.map_or(String::new(), |annotations| annotations.name.clone()),
+        name: service.spec().annotations().name.clone(),
         desired: scan.active.len() as u64 + missing,
         running: scan.running.len() as u64,
         update_state: match update.state() {
@@ -71,7 +71,7 @@ pub(super) fn explain(
     for (tasks, example) in groups.into_iter().take(GROUPS_MAX) {
         explanation.waiting.push(WaitingTasks {
             tasks,
-            example: Some(one::explain(context, &example)?),
+            example: Some(explain_task(context, &example)?),
         });
     }
     explanation.summary = summary(service, &explanation, scan.completed.len());
@@ -150,19 +150,19 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
                 node
             }
         };
-        scan.note(service, task, node.as_deref());
+        scan.add_runnable(service, task, node.as_deref());
     }
     Ok(scan)
 }
 
 impl TaskScan {
-    fn note(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>) {
+    fn add_runnable(&mut self, service: &Service, task: &Arc<Task>, node: Option<&Node>) {
         let stage = Stage::of(task, node);
         if stage == Stage::Running {
             self.running.insert(SlotKey::of(task, service));
             return;
         }
-        let silent = match stage {
+        let unreachable_node = match stage {
             Stage::UnreachableNode => task.node_id.clone(),
             _ => String::new(),
         };
@@ -171,7 +171,7 @@ impl TaskScan {
             task::observed_state(task),
             Failures::of(task).map_or_else(|| failures::cause(task), |failures| failures.error),
             task.spec_version.map(|version| version.index),
-            silent,
+            unreachable_node,
         );
         let group = self.waiting.entry(key);
         let (tasks, first) = group.or_insert_with(|| (0, Arc::clone(task)));
@@ -219,8 +219,8 @@ fn summary(service: &Service, explanation: &ExplainServiceResponse, completed: u
     if let Some(first) = explanation.waiting.first()
         && let Some(example) = &first.example
     {
-        let what = if first.tasks == 1 { "task" } else { "tasks" };
-        summary.push_str(&format!("; {} {what}: {}", first.tasks, example.summary));
+        let noun = if first.tasks == 1 { "task" } else { "tasks" };
+        summary.push_str(&format!("; {} {noun}: {}", first.tasks, example.summary));
     } else if explanation.unfilled > 0 {
         summary.push_str(&format!(
             "; {} replicas: {}",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{ExplainContext, not_leading, text};
+use super::{ExplainContext, not_leader_error, text};
 use crate::api::admin::{NodeShare, SimulateServiceResponse};
 use crate::api::ids::new_id;
 use crate::api::types::service_spec::Mode;
@@ -39,10 +39,10 @@ pub(super) fn run(
     };
     let notes = notes(context, &service)?;
     let trial = context.scheduler.trial(&service);
-    let mut trial = trial.ok_or_else(not_leading)?;
-    let (desired, mut places) = places(&service, &trial);
-    places.truncate(TASK_BYTES_MAX / service.encoded_len());
-    let tasks = tasks(context, &service, &places)?;
+    let mut trial = trial.ok_or_else(not_leader_error)?;
+    let (desired, mut slots) = slots_to_simulate(&service, &trial);
+    slots.truncate(TASK_BYTES_MAX / service.encoded_len());
+    let tasks = tasks(context, &service, &slots)?;
     let placed = trial.place(&tasks, Instant::now());
 
     let mut per_node: BTreeMap<Arc<str>, u64> = BTreeMap::new();
@@ -77,7 +77,7 @@ pub(super) fn run(
 }
 
 /// Returns the desired task count and the (slot, node ID) of each task to simulate.
-fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
+fn slots_to_simulate(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
     let desired = match task::mode(service) {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
             0 => job.total_completions,
@@ -98,10 +98,10 @@ fn places(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
 fn tasks(
     context: &ExplainContext<'_>,
     service: &Service,
-    places: &[(u64, String)],
+    slots: &[(u64, String)],
 ) -> ControlResult<Vec<Task>> {
     let factory = context.factory()?;
-    let tasks = places.iter().map(|(slot, node_id)| {
+    let tasks = slots.iter().map(|(slot, node_id)| {
         let mut task = factory.new_task(service, *slot, node_id);
         task.status.get_or_insert_default().state = PENDING;
         if let Some(endpoint) = &mut task.endpoint
@@ -114,6 +114,7 @@ fn tasks(
     Ok(tasks.collect())
 }
 
+/// Returns the caveats that apply to the simulation of this service.
 fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<String>> {
     let mut notes = Vec::new();
     let template = service.spec().task.as_ref();
@@ -130,12 +131,13 @@ fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<S
     Ok(notes)
 }
 
+/// Lists the nodes that receive tasks, those with the most first.
 fn shares(trial: &Trial, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
     let shares = per_node.iter().filter_map(|(id, tasks)| {
         let (node, active) = trial.node(id)?;
         Some(NodeShare {
             node_id: node.id.clone(),
-            name: text::name(node),
+            name: text::node_name(node),
             tasks: *tasks,
             present: u64::from(active).saturating_sub(*tasks),
         })

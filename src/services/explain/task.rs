@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ExplainContext, not_leading, text};
+use super::{ExplainContext, not_leader_error, text};
 use crate::api::admin::TaskExplanation;
 use crate::api::failures::{self, Failures};
 use crate::api::types::restart_policy::RestartCondition;
-use crate::api::types::{Node, Service, Task, TaskSpec, TaskState, node_status};
+use crate::api::types::{Node, Service, Task, TaskState, node_status};
 use crate::api::{naming, time};
 use crate::services::allocator;
 use crate::services::control::ControlResult;
@@ -20,7 +20,7 @@ use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::requirements::rejection::Reason;
 
 /// Time in one state after which the node's log is suggested.
-const SLOW_STEP: Duration = Duration::from_secs(60);
+const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The stage of a task's lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -32,7 +32,7 @@ pub(super) enum Stage {
     /// Waiting for the restart delay or a predecessor.
     StartDelay,
     /// Being prepared or started by its agent.
-    Node,
+    Starting,
     /// On a node that is not ready.
     UnreachableNode,
     Running,
@@ -55,7 +55,7 @@ impl Stage {
             _ if !node.is_some_and(is_ready) => Stage::UnreachableNode,
             RUNNING => Stage::Running,
             _ if task.desired_state == READY => Stage::StartDelay,
-            _ => Stage::Node,
+            _ => Stage::Starting,
         }
     }
 
@@ -64,7 +64,7 @@ impl Stage {
             Stage::Allocation => "allocation",
             Stage::Scheduling => "scheduling",
             Stage::StartDelay => "start delay",
-            Stage::Node => "node",
+            Stage::Starting => "node",
             Stage::UnreachableNode => "unreachable node",
             Stage::Running => "running",
             Stage::Stopping => "stopping",
@@ -74,8 +74,7 @@ impl Stage {
 }
 
 fn is_ready(node: &Node) -> bool {
-    let state = node.status.as_ref().map(|status| status.state);
-    state == Some(node_status::State::Ready as i32)
+    node.status().state() == node_status::State::Ready
 }
 
 /// Explains one task. For a pending task, evaluates every node once.
@@ -94,7 +93,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         stage: stage.name().to_owned(),
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
         node_id: task.node_id.clone(),
-        node_name: node.map_or(String::new(), text::name),
+        node_name: node.map_or(String::new(), text::node_name),
         error: failures::cause(task),
         ..TaskExplanation::default()
     };
@@ -102,7 +101,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Allocation => explain_allocation(context, task, &mut explanation)?,
         Stage::Scheduling => explain_scheduling(context, task, &mut explanation)?,
         Stage::StartDelay => explain_delay(context, task, &mut explanation)?,
-        Stage::Node => explain_node(context, task, &mut explanation),
+        Stage::Starting => explain_starting(context, task, &mut explanation),
         Stage::UnreachableNode => explain_unreachable(node, &mut explanation),
         Stage::Running => explanation.summary = "running".to_owned(),
         Stage::Stopping => explain_stop(task, node, &mut explanation),
@@ -149,18 +148,17 @@ fn explain_scheduling(
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     let requirements = Requirements::of(task);
-    let own_node = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
+    let preassigned_node = Some(task.node_id.as_str()).filter(|id| !id.is_empty());
     let survey = context
         .scheduler
-        .survey(&task.service_id, &requirements, own_node)
-        .ok_or_else(not_leading)?;
-    let none = TaskSpec::default();
-    let spec = task.spec.as_ref().unwrap_or(&none);
+        .survey(&task.service_id, &requirements, preassigned_node)
+        .ok_or_else(not_leader_error)?;
+    let spec = task.spec();
     explanation.nodes = survey.nodes;
     explanation.suitable_nodes = survey.suitable;
     explanation.rejections = text::rejections(&survey.rejections, spec);
     let reasons = text::reasons(&survey.rejections, spec);
-    explanation.summary = match (own_node, survey.suitable) {
+    explanation.summary = match (preassigned_node, survey.suitable) {
         (Some(_), 0) if survey.nodes == 0 => "its node is gone".to_owned(),
         (Some(_), 0) => {
             let rejections = survey.rejections.iter();
@@ -178,7 +176,7 @@ fn explain_scheduling(
         }
     };
     if survey.suitable == 0 {
-        explanation.help = text::help(&survey.rejections, spec);
+        explanation.help = text::suggestions(&survey.rejections, spec);
         let lacks_capacity = survey.rejections.iter().any(|rejected| {
             matches!(
                 rejected.reason,
@@ -217,19 +215,19 @@ fn explain_delay(
     let delay = task::start_delay(task);
     let created = task.meta().created_at;
     let waited = created.and_then(|created| time::to_std(&time::between(&created, &context.now)));
-    let left = delay.saturating_sub(waited.unwrap_or_default());
+    let remaining = delay.saturating_sub(waited.unwrap_or_default());
     if let Some((old, node)) = predecessor {
         let unreachable = if is_ready(&node) { "" } else { "unreachable " };
         explanation.summary = format!(
             "waiting for its predecessor {} to stop on {unreachable}node {}",
             old.id,
-            text::name(&node)
+            text::node_name(&node)
         );
-    } else if !left.is_zero() {
+    } else if !remaining.is_zero() {
         explanation.summary = format!(
             "waiting for the restart delay of {}: {} s left",
             humantime::format_duration(delay),
-            left.as_secs() + 1
+            remaining.as_secs() + 1
         );
     } else {
         explanation.summary = "prepared and about to start".to_owned();
@@ -237,7 +235,7 @@ fn explain_delay(
     Ok(())
 }
 
-fn explain_node(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
+fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut TaskExplanation) {
     let message = task.status().message.as_str();
     explanation.summary = match task::observed_state(task) {
         ASSIGNED => format!("node {} has not accepted it yet", explanation.node_name),
@@ -245,7 +243,7 @@ fn explain_node(context: &ExplainContext<'_>, task: &Task, explanation: &mut Tas
     };
     let since = task::status_time(task);
     let since = since.and_then(|since| time::to_std(&time::between(&since, &context.now)));
-    if since.is_some_and(|since| since >= SLOW_STEP) {
+    if since.is_some_and(|since| since >= SLOW_START_THRESHOLD) {
         let name = &explanation.node_name;
         explanation
             .help
@@ -258,7 +256,7 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
         explanation.summary = "its node was removed; it is being replaced".to_owned();
         return;
     };
-    let name = text::name(node);
+    let name = text::node_name(node);
     let status = node.status.clone().unwrap_or_default();
     let state = if task::is_down(node) {
         "down"

@@ -13,13 +13,13 @@ use crate::services::scheduler::survey::{Example, RejectionGroup};
 const REASONS_MAX: usize = 20;
 
 /// Maximum number of nodes named in a suggestion.
-const NAMED_MAX: usize = 3;
+const SUGGESTED_NODES_MAX: usize = 3;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
 const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 /// Returns a node's name, or its ID if it has none.
-pub fn name(node: &Node) -> String {
+pub fn node_name(node: &Node) -> String {
     match naming::node_name(node) {
         none if none.is_empty() => node.id.clone(),
         name => name,
@@ -47,9 +47,9 @@ pub fn amount(resource: &Resource, value: i128) -> String {
     }
 }
 
-/// Formats `value / one`, truncated to two decimals.
-fn decimal(value: i128, one: i128) -> String {
-    let hundredths = value * 100 / one;
+/// Formats `value / unit`, truncated to two decimals.
+fn decimal(value: i128, unit: i128) -> String {
+    let hundredths = value * 100 / unit;
     let sign = if hundredths < 0 { "-" } else { "" };
     let (whole, rest) = (hundredths.abs() / 100, hundredths.abs() % 100);
     let text = format!("{sign}{whole}.{rest:02}");
@@ -66,7 +66,7 @@ fn resource_name(resource: &Resource) -> &str {
 }
 
 /// Formats the required amount, such as `2 GiB of memory`.
-fn needed(shortage: &Shortage) -> String {
+fn required_amount(shortage: &Shortage) -> String {
     let amount = amount(&shortage.resource, shortage.needed);
     match &shortage.resource {
         Resource::Cpu => format!("{amount} CPUs"),
@@ -75,11 +75,12 @@ fn needed(shortage: &Shortage) -> String {
     }
 }
 
-fn needs(rejections: &RejectionGroup) -> String {
-    let closest = rejections.examples.first();
+/// Lists what the task needs of each resource that the group's nodes lack.
+fn required_amounts(group: &RejectionGroup) -> String {
+    let closest = group.examples.first();
     let shortages = closest.map_or(&[][..], |closest| &closest.shortages);
-    let needs: Vec<String> = shortages.iter().map(needed).collect();
-    needs.join(" and ")
+    let required_amounts: Vec<String> = shortages.iter().map(required_amount).collect();
+    required_amounts.join(" and ")
 }
 
 fn port((protocol, number): &(i32, u32)) -> String {
@@ -94,19 +95,19 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
 }
 
 /// Describes rejected nodes, in a phrase that follows their count.
-pub fn reason(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
-    match &rejections.reason {
+pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
+    match &group.reason {
         Reason::Down => "down".to_owned(),
         Reason::Unreachable => "unreachable".to_owned(),
         Reason::Drained => "drained".to_owned(),
         Reason::Paused => "paused".to_owned(),
         Reason::Executor(true) => "without an executor for processes".to_owned(),
         Reason::Executor(false) => "without an executor for containers".to_owned(),
-        Reason::Resources(_) => format!("with less than {} free", needs(rejections)),
+        Reason::Resources(_) => format!("with less than {} free", required_amounts(group)),
         Reason::Plugin((kind, name)) => {
             format!("without the {} plugin {name}", kind.to_lowercase())
         }
-        Reason::Constraint(at) => format!("not satisfying {}", constraint(spec, *at)),
+        Reason::Constraint(position) => format!("not satisfying {}", constraint(spec, *position)),
         Reason::Platform(os, architecture) => format!("of another platform ({os}/{architecture})"),
         Reason::HostPort(used) => format!("with port {} in use", port(used)),
         Reason::MaxReplicas(max) => format!("at the limit of {max} per node"),
@@ -114,12 +115,12 @@ pub fn reason(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
 }
 
 /// Suggests how to make the rejected nodes suitable.
-fn advice(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
-    let named = rejections.examples.iter().take(NAMED_MAX);
-    let named: Vec<String> = named.map(|example| name(&example.node)).collect();
-    let first = named.first().map_or("NODE", String::as_str);
-    match &rejections.reason {
-        Reason::Down | Reason::Unreachable => format!("restart {}", named.join(", ")),
+fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
+    let names = group.examples.iter().take(SUGGESTED_NODES_MAX);
+    let names: Vec<String> = names.map(|example| node_name(&example.node)).collect();
+    let first = names.first().map_or("NODE", String::as_str);
+    match &group.reason {
+        Reason::Down | Reason::Unreachable => format!("restart {}", names.join(", ")),
         Reason::Drained | Reason::Paused => format!("swarmctl node activate {first}"),
         Reason::Executor(true) => {
             "let a swarmd node join (--executor process), or take a container image".to_owned()
@@ -128,12 +129,12 @@ fn advice(rejections: &RejectionGroup, spec: &TaskSpec) -> String {
             "let a Docker Engine join, or run a process of the host (image `host`)".to_owned()
         }
         Reason::Resources(_) => {
-            let needs = needs(rejections);
-            format!("a node with {needs} free, or smaller reservations")
+            let required_amounts = required_amounts(group);
+            format!("a node with {required_amounts} free, or smaller reservations")
         }
         Reason::Plugin((_, name)) => format!("install the plugin {name} on a node"),
-        Reason::Constraint(at) => {
-            let constraint = constraint(spec, *at);
+        Reason::Constraint(position) => {
+            let constraint = constraint(spec, *position);
             match constraint.split_once("==") {
                 Some((key, value)) if key.trim().starts_with("node.labels.") => {
                     let label = key.trim().trim_start_matches("node.labels.");
@@ -167,12 +168,12 @@ fn shell_quote(text: &str) -> String {
 }
 
 /// Summarizes all reasons, such as `3 with less than 2 GiB of memory free, 1 drained`.
-pub fn reasons(all: &[RejectionGroup], spec: &TaskSpec) -> String {
-    let reasons = all.iter().take(REASONS_MAX);
+pub fn reasons(groups: &[RejectionGroup], spec: &TaskSpec) -> String {
+    let reasons = groups.iter().take(REASONS_MAX);
     let mut texts: Vec<String> = reasons
-        .map(|rejections| format!("{} {}", rejections.nodes, reason(rejections, spec)))
+        .map(|group| format!("{} {}", group.nodes, reason(group, spec)))
         .collect();
-    let others: u32 = all.iter().skip(REASONS_MAX).map(|rest| rest.nodes).sum();
+    let others: u32 = groups.iter().skip(REASONS_MAX).map(|rest| rest.nodes).sum();
     if others > 0 {
         texts.push(format!("{others} for other reasons"));
     }
@@ -180,20 +181,20 @@ pub fn reasons(all: &[RejectionGroup], spec: &TaskSpec) -> String {
 }
 
 /// Returns one suggestion per reason.
-pub fn help(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
-    let reasons = all.iter().take(REASONS_MAX);
-    reasons.map(|rejections| advice(rejections, spec)).collect()
+pub fn suggestions(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<String> {
+    let reasons = groups.iter().take(REASONS_MAX);
+    reasons.map(|group| suggestion(group, spec)).collect()
 }
 
 /// Converts the reasons to their API form.
-pub fn rejections(all: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
-    let reasons = all.iter().take(REASONS_MAX);
+pub fn rejections(groups: &[RejectionGroup], spec: &TaskSpec) -> Vec<RejectionReport> {
+    let reasons = groups.iter().take(REASONS_MAX);
     reasons
-        .map(|rejections| RejectionReport {
-            filter: rejections.filter.name().to_owned(),
-            text: reason(rejections, spec),
-            nodes: rejections.nodes,
-            examples: rejections.examples.iter().map(rejected_node).collect(),
+        .map(|group| RejectionReport {
+            filter: group.filter.name().to_owned(),
+            text: reason(group, spec),
+            nodes: group.nodes,
+            examples: group.examples.iter().map(rejected_node).collect(),
         })
         .collect()
 }
@@ -220,7 +221,7 @@ fn rejected_node(example: &Example) -> RejectedNode {
     });
     RejectedNode {
         node_id: example.node.id.clone(),
-        name: name(&example.node),
+        name: node_name(&example.node),
         text: texts.collect::<Vec<_>>().join("; "),
         shortages: shortages.collect(),
     }

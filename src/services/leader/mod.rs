@@ -76,7 +76,7 @@ pub enum TermEnd {
 }
 
 /// One started service of a term.
-struct Running {
+struct RunningService {
     name: &'static str,
     cancel: CancellationToken,
     task: JoinHandle<anyhow::Result<()>>,
@@ -104,18 +104,18 @@ pub(crate) async fn run_term(term: &Term, services: &[Arc<dyn LeaderService>]) -
 async fn start_all(
     term: &Term,
     services: &[Arc<dyn LeaderService>],
-    running: &mut Vec<Running>,
+    running: &mut Vec<RunningService>,
 ) -> Result<(), TermEnd> {
     for service in services {
         let name = service.name();
         let cancel = CancellationToken::new();
-        let scope = Term {
+        let service_term = Term {
             cancel: cancel.clone(),
             ..term.clone()
         };
         let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
-        let task = tokio::spawn(service.run(scope, Ready(loaded_tx)));
-        running.push(Running { name, cancel, task });
+        let task = tokio::spawn(service.run(service_term, Ready(loaded_tx)));
+        running.push(RunningService { name, cancel, task });
         tokio::select! {
             biased;
             _ = term.cancel.cancelled() => return Err(TermEnd::Cancelled),
@@ -135,7 +135,7 @@ async fn start_all(
 }
 
 /// Waits until the term is cancelled or a service exits.
-async fn supervise(term: &Term, running: &mut [Running]) -> TermEnd {
+async fn supervise(term: &Term, running: &mut [RunningService]) -> TermEnd {
     tokio::select! {
         biased;
         _ = term.cancel.cancelled() => TermEnd::Cancelled,
@@ -144,7 +144,7 @@ async fn supervise(term: &Term, running: &mut [Running]) -> TermEnd {
 }
 
 /// Waits for the first service to exit and returns that as a failure.
-async fn first_exit(running: &mut [Running]) -> TermEnd {
+async fn first_exit(running: &mut [RunningService]) -> TermEnd {
     let tasks = running.iter_mut().map(|service| {
         let name = service.name;
         (&mut service.task)
@@ -155,14 +155,14 @@ async fn first_exit(running: &mut [Running]) -> TermEnd {
     let reason = match outcome {
         Ok(Ok(())) => "exited before the end of its term".to_string(),
         Ok(Err(error)) => format!("{error:#}"),
-        Err(join) => panic_text(join),
+        Err(error) => describe_join_error(error),
     };
     TermEnd::Failed { service, reason }
 }
 
 /// Stops the services in reverse order.
-async fn stop_all(running: Vec<Running>) {
-    for Running { name, cancel, task } in running.into_iter().rev() {
+async fn stop_all(running: Vec<RunningService>) {
+    for RunningService { name, cancel, task } in running.into_iter().rev() {
         cancel.cancel();
         if task.is_finished() {
             continue;
@@ -177,10 +177,10 @@ async fn stop_all(running: Vec<Running>) {
                     "leader service failed during shutdown"
                 )
             }
-            Ok(Err(join)) => {
+            Ok(Err(error)) => {
                 tracing::error!(
                     service = name,
-                    error = panic_text(join),
+                    error = describe_join_error(error),
                     "leader service panicked during shutdown"
                 )
             }
@@ -196,11 +196,11 @@ async fn stop_all(running: Vec<Running>) {
 }
 
 /// Describes a panicked or aborted task.
-fn panic_text(join: tokio::task::JoinError) -> String {
-    if !join.is_panic() {
+fn describe_join_error(error: tokio::task::JoinError) -> String {
+    if !error.is_panic() {
         return "was aborted".to_string();
     }
-    let payload = join.into_panic();
+    let payload = error.into_panic();
     let text = payload
         .downcast_ref::<&str>()
         .map(|text| text.to_string())

@@ -86,7 +86,8 @@ pub trait Reconciler: Send + 'static {
     ) -> BoxFuture<'static, Result<Self::Outcome, StoreError>>;
 
     /// Receives the result of the work. Its own changes and concurrent ones have already been
-    /// observed, so the result may be stale: a wait that it asks for must account for them.
+    /// observed, so the result may be stale. If it says to wait for a change, that change may
+    /// already have happened.
     fn settle(&mut self, outcome: Self::Outcome, now: Now);
 }
 
@@ -97,7 +98,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum event batches buffered during a load: about a minute of writes on a fast disk.
-const MISSED_BATCHES_MAX: usize = 100_000;
+const BUFFERED_BATCHES_MAX: usize = 100_000;
 
 /// Time to wait for the term to end after a write fails for lack of leadership.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -105,7 +106,7 @@ const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The reason the event loop returned.
 enum LoopExit {
     /// The term is over.
-    Ended,
+    TermEnded,
     /// Events were missed.
     Lagged,
     /// A write failed.
@@ -133,7 +134,7 @@ pub async fn drive<R: Reconciler>(
         }
         let started = Instant::now();
         match event_loop(&term, &mut reconciler, &mut events).await? {
-            LoopExit::Ended => return Ok(()),
+            LoopExit::TermEnded => return Ok(()),
             LoopExit::Lagged => {
                 debug!(service = reconciler.name(), "missed events; reloading");
             }
@@ -170,26 +171,26 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
             });
             loaded.map(|applied| (reconciler, applied))
         });
-        let mut missed = Ok(Vec::new());
+        let mut buffered = Ok(Vec::new());
         let loaded = loop {
             tokio::select! {
                 loaded = &mut loading => break loaded,
-                event = events.recv(), if missed.is_ok() => buffer_event(&mut missed, event),
+                event = events.recv(), if buffered.is_ok() => buffer_event(&mut buffered, event),
             }
         };
         let (loaded, applied) = loaded
             .with_context(|| format!("{name}: load was interrupted"))?
             .with_context(|| format!("{name}: cannot load state from the store"))?;
         reconciler = loaded;
-        if let Err(RecvError::Closed) = missed {
+        if let Err(RecvError::Closed) = buffered {
             bail!("{name}: store closed during load");
         }
-        let Ok(missed) = missed else {
+        let Ok(buffered) = buffered else {
             debug!(service = name, "too many changes during load; reloading");
             continue;
         };
         events.since = applied;
-        for batch in missed {
+        for batch in buffered {
             if batch.index > applied {
                 reconciler.observe(&batch, Now::system());
             }
@@ -200,16 +201,16 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
 
 /// Buffers an event received during a load, or records that the buffer overflowed.
 fn buffer_event(
-    missed: &mut Result<Vec<EventBatch>, RecvError>,
+    buffered: &mut Result<Vec<EventBatch>, RecvError>,
     event: Result<EventBatch, RecvError>,
 ) {
-    let Ok(batches) = missed else {
+    let Ok(batches) = buffered else {
         return;
     };
     match event {
-        Ok(batch) if batches.len() < MISSED_BATCHES_MAX => batches.push(batch),
-        Ok(batch) => *missed = Err(RecvError::Lagged(batch.index)),
-        Err(ended) => *missed = Err(ended),
+        Ok(batch) if batches.len() < BUFFERED_BATCHES_MAX => batches.push(batch),
+        Ok(batch) => *buffered = Err(RecvError::Lagged(batch.index)),
+        Err(error) => *buffered = Err(error),
     }
 }
 
@@ -256,8 +257,10 @@ const COOLDOWN_MAX: Duration = Duration::from_millis(50);
 
 /// Returns how long to accumulate changes after a pass. Under load this yields fewer, larger
 /// transactions.
-fn cooldown(took: Duration) -> Duration {
-    took.saturating_sub(COOLDOWN_THRESHOLD).min(COOLDOWN_MAX)
+fn cooldown(pass_duration: Duration) -> Duration {
+    pass_duration
+        .saturating_sub(COOLDOWN_THRESHOLD)
+        .min(COOLDOWN_MAX)
 }
 
 /// Processes events and work until the term ends or a reload is needed.
@@ -287,7 +290,7 @@ async fn event_loop<R: Reconciler>(
         let due = due.map(|due| due.max(cooldown_end));
         // Unbiased, so that neither events nor work can starve the other.
         tokio::select! {
-            () = term.cancel.cancelled() => return Ok(LoopExit::Ended),
+            () = term.cancel.cancelled() => return Ok(LoopExit::TermEnded),
             event = events.recv() => match event {
                 Ok(batch) => reconciler.observe(&batch, Now::system()),
                 Err(RecvError::Lagged(_)) => return drain(term, in_flight).await,
@@ -314,7 +317,7 @@ async fn event_loop<R: Reconciler>(
     }
 }
 
-/// Waits until the applied index has not advanced for the wedge timeout.
+/// Waits until the applied index has not advanced for [`wedged_after`].
 async fn stalled(store: &Store) {
     let mut applied = store.applied();
     loop {
@@ -345,7 +348,7 @@ async fn drain<O>(
         return Ok(LoopExit::Lagged);
     }
     tokio::select! {
-        () = term.cancel.cancelled() => Ok(LoopExit::Ended),
+        () = term.cancel.cancelled() => Ok(LoopExit::TermEnded),
         outcome = finished(&mut in_flight) => {
             Ok(outcome.map_or_else(LoopExit::Failed, |_| LoopExit::Lagged))
         }
@@ -364,8 +367,8 @@ async fn wait_after_failure(
             ProposeError::LostLeadership | ProposeError::NotLeader | ProposeError::Stopped,
         )
         | StoreError::Closed => {
-            let ended = tokio::time::timeout(TERM_END_WAIT_MAX, term.cancel.cancelled()).await;
-            ended.map(ControlFlow::Break).with_context(|| {
+            let result = tokio::time::timeout(TERM_END_WAIT_MAX, term.cancel.cancelled()).await;
+            result.map(ControlFlow::Break).with_context(|| {
                 format!("{service}: writes are rejected ({failure}), but the term has not ended")
             })
         }
@@ -392,8 +395,8 @@ pub async fn read<R: Send + 'static>(
         .unwrap_or_else(|failure| Err(StoreError::Disk(format!("read was interrupted: {failure}"))))
 }
 
-/// Adds one change to a batch. An error specific to the object is logged and yields `Ok(None)`.
-/// Other errors fail the batch.
+/// Adds one change to a batch. An error specific to the object is logged as "cannot `what`" and
+/// yields `Ok(None)`. Other errors fail the batch.
 pub(crate) async fn update_item<R: Send>(
     batch: &mut Batch,
     what: &'static str,
@@ -457,16 +460,16 @@ where
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         let items: Vec<I> = items.by_ref().take(ITEMS_PER_BATCH).collect();
-        batches.push(one_batch(store.batch(), items, what, apply.clone()));
+        batches.push(run_batch(store.batch(), items, what, apply.clone()));
     }
-    let done: Vec<Vec<_>> = stream::iter(batches)
+    let results: Vec<Vec<_>> = stream::iter(batches)
         .buffered(BATCHES_MAX)
         .try_collect()
         .await?;
-    Ok(done.into_iter().flatten().collect())
+    Ok(results.into_iter().flatten().collect())
 }
 
-async fn one_batch<I, R>(
+async fn run_batch<I, R>(
     mut batch: Batch,
     items: Vec<I>,
     what: &'static str,
@@ -520,13 +523,13 @@ mod tests {
 
     /// A reconciler that sets `pending_delete` on every service.
     #[derive(Default)]
-    struct Marker {
+    struct MarkingReconciler {
         unmarked: BTreeSet<String>,
         due: Option<Instant>,
         loads: Arc<AtomicUsize>,
     }
 
-    impl Marker {
+    impl MarkingReconciler {
         fn track(&mut self, service: &Service, now: Now) {
             if !service.pending_delete {
                 self.unmarked.insert(service.id.clone());
@@ -535,7 +538,7 @@ mod tests {
         }
     }
 
-    impl Reconciler for Marker {
+    impl Reconciler for MarkingReconciler {
         type Work = Vec<String>;
         type Outcome = ();
 
@@ -623,7 +626,7 @@ mod tests {
     struct Fixture {
         store: TestStore,
         cancel: CancellationToken,
-        ended: JoinHandle<anyhow::Result<()>>,
+        task: JoinHandle<anyhow::Result<()>>,
         loaded: oneshot::Receiver<()>,
         loads: Arc<AtomicUsize>,
     }
@@ -639,13 +642,13 @@ mod tests {
             cancel: cancel.clone(),
         };
         let (sender, loaded) = oneshot::channel();
-        let marker = Marker::default();
+        let marker = MarkingReconciler::default();
         let loads = Arc::clone(&marker.loads);
-        let ended = tokio::spawn(drive(term, Ready(sender), marker));
+        let task = tokio::spawn(drive(term, Ready(sender), marker));
         Fixture {
             store,
             cancel,
-            ended,
+            task,
             loaded,
             loads,
         }
@@ -653,7 +656,7 @@ mod tests {
 
     impl Fixture {
         /// Waits until `count` services are marked.
-        async fn marked(&self, count: usize) {
+        async fn wait_until_marked(&self, count: usize) {
             let mut events = self.store.watch(&[Interest::Table(Table::Service)]);
             loop {
                 let mut marked = 0;
@@ -673,9 +676,9 @@ mod tests {
             }
         }
 
-        async fn end(self) -> anyhow::Result<()> {
+        async fn stop(self) -> anyhow::Result<()> {
             self.cancel.cancel();
-            self.ended.await.expect("no panic")
+            self.task.await.expect("no panic")
         }
     }
 
@@ -684,8 +687,8 @@ mod tests {
         let mut fixture = start();
         (&mut fixture.loaded).await.expect("loaded");
         create(&fixture.store, (0..300).map(|n| format!("s{n}"))).await;
-        fixture.marked(300).await;
-        fixture.end().await.expect("clean shutdown");
+        fixture.wait_until_marked(300).await;
+        fixture.stop().await.expect("clean shutdown");
     }
 
     /// Overflows the subscription before the reconciler can run.
@@ -705,9 +708,9 @@ mod tests {
             tokio::task::yield_now().await;
         }
         fixture.store.release();
-        fixture.marked(21 * 500).await;
+        fixture.wait_until_marked(21 * 500).await;
         assert!(fixture.loads.load(Ordering::Relaxed) > 1);
-        fixture.end().await.expect("clean shutdown");
+        fixture.stop().await.expect("clean shutdown");
     }
 
     #[tokio::test(start_paused = true)]
@@ -718,11 +721,11 @@ mod tests {
         create(&fixture.store, std::iter::once("s".to_owned())).await;
         fixture.store.proposer().refuse(Some(ProposeError::Busy));
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(!fixture.ended.is_finished());
+        assert!(!fixture.task.is_finished());
         fixture.store.proposer().refuse(None);
-        fixture.marked(1).await;
+        fixture.wait_until_marked(1).await;
         assert!(started.elapsed() < Duration::from_secs(10));
-        fixture.end().await.expect("clean shutdown");
+        fixture.stop().await.expect("clean shutdown");
     }
 
     #[tokio::test(start_paused = true)]
@@ -740,8 +743,11 @@ mod tests {
         fixture.store.release();
         fixture.store.hold();
         created.await.expect("created");
-        let ended = tokio::time::timeout(Duration::from_secs(60), fixture.ended).await;
-        let error = ended.expect("an end").expect("no panic").unwrap_err();
+        let result = tokio::time::timeout(Duration::from_secs(60), fixture.task).await;
+        let error = result
+            .expect("the loop exits")
+            .expect("no panic")
+            .unwrap_err();
         assert!(error.to_string().contains("marker: "), "{error}");
     }
 
@@ -751,14 +757,14 @@ mod tests {
         (&mut fixture.loaded).await.expect("loaded");
         fixture.store.hold();
         let store = fixture.store.store();
-        let held =
+        let created =
             tokio::spawn(async move { create(&store, std::iter::once("s".to_owned())).await });
         tokio::task::yield_now().await;
         fixture.store.release();
-        held.await.expect("created");
+        created.await.expect("created");
         fixture.store.lose_leadership();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        fixture.end().await.expect("clean shutdown");
+        fixture.stop().await.expect("clean shutdown");
     }
 
     #[tokio::test]
@@ -766,15 +772,15 @@ mod tests {
         let store = TestStore::new();
         create(&store, std::iter::once("b".to_owned())).await;
         let ids: Vec<String> = ["a", "b", "c"].map(str::to_owned).to_vec();
-        let done = each_in_batches(&store, ids, "create a service", |tx, id| {
+        let results = each_in_batches(&store, ids, "create a service", |tx, id| {
             tx.create(service(id)).map(|_| ())
         });
-        let done = done.await.expect("batch");
-        let done: Vec<bool> = done
+        let results = results.await.expect("batch");
+        let results: Vec<bool> = results
             .into_iter()
             .map(|(_, created)| created.is_some())
             .collect();
-        assert_eq!(done, [true, false, true]);
+        assert_eq!(results, [true, false, true]);
         assert_eq!(store.len(Table::Service), 3);
 
         let mut batch = store.batch();

@@ -7,7 +7,7 @@
 //!
 //! Unless forced, a member is removed only if a quorum of the rest is reachable. The leader
 //! transfers leadership before its own removal. A role is written only if it is still desired.
-//! Blocked changes are retried with backoff up to [`RETRY_INTERVAL`]. Certificates follow the
+//! Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates follow the
 //! observed role and are not handled here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,9 @@ use crate::storage::{
 
 const NAME: &str = "role-manager";
 /// Maximum delay between retries of a blocked change.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Initial retry delay. It is short because reachability settles soon after a join or failure.
-const FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// Timeout for committing a removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum nodes per pass, so that new changes are picked up promptly.
@@ -70,12 +70,12 @@ impl LeaderService for RoleManager {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, Roles::new(self.group.clone())).boxed()
+        drive(term, ready, RoleReconciler::new(self.group.clone())).boxed()
     }
 }
 
 /// The role reconciler. Its memory is proportional to the number of nodes and members.
-struct Roles {
+struct RoleReconciler {
     group: Arc<dyn GroupControl>,
     /// Time of the next attempt, by node ID.
     queue: BTreeMap<String, Instant>,
@@ -83,9 +83,9 @@ struct Roles {
     backoffs: BTreeMap<String, Backoff>,
 }
 
-impl Roles {
-    fn new(group: Arc<dyn GroupControl>) -> Roles {
-        Roles {
+impl RoleReconciler {
+    fn new(group: Arc<dyn GroupControl>) -> RoleReconciler {
+        RoleReconciler {
             group,
             queue: BTreeMap::new(),
             backoffs: BTreeMap::new(),
@@ -99,7 +99,7 @@ struct Pass {
     nodes: Vec<String>,
 }
 
-impl Reconciler for Roles {
+impl Reconciler for RoleReconciler {
     type Work = Pass;
     /// The nodes to retry.
     type Outcome = Vec<String>;
@@ -122,7 +122,7 @@ impl Reconciler for Roles {
         }
         for member in self.group.members().unwrap_or_default() {
             let node = view.get::<Node>(&member.node_id)?;
-            if node.is_none_or(|node| desired(&node) == Some(NodeRole::Worker)) {
+            if node.is_none_or(|node| desired_role(&node) == Some(NodeRole::Worker)) {
                 self.queue.insert(member.node_id, now.instant);
             }
         }
@@ -135,7 +135,7 @@ impl Reconciler for Roles {
             let Some(node) = change.get::<Node>() else {
                 continue;
             };
-            let is_worker_member = desired(node) == Some(NodeRole::Worker)
+            let is_worker_member = desired_role(node) == Some(NodeRole::Worker)
                 && members.iter().any(|member| member.node_id == node.id);
             if change.action == Action::Remove || pending_role(node).is_some() || is_worker_member {
                 self.queue.entry(node.id.clone()).or_insert(now.instant);
@@ -188,20 +188,19 @@ impl Reconciler for Roles {
             let backoff = self
                 .backoffs
                 .entry(id.clone())
-                .or_insert_with(|| Backoff::new(FIRST_RETRY_INTERVAL, RETRY_INTERVAL));
+                .or_insert_with(|| Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
             self.queue.insert(id, now.instant + backoff.next_delay());
         }
     }
 }
 
-fn desired(node: &Node) -> Option<NodeRole> {
-    let desired = node.spec().desired_role;
-    NodeRole::try_from(desired).ok()
+fn desired_role(node: &Node) -> Option<NodeRole> {
+    NodeRole::try_from(node.spec().desired_role).ok()
 }
 
 /// Returns the desired role if it differs from the observed one.
 fn pending_role(node: &Node) -> Option<NodeRole> {
-    desired(node).filter(|desired| *desired as i32 != node.role)
+    desired_role(node).filter(|desired| *desired as i32 != node.role)
 }
 
 /// Reconciles one node. Returns false if it must be retried.
@@ -212,7 +211,7 @@ async fn reconcile(
 ) -> Result<bool, StoreError> {
     let node = store.view(|view| view.get::<Node>(node_id))?;
     let desired = match &node {
-        Some(node) => desired(node),
+        Some(node) => desired_role(node),
         None => Some(NodeRole::Worker),
     };
     match desired {
@@ -225,8 +224,8 @@ async fn reconcile(
         return Ok(false);
     };
     // After a disk loss, a node may be a member under both an old and a new raft ID.
-    let of_node = members.iter().filter(|member| member.node_id == node_id);
-    for raft_id in of_node
+    let node_members = members.iter().filter(|member| member.node_id == node_id);
+    for raft_id in node_members
         .map(|member| member.raft_id)
         .collect::<BTreeSet<_>>()
     {
@@ -240,7 +239,7 @@ async fn reconcile(
     }
 }
 
-/// Sets the observed role if it is still desired.
+/// Sets the observed role if it is still desired. Returns true, since no retry is needed.
 async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, StoreError> {
     let written = store
         .update(|tx: &mut Tx| -> Result<bool, StoreError> {
@@ -338,7 +337,7 @@ mod tests {
     #[derive(Default)]
     struct FakeGroup {
         members: Mutex<Vec<Member>>,
-        done: Mutex<Vec<String>>,
+        operations: Mutex<Vec<String>>,
         transfer_fails: bool,
     }
 
@@ -359,14 +358,14 @@ mod tests {
             }
         }
 
-        fn done(&self) -> Vec<String> {
-            self.done.lock().clone()
+        fn operations(&self) -> Vec<String> {
+            self.operations.lock().clone()
         }
     }
 
-    struct Shared(Arc<FakeGroup>);
+    struct SharedGroup(Arc<FakeGroup>);
 
-    impl GroupControl for Shared {
+    impl GroupControl for SharedGroup {
         fn raft_id(&self) -> u64 {
             1
         }
@@ -382,7 +381,7 @@ mod tests {
         fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>> {
             let group = self.0.clone();
             async move {
-                group.done.lock().push(format!("remove {raft_id}"));
+                group.operations.lock().push(format!("remove {raft_id}"));
                 group
                     .members
                     .lock()
@@ -395,7 +394,7 @@ mod tests {
         fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
             let group = self.0.clone();
             async move {
-                group.done.lock().push("transfer".to_owned());
+                group.operations.lock().push("transfer".to_owned());
                 if group.transfer_fails {
                     Err(RaftError::NoClusterLeader)
                 } else {
@@ -425,6 +424,7 @@ mod tests {
     }
 
     impl Fixture {
+        /// Starts a role manager. Each node is given as its ID, desired role and observed role.
         async fn new(group: FakeGroup, nodes: &[(&str, i32, i32)]) -> Fixture {
             let store = TestStore::new();
             for (id, desired, role) in nodes {
@@ -442,7 +442,7 @@ mod tests {
             };
             let (ready, loaded) = tokio::sync::oneshot::channel();
             let group = Arc::new(group);
-            let manager = RoleManager::new(Arc::new(Shared(group.clone())));
+            let manager = RoleManager::new(Arc::new(SharedGroup(group.clone())));
             tokio::spawn(manager.run(term, Ready(ready)));
             loaded.await.unwrap();
             Fixture {
@@ -468,7 +468,7 @@ mod tests {
             self.store.update(update).await.unwrap();
         }
 
-        async fn wait_role(&self, id: &str, role: i32) {
+        async fn wait_for_role(&self, id: &str, role: i32) {
             let mut events = self.store.watch(&[Interest::Table(Table::Node)]);
             while self.role(id) != role {
                 events.recv().await.unwrap();
@@ -476,8 +476,8 @@ mod tests {
         }
 
         /// Waits until exactly these operations have been recorded.
-        async fn wait_done(&self, what: &[&str]) {
-            while self.group.done() != what {
+        async fn wait_for_operations(&self, expected: &[&str]) {
+            while self.group.operations() != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -495,19 +495,19 @@ mod tests {
         ];
         let fixture = Fixture::new(group, &nodes).await;
         // A promotion requested before the term.
-        fixture.wait_role("n5", MANAGER).await;
+        fixture.wait_for_role("n5", MANAGER).await;
         // Promotion does not change the group.
         fixture.set_desired_role("n4", MANAGER).await;
-        fixture.wait_role("n4", MANAGER).await;
-        assert!(fixture.group.done().is_empty());
+        fixture.wait_for_role("n4", MANAGER).await;
+        assert!(fixture.group.operations().is_empty());
         // Demotion removes the member first.
         fixture.set_desired_role("n3", WORKER).await;
-        fixture.wait_role("n3", WORKER).await;
-        assert_eq!(fixture.group.done(), ["remove 3"]);
+        fixture.wait_for_role("n3", WORKER).await;
+        assert_eq!(fixture.group.operations(), ["remove 3"]);
         // Demoting a non-member changes only the role.
         fixture.set_desired_role("n4", WORKER).await;
-        fixture.wait_role("n4", WORKER).await;
-        assert_eq!(fixture.group.done(), ["remove 3"]);
+        fixture.wait_for_role("n4", WORKER).await;
+        assert_eq!(fixture.group.operations(), ["remove 3"]);
         fixture.cancel.cancel();
     }
 
@@ -519,21 +519,21 @@ mod tests {
             ("n3", MANAGER, MANAGER),
         ];
         let fixture = Fixture::new(FakeGroup::new(&[true, true, false]), &nodes).await;
-        tokio::time::sleep(RETRY_INTERVAL * 3).await;
+        tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), MANAGER);
-        assert!(fixture.group.done().is_empty());
+        assert!(fixture.group.operations().is_empty());
         fixture.group.members.lock()[2].reachable = true;
         let start = Instant::now();
-        fixture.wait_role("n2", WORKER).await;
-        assert!(start.elapsed() <= RETRY_INTERVAL + Duration::from_secs(1));
-        assert_eq!(fixture.group.done(), ["remove 2"]);
+        fixture.wait_for_role("n2", WORKER).await;
+        assert!(start.elapsed() <= RETRY_DELAY_MAX + Duration::from_secs(1));
+        assert_eq!(fixture.group.operations(), ["remove 2"]);
     }
 
     #[tokio::test]
     async fn leader_transfers_leadership_before_removal() {
         let nodes = [("n1", WORKER, MANAGER), ("n2", MANAGER, MANAGER)];
         let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
-        fixture.wait_done(&["transfer"]).await;
+        fixture.wait_for_operations(&["transfer"]).await;
         assert_eq!(fixture.role("n1"), MANAGER, "the next leader does the rest");
 
         let group = FakeGroup {
@@ -541,8 +541,8 @@ mod tests {
             ..FakeGroup::new(&[true, true])
         };
         let fixture = Fixture::new(group, &nodes).await;
-        fixture.wait_role("n1", WORKER).await;
-        assert_eq!(fixture.group.done(), ["transfer", "remove 1"]);
+        fixture.wait_for_role("n1", WORKER).await;
+        assert_eq!(fixture.group.operations(), ["transfer", "remove 1"]);
     }
 
     #[tokio::test]
@@ -551,7 +551,7 @@ mod tests {
         // Later writes give the reconciler time to see the request.
         fixture.set_desired_role("n1", MANAGER).await;
         fixture.set_desired_role("n1", WORKER).await;
-        assert!(fixture.group.done().is_empty());
+        assert!(fixture.group.operations().is_empty());
         assert_eq!(fixture.role("n1"), MANAGER);
     }
 
@@ -559,7 +559,7 @@ mod tests {
     async fn members_without_node_are_removed() {
         let nodes = [("n1", MANAGER, MANAGER), ("n2", MANAGER, MANAGER)];
         let fixture = Fixture::new(FakeGroup::new(&[true, true, true]), &nodes).await;
-        fixture.wait_done(&["remove 3"]).await;
+        fixture.wait_for_operations(&["remove 3"]).await;
         let delete = |tx: &mut Tx| tx.delete::<Node>("n2");
         fixture
             .store
@@ -567,7 +567,7 @@ mod tests {
             .await
             .map_err(|error: StoreError| error)
             .unwrap();
-        fixture.wait_done(&["remove 3", "remove 2"]).await;
+        fixture.wait_for_operations(&["remove 3", "remove 2"]).await;
     }
 
     // A node stopped right after demotion has a manager certificate but no raft data, so it
@@ -580,7 +580,7 @@ mod tests {
             ("n3", WORKER, WORKER),
         ];
         let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
-        fixture.wait_done(&["remove 2"]).await;
+        fixture.wait_for_operations(&["remove 2"]).await;
         // The same during a term: the node registers right after joining.
         let joined = Member {
             raft_id: 3,
@@ -592,7 +592,7 @@ mod tests {
         };
         fixture.group.members.lock().push(joined);
         fixture.set_desired_role("n3", WORKER).await;
-        fixture.wait_done(&["remove 2", "remove 3"]).await;
+        fixture.wait_for_operations(&["remove 2", "remove 3"]).await;
         assert_eq!(fixture.role("n3"), WORKER);
         fixture.cancel.cancel();
     }

@@ -8,41 +8,41 @@ use crate::storage::testutil::TestStore;
 type Journal = Arc<Mutex<Vec<String>>>;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Mode {
-    Good,
+enum Behavior {
+    Healthy,
     FailsToLoad,
     PanicsOnceLoaded,
     NeverLoads,
-    NeverEnds,
+    IgnoresCancellation,
 }
 
-struct Scripted {
+struct FakeService {
     name: &'static str,
-    mode: Mode,
+    behavior: Behavior,
     journal: Journal,
 }
 
-impl LeaderService for Scripted {
+impl LeaderService for FakeService {
     fn name(&self) -> &'static str {
         self.name
     }
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let (name, mode, journal) = (self.name, self.mode, self.journal.clone());
+        let (name, behavior, journal) = (self.name, self.behavior, self.journal.clone());
         Box::pin(async move {
             journal.lock().push(format!("start {name}"));
-            match mode {
-                Mode::FailsToLoad => anyhow::bail!("no keys"),
-                Mode::NeverLoads => std::future::pending::<()>().await,
-                Mode::PanicsOnceLoaded => {
+            match behavior {
+                Behavior::FailsToLoad => anyhow::bail!("no keys"),
+                Behavior::NeverLoads => std::future::pending::<()>().await,
+                Behavior::PanicsOnceLoaded => {
                     ready.loaded();
                     tokio::task::yield_now().await;
                     panic!("boom");
                 }
-                Mode::NeverEnds => {
+                Behavior::IgnoresCancellation => {
                     ready.loaded();
                     std::future::pending::<()>().await;
                 }
-                Mode::Good => ready.loaded(),
+                Behavior::Healthy => ready.loaded(),
             }
             term.cancel.cancelled().await;
             journal.lock().push(format!("end {name}"));
@@ -51,13 +51,16 @@ impl LeaderService for Scripted {
     }
 }
 
-fn services(journal: &Journal, modes: &[(&'static str, Mode)]) -> Vec<Arc<dyn LeaderService>> {
-    modes
+fn services(
+    journal: &Journal,
+    behaviors: &[(&'static str, Behavior)],
+) -> Vec<Arc<dyn LeaderService>> {
+    behaviors
         .iter()
-        .map(|&(name, mode)| {
-            Arc::new(Scripted {
+        .map(|&(name, behavior)| {
+            Arc::new(FakeService {
                 name,
-                mode,
+                behavior,
                 journal: journal.clone(),
             }) as Arc<dyn LeaderService>
         })
@@ -79,7 +82,10 @@ async fn starts_in_order_and_stops_in_reverse() {
     let journal = Journal::default();
     let test = TestStore::new();
     let term = term(test.store());
-    let list = services(&journal, &[("a", Mode::Good), ("b", Mode::Good)]);
+    let list = services(
+        &journal,
+        &[("a", Behavior::Healthy), ("b", Behavior::Healthy)],
+    );
     let cancel = term.cancel.clone();
     let (end, ()) = tokio::join!(run_term(&term, &list), async {
         while journal.lock().len() < 2 {
@@ -98,9 +104,9 @@ async fn load_failure_ends_term_before_later_services_start() {
     let list = services(
         &journal,
         &[
-            ("a", Mode::Good),
-            ("b", Mode::FailsToLoad),
-            ("c", Mode::Good),
+            ("a", Behavior::Healthy),
+            ("b", Behavior::FailsToLoad),
+            ("c", Behavior::Healthy),
         ],
     );
     match run_term(&term(test.store()), &list).await {
@@ -118,7 +124,7 @@ async fn panic_ends_term_and_is_reported() {
     let test = TestStore::new();
     let list = services(
         &journal,
-        &[("a", Mode::Good), ("b", Mode::PanicsOnceLoaded)],
+        &[("a", Behavior::Healthy), ("b", Behavior::PanicsOnceLoaded)],
     );
     match run_term(&term(test.store()), &list).await {
         TermEnd::Failed { service, reason } => {
@@ -133,14 +139,14 @@ async fn panic_ends_term_and_is_reported() {
 async fn hanging_service_is_aborted() {
     let journal = Journal::default();
     let test = TestStore::new();
-    let list = services(&journal, &[("a", Mode::NeverLoads)]);
+    let list = services(&journal, &[("a", Behavior::NeverLoads)]);
     let end = run_term(&term(test.store()), &list).await;
     assert!(
         matches!(end, TermEnd::Failed { service: "a", .. }),
         "{end:?}"
     );
 
-    let list = services(&journal, &[("b", Mode::NeverEnds)]);
+    let list = services(&journal, &[("b", Behavior::IgnoresCancellation)]);
     let term = term(test.store());
     let cancel = term.cancel.clone();
     let (end, ()) = tokio::join!(run_term(&term, &list), async {
@@ -160,7 +166,7 @@ async fn repeated_terms_leak_no_tasks() {
     for number in 1..=100 {
         let journal = Journal::default();
         let names = ["a", "b", "c"];
-        let list = services(&journal, &names.map(|name| (name, Mode::Good)));
+        let list = services(&journal, &names.map(|name| (name, Behavior::Healthy)));
         let term = Term {
             raft_term: number,
             ..term(test.store())
@@ -185,14 +191,14 @@ async fn hanging_load_ends_term_within_30_seconds() {
     let names = ["a", "b", "c", "d"];
     for hanging in names {
         let journal = Journal::default();
-        let modes = names.map(|name| {
+        let behaviors = names.map(|name| {
             if name == hanging {
-                (name, Mode::NeverLoads)
+                (name, Behavior::NeverLoads)
             } else {
-                (name, Mode::Good)
+                (name, Behavior::Healthy)
             }
         });
-        let list = services(&journal, &modes);
+        let list = services(&journal, &behaviors);
         let start = tokio::time::Instant::now();
         match run_term(&term(test.store()), &list).await {
             TermEnd::Failed { service, reason } => {

@@ -26,7 +26,7 @@ struct Scenario {
     /// Maximum concurrently running tasks, in total and per node.
     running_max: usize,
     running_per_node_max: usize,
-    ends: fn(&World),
+    check_final_state: fn(&World),
 }
 
 impl Scenario {
@@ -58,22 +58,22 @@ impl Scenario {
                 .filter(|task| task::observed_state(task) == RUNNING)
                 .collect();
             let nodes = running.iter().map(|task| &task.node_id);
-            let fullest = nodes
+            let most_on_one_node = nodes
                 .clone()
                 .map(|id| nodes.clone().filter(|other| *other == id).count());
-            let fullest = fullest.max().unwrap_or_default();
+            let most_on_one_node = most_on_one_node.max().unwrap_or_default();
             assert!(
-                running.len() <= self.running_max && fullest <= self.running_per_node_max,
-                "{leader_changes:?}, turn {turn}: {} tasks run, {fullest} on one node\n{}",
+                running.len() <= self.running_max && most_on_one_node <= self.running_per_node_max,
+                "{leader_changes:?}, turn {turn}: {} tasks run, {most_on_one_node} on one node\n{}",
                 running.len(),
                 world.trace
             );
         });
-        (self.ends)(&world);
+        (self.check_final_state)(&world);
         steps
     }
 
-    fn run_all(&self) {
+    fn run_with_leader_change_at_every_step(&self) {
         let steps = self.run(&[]);
         assert!(steps > 3, "{steps}");
         for first in 0..steps {
@@ -84,7 +84,7 @@ impl Scenario {
     }
 }
 
-fn set(world: &World, id: &str, state: NodeState, availability: Availability) {
+fn set_node(world: &World, id: &str, state: NodeState, availability: Availability) {
     let mut node = world.get::<Node>(id).unwrap_or_else(|| node(id));
     node.status.get_or_insert_default().state = state as i32;
     node.spec.get_or_insert_default().availability = availability as i32;
@@ -115,10 +115,10 @@ fn drain_converges() {
     Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 6 }),
         completes: false,
-        event: |world| set(world, "n1", NodeState::Ready, Availability::Drain),
+        event: |world| set_node(world, "n1", NodeState::Ready, Availability::Drain),
         running_max: 6,
         running_per_node_max: 6,
-        ends: |world| {
+        check_final_state: |world| {
             let nodes = nodes_of(world, RUNNING);
             assert_eq!(nodes.len(), 6, "{nodes:?}\n{}", world.trace);
             assert!(
@@ -128,7 +128,7 @@ fn drain_converges() {
             );
         },
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -139,10 +139,10 @@ fn job_converges() {
             total_completions: 5,
         }),
         completes: true,
-        event: |world| set(world, "n2", NodeState::Ready, Availability::Drain),
+        event: |world| set_node(world, "n2", NodeState::Ready, Availability::Drain),
         running_max: 2,
         running_per_node_max: 2,
-        ends: |world| {
+        check_final_state: |world| {
             let tasks = world.tasks();
             let complete = tasks
                 .iter()
@@ -152,7 +152,7 @@ fn job_converges() {
             assert_eq!((slots.len(), distinct.len()), (5, 5), "{}", world.trace);
         },
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -161,15 +161,15 @@ fn global_service_converges() {
         mode: Mode::Global(GlobalService {}),
         completes: false,
         event: |world| {
-            set(world, "n1", NodeState::Ready, Availability::Drain);
-            set(world, "n2", NodeState::Ready, Availability::Pause);
-            set(world, "n4", NodeState::Ready, Availability::Active);
+            set_node(world, "n1", NodeState::Ready, Availability::Drain);
+            set_node(world, "n2", NodeState::Ready, Availability::Pause);
+            set_node(world, "n4", NodeState::Ready, Availability::Active);
         },
         running_max: 4,
         running_per_node_max: 1,
-        ends: |world| assert_eq!(nodes_of(world, RUNNING), ["n2", "n3", "n4"]),
+        check_final_state: |world| assert_eq!(nodes_of(world, RUNNING), ["n2", "n3", "n4"]),
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn global_job_converges() {
     Scenario {
         mode: Mode::GlobalJob(GlobalJob {}),
         completes: true,
-        event: |world| set(world, "n4", NodeState::Ready, Availability::Active),
+        event: |world| set_node(world, "n4", NodeState::Ready, Availability::Active),
         running_max: 4,
         running_per_node_max: 1,
-        ends: |world| assert_eq!(nodes_of(world, COMPLETE), ["n1", "n2", "n3", "n4"]),
+        check_final_state: |world| assert_eq!(nodes_of(world, COMPLETE), ["n1", "n2", "n3", "n4"]),
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 fn scale(world: &World, replicas: u64) {
@@ -200,9 +200,9 @@ fn scale_up_converges() {
         event: |world| scale(world, 7),
         running_max: 7,
         running_per_node_max: 3,
-        ends: |world| assert_eq!(nodes_of(world, RUNNING).len(), 7),
+        check_final_state: |world| assert_eq!(nodes_of(world, RUNNING).len(), 7),
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -213,10 +213,10 @@ fn scale_down_converges() {
         event: |world| scale(world, 2),
         running_max: 7,
         running_per_node_max: 3,
-        ends: |world| {
+        check_final_state: |world| {
             assert_eq!(nodes_of(world, RUNNING).len(), 2);
             assert_eq!(world.tasks().len(), 2, "{}", world.trace);
         },
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }

@@ -1,6 +1,6 @@
 //! Per-task orchestration cost must not depend on the number of tasks.
 
-use std::time::{Duration, Instant as Clock};
+use std::time::{Duration, Instant};
 
 use crate::api::time;
 use crate::api::types::restart_policy::RestartCondition;
@@ -14,7 +14,7 @@ use crate::services::orchestrator::global::Global;
 use crate::services::orchestrator::jobs::ReplicatedJobs;
 use crate::services::orchestrator::task::{self, COMPLETE, NEW};
 use crate::services::testutil::objects::{node, service};
-use crate::services::testutil::{IDS, Machine, Running, World, scaled};
+use crate::services::testutil::{NEXT_TASK_ID, ReconcilerDriver, SimulatedService, World, scaled};
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, StoreObject, Tx};
 
@@ -22,15 +22,15 @@ use crate::storage::{By, StoreError, StoreObject, Tx};
 struct Fixture {
     store: TestStore,
     runtime: tokio::runtime::Runtime,
-    machine: Box<dyn Machine>,
+    orchestrator: Box<dyn SimulatedService>,
 }
 
 impl Fixture {
-    fn new<R: Reconciler>(machine: R) -> Fixture {
-        IDS.set(0);
+    fn new<R: Reconciler>(orchestrator: R) -> Fixture {
+        NEXT_TASK_ID.set(0);
         let store = TestStore::new();
         Fixture {
-            machine: Running::start(machine, &store, Now::system()),
+            orchestrator: ReconcilerDriver::start(orchestrator, &store, Now::system()),
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
                 .expect("runtime"),
@@ -56,11 +56,11 @@ impl Fixture {
     fn settle(&mut self) {
         loop {
             let now = Now::system();
-            self.machine.drain_events(now);
-            if self.machine.due().is_none_or(|due| due > now.instant) {
+            self.orchestrator.drain_events(now);
+            if self.orchestrator.due().is_none_or(|due| due > now.instant) {
                 return;
             }
-            self.machine.work(&self.store, &self.runtime, now);
+            self.orchestrator.run_pass(&self.store, &self.runtime, now);
         }
     }
 
@@ -104,7 +104,7 @@ fn job_cost_per_task_is_constant() {
     );
     job.job_status = Some(JobStatus::default());
     fixture.put(vec![job]);
-    let begin = Clock::now();
+    let started = Instant::now();
     let mut rounds = Vec::new();
     loop {
         let before = cpu_time();
@@ -130,7 +130,7 @@ fn job_cost_per_task_is_constant() {
     let last: Duration = rounds[rounds.len() - tenth..].iter().sum();
     println!(
         "{total} completions in {:?}; first tenth {first:?}, last {last:?}",
-        begin.elapsed()
+        started.elapsed()
     );
     assert!(
         last < first * 4,
@@ -148,18 +148,18 @@ fn global_services_scale_with_nodes_and_services() {
                 .map(|number| node(&format!("n{number}")))
                 .collect(),
         );
-        let begin = Clock::now();
+        let started = Instant::now();
         let global = |number| with_mode(format!("s{number}"), Mode::Global(GlobalService {}));
         fixture.put((0..services).map(global).collect());
         fixture.settle();
         println!(
             "{services} services on {nodes} nodes: {:?}",
-            begin.elapsed()
+            started.elapsed()
         );
-        let begin = Clock::now();
+        let started = Instant::now();
         fixture.put(vec![node("one more")]);
         fixture.settle();
-        println!("one node more: {:?}", begin.elapsed());
+        println!("one node more: {:?}", started.elapsed());
         let tasks = fixture.tasks(By::All);
         assert_eq!(tasks.len(), services * (nodes + 1));
         assert!(tasks.iter().all(|task| task::observed_state(task) == NEW));

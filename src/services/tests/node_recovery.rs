@@ -1,10 +1,10 @@
-//! Returning nodes and repeatedly failing tasks.
+//! Scenarios in which nodes fail and return, or tasks fail repeatedly, with and without an update
+//! in progress.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::script::ALL_SERVICES;
 use crate::api::admin::ListUpdatesRequest;
 use crate::api::defaults::update_config;
 use crate::api::time;
@@ -25,7 +25,7 @@ use crate::services::explain::Explainer;
 use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 use crate::services::orchestrator::task::{self, DELAY_LABEL, FAILED, READY, RUNNING};
 use crate::services::testutil::objects::{node, service};
-use crate::services::testutil::{World, scaled};
+use crate::services::testutil::{Agents, World, scaled};
 use crate::storage::store::proposal::MAX_REQUEST_BYTES;
 use crate::storage::{By, StoreError};
 
@@ -53,10 +53,10 @@ fn set_state(world: &mut World, id: &str, state: NodeState) {
 
 fn running_on(world: &World, id: &str) -> usize {
     let tasks = world.tasks();
-    let there = tasks
+    let running = tasks
         .iter()
         .filter(|task| task.node_id == id && task::observed_state(task) == RUNNING);
-    there.count()
+    running.count()
 }
 
 /// Terminated tasks do not count as load, so the returned node receives rescheduled tasks.
@@ -111,14 +111,18 @@ fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
 fn flapping_node_runs_no_duplicates() {
     let mut world = start_world(&["n1", "n2"], replicated(4));
     for round in 0..5 {
-        let had = assigned_tasks(&world, "n1");
+        let before_outage = assigned_tasks(&world, "n1");
         set_state(&mut world, "n1", NodeState::Down);
         world.advance(60 * SECOND);
-        assert_eq!(running_on(&world, "n1"), had.len(), "nobody stops them");
-        let reported = assigned_tasks(&world, "n1");
+        assert_eq!(
+            running_on(&world, "n1"),
+            before_outage.len(),
+            "a down node cannot stop them"
+        );
+        let assigned = assigned_tasks(&world, "n1");
         assert!(
-            reported.is_disjoint(&had),
-            "round {round}: {reported:?} of {had:?}"
+            assigned.is_disjoint(&before_outage),
+            "round {round}: {assigned:?} of {before_outage:?}"
         );
         set_state(&mut world, "n1", NodeState::Ready);
         world.advance(SECOND);
@@ -148,17 +152,17 @@ fn rollback_reason_outlives_the_failed_tasks() {
             ..ContainerSpec::default()
         }));
     });
-    world.agents = crate::services::testutil::Agents::Silent;
+    world.agents = Agents::Silent;
     world.settle();
     let tasks = world.tasks();
-    let of_update = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
+    let is_updated = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
     let stopping = tasks.iter().find(|task| task.desired_state > RUNNING);
     world.report(&stopping.expect("an old task").id, task::SHUTDOWN, "");
     world.advance(SECOND);
     let tasks = world.tasks();
-    let new = tasks.iter().find(of_update).expect("a new task");
+    let new = tasks.iter().find(is_updated).expect("a new task");
     world.report(&new.id, task::FAILED, "exit code 3: no configuration");
-    world.agents = crate::services::testutil::Agents::Obedient;
+    world.agents = Agents::Obedient;
     world.advance(60 * SECOND);
     assert!(!world.tasks().iter().any(|task| task.id == new.id));
 
@@ -166,30 +170,24 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let request = ListUpdatesRequest {
         service_id: "web".to_owned(),
     };
-    let reported = world.runtime.block_on(explainer.updates(request));
-    let reported = reported.unwrap_or_else(|error| panic!("{error}")).updates;
-    let outcomes: Vec<&str> = reported
+    let updates = world.runtime.block_on(explainer.updates(request));
+    let updates = updates.unwrap_or_else(|error| panic!("{error}")).updates;
+    let outcomes: Vec<&str> = updates
         .iter()
         .map(|update| update.outcome.as_str())
         .collect();
     assert_eq!(outcomes, ["rolled back", "rollback completed"]);
     assert_eq!(
-        (
-            reported[0].from_image.as_str(),
-            reported[0].to_image.as_str()
-        ),
+        (updates[0].from_image.as_str(), updates[0].to_image.as_str()),
         ("image", "v2")
     );
     assert_eq!(
-        (
-            reported[1].from_image.as_str(),
-            reported[1].to_image.as_str()
-        ),
+        (updates[1].from_image.as_str(), updates[1].to_image.as_str()),
         ("v2", "image")
     );
-    assert_eq!(reported[0].error, "exit code 3: no configuration");
+    assert_eq!(updates[0].error, "exit code 3: no configuration");
     assert_eq!(
-        (reported[0].task.as_str(), reported[0].node.as_str()),
+        (updates[0].task.as_str(), updates[0].node.as_str()),
         ("web.1", "n1")
     );
 }
@@ -224,12 +222,12 @@ fn terminated_tasks_release_resources() {
     description.resources.get_or_insert_default().nano_cpus = CPU;
     world.put(node);
     let cycles = scaled(1_000);
-    let span = SECOND * u32::try_from(cycles).expect("a number of cycles") * 2;
-    world.advance(span);
-    let created = crate::services::testutil::IDS.get();
-    assert!(created > cycles, "{created} tasks in {span:?}");
+    let duration = SECOND * u32::try_from(cycles).expect("a number of cycles") * 2;
+    world.advance(duration);
+    let created = crate::services::testutil::NEXT_TASK_ID.get();
+    assert!(created > cycles, "{created} tasks in {duration:?}");
     // Stop the loop at the next task.
-    world.agents = crate::services::testutil::Agents::Silent;
+    world.agents = Agents::Silent;
     world.advance(10 * SECOND);
     let counts = world.scheduler.counts();
     assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
@@ -248,22 +246,24 @@ fn crash_loop_backs_off() {
         ..RestartPolicy::default()
     });
     let mut world = start_world(&["n1"], service);
-    let desired = |world: &World, state: i32| {
+    let task_desired = |world: &World, state: i32| {
         let mut tasks = world.tasks().into_iter();
         tasks.find(|task| task.desired_state == state)
     };
-    for (ran_s, waits_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
+    for (ran_s, delay_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
         world.advance(ran_s * SECOND);
-        let failing = desired(&world, RUNNING).expect("a task that runs");
+        let failing = task_desired(&world, RUNNING).expect("a task that runs");
         world.report(&failing.id, FAILED, "");
         world.settle();
-        let next = desired(&world, READY).expect("its successor");
+        let next = task_desired(&world, READY).expect("its successor");
         let labels = &next.annotations.as_ref().expect("labels").labels;
-        assert_eq!(labels[DELAY_LABEL], format!("{waits_s}s"));
-        world.stop();
-        world.start(&ALL_SERVICES);
-        world.advance(waits_s * SECOND - SECOND / 2);
-        assert!(desired(&world, RUNNING).is_none(), "before {waits_s} s");
+        assert_eq!(labels[DELAY_LABEL], format!("{delay_s}s"));
+        world.change_leader();
+        world.advance(delay_s * SECOND - SECOND / 2);
+        assert!(
+            task_desired(&world, RUNNING).is_none(),
+            "before {delay_s} s"
+        );
         world.advance(SECOND);
     }
 }
@@ -271,9 +271,9 @@ fn crash_loop_backs_off() {
 /// Nodes paused during an update are updated one at a time once reactivated.
 #[test]
 fn paused_nodes_catch_up_with_an_update() {
-    let mut every = service("every");
-    every.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
-    let mut world = start_world(&["n1", "n2", "n3"], every);
+    let mut global = service("global");
+    global.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
+    let mut world = start_world(&["n1", "n2", "n3"], global);
     let set = |world: &mut World, id: &str, availability: Availability| {
         let mut node = world.get::<Node>(id).expect("node");
         node.spec.get_or_insert_default().availability = availability as i32;
@@ -283,20 +283,20 @@ fn paused_nodes_catch_up_with_an_update() {
     for id in ["n2", "n3"] {
         set(&mut world, id, Availability::Pause);
     }
-    world.revise("every", |spec| {
+    world.revise("global", |spec| {
         spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
             image: "v2".to_owned(),
             ..ContainerSpec::default()
         }));
     });
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 1);
+    assert_eq!(running_with_image(&world, Some("v2")), 1);
     for id in ["n2", "n3"] {
         set(&mut world, id, Availability::Active);
     }
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 3);
-    assert_eq!(running_with(&world, None), 0);
+    assert_eq!(running_with_image(&world, Some("v2")), 3);
+    assert_eq!(running_with_image(&world, None), 0);
 }
 
 /// The full node is updated once it has capacity, including across leader changes.
@@ -309,8 +309,8 @@ fn full_node_does_not_block_global_update() {
         description.resources.get_or_insert_default().nano_cpus = CPU;
         world.put(node);
     };
-    let mut every = service("every");
-    let spec = every.spec.get_or_insert_default();
+    let mut global = service("global");
+    let spec = global.spec.get_or_insert_default();
     spec.mode = Some(Mode::Global(GlobalService {}));
     spec.task.get_or_insert_default().resources = Some(ResourceRequirements {
         reservations: Some(Resources {
@@ -323,25 +323,29 @@ fn full_node_does_not_block_global_update() {
     for id in ["n2", "n3"] {
         add_capacity(&world, id);
     }
-    world.put(every);
+    world.put(global);
     world.advance(SECOND);
-    assert_eq!(running_with(&world, None), 2);
+    assert_eq!(running_with_image(&world, None), 2);
     for image in ["v2", "v3"] {
-        world.revise("every", |spec| {
+        world.revise("global", |spec| {
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
                 image: image.to_owned(),
                 ..ContainerSpec::default()
             }));
         });
         world.advance(30 * SECOND);
-        assert_eq!(running_with(&world, Some(image)), 2, "{}", world.trace);
+        assert_eq!(
+            running_with_image(&world, Some(image)),
+            2,
+            "{}",
+            world.trace
+        );
     }
-    world.stop();
-    world.start(&ALL_SERVICES);
+    world.change_leader();
     add_capacity(&world, "n1");
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v3")), 3, "{}", world.trace);
-    let service = world.get::<Service>("every").expect("service");
+    assert_eq!(running_with_image(&world, Some("v3")), 3, "{}", world.trace);
+    let service = world.get::<Service>("global").expect("service");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Completed));
 }
@@ -351,7 +355,7 @@ fn full_node_does_not_block_global_update() {
 fn update_survives_node_removal() {
     for is_down in [false, true] {
         let mut world = start_world(&["n1", "n2", "n3"], replicated(3));
-        world.agents = crate::services::testutil::Agents::Silent;
+        world.agents = Agents::Silent;
         world.revise("web", |spec| {
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
                 image: "v2".to_owned(),
@@ -361,28 +365,28 @@ fn update_survives_node_removal() {
         world.advance(SECOND);
         let mut tasks = world.tasks();
         tasks.retain(|task| crate::services::testutil::image(task) == Some("v2"));
-        let lost = tasks[0].node_id.clone();
+        let lost_node = tasks[0].node_id.clone();
         if is_down {
-            set_state(&mut world, &lost, NodeState::Down);
+            set_state(&mut world, &lost_node, NodeState::Down);
             world.advance(SECOND);
         }
         // The Control API orphans its tasks in the same transaction.
         world.update(|tx| {
-            for task in tx.find::<Task>(By::NodeId(lost.clone()))? {
+            for task in tx.find::<Task>(By::NodeId(lost_node.clone()))? {
                 if task::observed_state(&task) < task::COMPLETE {
                     let mut task = Task::clone(&task);
                     task.status.get_or_insert_default().state = task::ORPHANED;
                     tx.update(task)?;
                 }
             }
-            tx.delete::<Node>(&lost)
+            tx.delete::<Node>(&lost_node)
         });
-        world.agents = crate::services::testutil::Agents::Obedient;
+        world.agents = Agents::Obedient;
         world.advance(60 * SECOND);
         let service = world.get::<Service>("web").expect("service");
         let state = service.update_status.map(|status| status.state());
         assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
-        assert_eq!(running_with(&world, Some("v2")), 3, "{}", world.trace);
+        assert_eq!(running_with_image(&world, Some("v2")), 3, "{}", world.trace);
     }
 }
 
@@ -412,7 +416,7 @@ fn update_with_continue(world: &World, restart_delay: Duration) {
 fn late_starting_task_replaces_old_task() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 5 * SECOND);
-    world.agents = crate::services::testutil::Agents::Silent;
+    world.agents = Agents::Silent;
     for _ in 0..3 {
         world.advance(10 * SECOND);
         let mut tasks = world.tasks();
@@ -422,11 +426,11 @@ fn late_starting_task_replaces_old_task() {
         world.report(&tasks[0].id, task::FAILED, "unhealthy");
     }
     world.advance(20 * SECOND);
-    assert_eq!(running_with(&world, None), 1, "{}", world.trace);
-    world.agents = crate::services::testutil::Agents::Obedient;
+    assert_eq!(running_with_image(&world, None), 1, "{}", world.trace);
+    world.agents = Agents::Obedient;
     world.advance(30 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.trace);
-    assert_eq!(running_with(&world, None), 0, "{}", world.trace);
+    assert_eq!(running_with_image(&world, Some("v2")), 1, "{}", world.trace);
+    assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
 }
 
 /// The new task is rejected for a missing image, and the update waits for its restart.
@@ -434,7 +438,7 @@ fn late_starting_task_replaces_old_task() {
 fn task_with_late_image_replaces_old_task() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 20 * SECOND);
-    world.agents = crate::services::testutil::Agents::Silent;
+    world.agents = Agents::Silent;
     for desired in [RUNNING, task::READY] {
         world.advance(SECOND);
         let mut tasks = world.tasks();
@@ -447,10 +451,10 @@ fn task_with_late_image_replaces_old_task() {
     let service = world.get::<Service>("web").expect("service");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Updating), "{}", world.trace);
-    world.agents = crate::services::testutil::Agents::Obedient;
+    world.agents = Agents::Obedient;
     world.advance(60 * SECOND);
-    assert_eq!(running_with(&world, Some("v2")), 1, "{}", world.trace);
-    assert_eq!(running_with(&world, None), 0, "{}", world.trace);
+    assert_eq!(running_with_image(&world, Some("v2")), 1, "{}", world.trace);
+    assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
 }
 
 /// A task and its replacement together exceed the log entry limit.
@@ -485,8 +489,7 @@ fn a_new_leader_leaves_new_constraints_to_the_update() {
     });
     world.advance(SECOND);
     assert_eq!(running_on(&world, "n1"), 3);
-    world.stop();
-    world.start(&ALL_SERVICES);
+    world.change_leader();
     world.advance(SECOND);
     let running = ["n1", "n2"].map(|id| running_on(&world, id));
     assert!(running[0] >= 2, "{running:?}");
@@ -521,8 +524,7 @@ fn node_loss_does_not_consume_restart_attempts() {
         world.advance(10 * SECOND);
         set_state(&mut world, &node_id, NodeState::Ready);
         world.advance(SECOND);
-        world.stop();
-        world.start(&ALL_SERVICES);
+        world.change_leader();
     }
     assert_ne!(running(&world).id, first);
 }
@@ -536,18 +538,17 @@ fn task_completed_elsewhere_is_not_rerun() {
         ..RestartPolicy::default()
     });
     let mut world = start_world(&["n1", "n2"], once);
-    let lost = world.tasks()[0].node_id.clone();
-    set_state(&mut world, &lost, NodeState::Down);
+    let lost_node = world.tasks()[0].node_id.clone();
+    set_state(&mut world, &lost_node, NodeState::Down);
     world.advance(10 * SECOND);
     let mut tasks = world.tasks();
     tasks.retain(|task| task::is_runnable(task));
     world.report(&tasks[0].id, task::COMPLETE, "");
     world.advance(SECOND);
 
-    set_state(&mut world, &lost, NodeState::Ready);
+    set_state(&mut world, &lost_node, NodeState::Ready);
     world.advance(SECOND);
-    world.stop();
-    world.start(&ALL_SERVICES);
+    world.change_leader();
     world.advance(10 * SECOND);
     assert_eq!(world.tasks().len(), 2, "{}", world.trace);
 }
@@ -556,10 +557,11 @@ fn task_completed_elsewhere_is_not_rerun() {
 /// before it runs.
 #[test]
 fn replacement_waits_for_slow_stopping_task() {
-    for (by_update, takes_over) in [(false, false), (true, false), (false, true), (true, true)] {
+    for (by_update, leader_changes) in [(false, false), (true, false), (false, true), (true, true)]
+    {
         let mut world = start_world(&["n1", "n2", "n3"], replicated(1));
-        world.agents = crate::services::testutil::Agents::Silent;
-        let live = |world: &World| {
+        world.agents = Agents::Silent;
+        let runnable_task = |world: &World| {
             let mut tasks = world.tasks();
             tasks.retain(|task| task::is_runnable(task));
             assert_eq!(tasks.len(), 1);
@@ -581,25 +583,28 @@ fn replacement_waits_for_slow_stopping_task() {
             }
             world.advance(SECOND);
         };
-        let first = live(&world);
+        let first = runnable_task(&world);
         replace(&mut world, &first, "v2");
-        let second = live(&world);
+        let second = runnable_task(&world);
         replace(&mut world, &second, "v3");
-        if takes_over {
-            world.stop();
-            world.start(&ALL_SERVICES);
+        if leader_changes {
+            world.change_leader();
         }
         world.report(&second.id, task::SHUTDOWN, "");
         world.advance(10 * SECOND);
-        assert_eq!(live(&world).desired_state, task::READY, "{by_update}");
+        assert_eq!(
+            runnable_task(&world).desired_state,
+            task::READY,
+            "{by_update}"
+        );
         world.report(&first.id, task::SHUTDOWN, "");
         world.advance(10 * SECOND);
-        assert_eq!(live(&world).desired_state, RUNNING, "{by_update}");
+        assert_eq!(runnable_task(&world).desired_state, RUNNING, "{by_update}");
     }
 }
 
 /// Counts running tasks with this image, or with the default image for `None`.
-fn running_with(world: &World, desired: Option<&str>) -> usize {
+fn running_with_image(world: &World, desired: Option<&str>) -> usize {
     let tasks = world.tasks();
     let running = tasks
         .iter()

@@ -20,10 +20,11 @@ use crate::services::control::service::update::{begin_iteration, revise};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects::{node, service};
-use crate::services::testutil::{Running, World, scaled};
+use crate::services::testutil::{ReconcilerDriver, World, scaled};
 use crate::storage::{By, StoreError};
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+/// `agent` is a global service, `import` is a replicated job, and the rest are replicated services.
 const SERVICES: [&str; 5] = ["agent", "import", "api", "db", "web"];
 const CPU: i64 = 1_000_000_000;
 
@@ -31,8 +32,8 @@ const CPU: i64 = 1_000_000_000;
 struct EventGenerator(StdRng);
 
 impl EventGenerator {
-    fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        of.choose(&mut self.0)
+    fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        items.choose(&mut self.0)
     }
 
     /// Applies a random event and returns its description.
@@ -40,10 +41,9 @@ impl EventGenerator {
         match self.0.random_range(0..20) {
             0..=3 => self.change_node(world),
             4..=7 => self.change_service(world),
-            8..=13 => self.end_task(world),
+            8..=13 => self.terminate_task(world),
             14 => {
-                world.stop();
-                world.start(&ALL_SERVICES);
+                world.change_leader();
                 "another leader".to_owned()
             }
             15 => {
@@ -57,17 +57,17 @@ impl EventGenerator {
                 format!("task {} is deleted", task.id)
             }
             _ => {
-                let span = Duration::from_millis(self.0.random_range(1..5_000));
-                world.advance(span);
-                format!("{span:?} pass")
+                let duration = Duration::from_millis(self.0.random_range(1..5_000));
+                world.advance(duration);
+                format!("{duration:?} pass")
             }
         }
     }
 
     fn change_node(&mut self, world: &World) -> String {
         let id = NODES[self.0.random_range(0..NODES.len())];
-        let known = world.get::<Node>(id);
-        if known.is_some() && self.0.random_bool(0.1) {
+        let stored = world.get::<Node>(id);
+        if stored.is_some() && self.0.random_bool(0.1) {
             // The Control API orphans its tasks in the same transaction.
             world.update(|tx| {
                 for task in tx.find::<Task>(By::NodeId(id.to_owned()))? {
@@ -81,7 +81,7 @@ impl EventGenerator {
             });
             return format!("node {id} is removed");
         }
-        let mut node = known.unwrap_or_else(|| node(id));
+        let mut node = stored.unwrap_or_else(|| node(id));
         let state = [
             NodeState::Ready,
             NodeState::Ready,
@@ -106,8 +106,8 @@ impl EventGenerator {
 
     fn change_service(&mut self, world: &World) -> String {
         let id = SERVICES[self.0.random_range(0..SERVICES.len())];
-        let known = world.get::<Service>(id);
-        if known.is_some() && self.0.random_bool(0.15) {
+        let stored = world.get::<Service>(id);
+        if stored.is_some() && self.0.random_bool(0.15) {
             world.remove::<Service>(id);
             return format!("service {id} is removed");
         }
@@ -129,7 +129,7 @@ impl EventGenerator {
         }));
         let resources = task.resources.get_or_insert_default();
         resources.reservations.get_or_insert_default().nano_cpus = CPU;
-        let mut changed = known.unwrap_or_else(|| Service {
+        let mut changed = stored.unwrap_or_else(|| Service {
             id: id.to_owned(),
             spec: Some(spec.clone()),
             spec_version: Some(Version::default()),
@@ -145,19 +145,19 @@ impl EventGenerator {
         format!("service {id}: {replicas} of {image}")
     }
 
-    fn end_task(&mut self, world: &World) -> String {
+    fn terminate_task(&mut self, world: &World) -> String {
         let mut tasks = world.tasks();
         tasks.retain(|task| (ASSIGNED..=RUNNING).contains(&task::observed_state(task)));
         let Some(task) = self.pick(&tasks) else {
             return String::new();
         };
-        let ends = if self.0.random_bool(0.5) {
+        let state = if self.0.random_bool(0.5) {
             FAILED
         } else {
             COMPLETE
         };
-        world.report(&task.id, ends, "");
-        format!("task {} ends: {ends}", task.id)
+        world.report(&task.id, state, "");
+        format!("task {} ends: {state}", task.id)
     }
 }
 
@@ -196,13 +196,13 @@ fn check_indexes(world: &World) {
 /// Checks the scheduler's counts against a freshly loaded scheduler.
 fn check_scheduler(world: &World) {
     let fresh = SchedulerView::default();
-    let machine = SchedulerLoop::with_view(fresh.clone());
-    let _running = Running::start(machine, &world.store.store(), world.now());
+    let scheduler = SchedulerLoop::with_view(fresh.clone());
+    let _running = ReconcilerDriver::start(scheduler, &world.store.store(), world.now());
     assert_eq!(world.scheduler.counts(), fresh.counts());
 }
 
 /// Checks that all services converge and that a new leader changes nothing.
-fn check_end(world: &mut World) {
+fn check_convergence(world: &mut World) {
     for id in NODES {
         world.put(with_ample_resources(
             world.get::<Node>(id).unwrap_or_else(|| node(id)),
@@ -225,8 +225,7 @@ fn check_end(world: &mut World) {
         }
     }
     world.trace();
-    world.stop();
-    world.start(&ALL_SERVICES);
+    world.change_leader();
     world.settle();
     assert_eq!(world.trace(), "");
 }
@@ -248,17 +247,17 @@ fn counts_equal_a_recount() {
     world.put_cluster(2);
     world.start(&ALL_SERVICES);
     let events = scaled(10_000);
-    let mut last = EventLog::default();
+    let mut event_log = EventLog::default();
     for number in 0..events {
-        last.0.push(generator.next_event(&mut world));
+        event_log.0.push(generator.next_event(&mut world));
         world.settle();
         check_scheduler(&world);
         if number % 50 == 49 {
             check_indexes(&world);
         }
         if number % 250 == 249 {
-            check_end(&mut world);
-            last.0.clear();
+            check_convergence(&mut world);
+            event_log.0.clear();
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::script::ALL_SERVICES;
 use crate::api::admin::{RebalanceRequest, RebalanceResponse};
 use crate::api::defaults::update_config;
 use crate::api::types::node_spec::Availability;
@@ -37,8 +36,8 @@ fn start_world(update: Option<UpdateConfig>) -> World {
 fn per_node(world: &World) -> [usize; 3] {
     let tasks = world.tasks();
     ["n1", "n2", "n3"].map(|id| {
-        let there = tasks.iter().filter(|task| task.node_id == id);
-        there
+        let on_node = tasks.iter().filter(|task| task.node_id == id);
+        on_node
             .filter(|task| task::observed_state(task) == RUNNING)
             .count()
     })
@@ -61,8 +60,7 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
     let (mut fewest, mut most) = (REPLICAS, REPLICAS);
     for turn in 0..10_000 {
         if leader_changes.contains(&turn) {
-            world.stop();
-            world.start(&ALL_SERVICES);
+            world.change_leader();
         }
         let response = request_rebalance(world, 2, false);
         assert!(response.in_progress <= 2, "{response:?}");
@@ -73,8 +71,8 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
             continue;
         }
         match world.next_due() {
-            Some(due) if due < world.passed + Duration::from_secs(100) => {
-                world.passed = world.passed.max(due);
+            Some(due) if due < world.elapsed + Duration::from_secs(100) => {
+                world.elapsed = world.elapsed.max(due);
             }
             _ if response.moves.is_empty() && response.in_progress == 0 => {
                 return (fewest, most, turn);
@@ -82,7 +80,7 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
             _ => {}
         }
     }
-    panic!("there is no end to it\n{}", world.trace);
+    panic!("rebalancing does not finish\n{}", world.trace);
 }
 
 /// A dry run plans four moves. They then run two at a time, across leader changes.

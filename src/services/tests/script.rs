@@ -38,12 +38,12 @@ use crate::services::control::service::update::{revise, roll_back};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::task::{IdSource, TaskFactory};
 use crate::services::testutil::objects::{
-    describe_node, describe_service, node, service, span, state,
+    configure_node, configure_service, node, parse_duration, parse_state, service,
 };
-use crate::services::testutil::{Agents, World, next_id, states};
+use crate::services::testutil::{Agents, World, format_states, next_id};
 use crate::storage::StoreObject;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 pub const ALL_SERVICES: [&str; 7] = [
     "allocator",
@@ -56,10 +56,10 @@ pub const ALL_SERVICES: [&str; 7] = [
 ];
 
 impl Runner for World {
-    fn run(&mut self, command: &Command) -> Outcome<String> {
+    fn run(&mut self, command: &Command) -> ScriptResult<String> {
         let mut args = command.consume_args();
-        let mut id =
-            || -> Outcome<String> { Ok(args.next_pos().ok_or("name missing")?.value.clone()) };
+        let mut next_arg =
+            || -> ScriptResult<String> { Ok(args.next_pos().ok_or("name missing")?.value.clone()) };
         match command.name.as_str() {
             "start" => {
                 let names: Vec<&str> = args
@@ -75,54 +75,58 @@ impl Runner for World {
             }
             "stop" => self.stop(),
             "agents" => {
-                self.agents = match id()?.as_str() {
+                self.agents = match next_arg()?.as_str() {
                     "obedient" => Agents::Obedient,
                     "stubborn" => Agents::Stubborn,
                     "silent" => Agents::Silent,
-                    other => return Err(format!("no such agents: {other}").into()),
+                    other => return Err(format!("unknown agent behaviour: {other}").into()),
                 }
             }
             "cluster" => self.put_cluster(args.lookup_parse("history")?.unwrap_or(5)),
             "node" => {
-                let id = id()?;
+                let id = next_arg()?;
                 let mut object = self.get::<Node>(&id).unwrap_or_else(|| node(&id));
-                describe_node(&mut object, &mut args)?;
+                configure_node(&mut object, &mut args)?;
                 self.put(object);
             }
             "service" => {
-                let id = id()?;
+                let id = next_arg()?;
                 let mut object = self.get::<Service>(&id).unwrap_or_else(|| service(&id));
-                describe_service(&mut object, &mut args)?;
+                configure_service(&mut object, &mut args)?;
                 self.put(object);
             }
-            "update" => self.change(&id()?, |service| {
+            "update" => self.change(&next_arg()?, |service| {
                 let before = service.clone();
-                describe_service(service, &mut args)?;
+                configure_service(service, &mut args)?;
                 let spec = service.spec.take().unwrap_or_default();
                 let version = before.meta.unwrap_or_default().version;
                 *service = before;
                 revise(service, spec, version.unwrap_or_default());
                 Ok(())
             })?,
-            "rollback" => self.change(&id()?, |service| Ok(roll_back(service)?))?,
+            "rollback" => self.change(&next_arg()?, |service| Ok(roll_back(service)?))?,
             "task" => self.put_task(command)?,
-            "remove-node" => self.remove::<Node>(&id()?),
-            "remove-service" => self.remove::<Service>(&id()?),
+            "remove-node" => self.remove::<Node>(&next_arg()?),
+            "remove-service" => self.remove::<Service>(&next_arg()?),
             "remove-task" => {
-                let id = self.task_id(&id()?).ok_or("no such task")?;
+                let id = self.task_id(&next_arg()?).ok_or("no such task")?;
                 self.remove::<Task>(&id);
             }
             "report" => {
-                let id_of_task = self.task_id(&id()?).ok_or("no such task")?;
-                self.report(&id_of_task, state(&id()?)?, &id().unwrap_or_default());
+                let task_id = self.task_id(&next_arg()?).ok_or("no such task")?;
+                self.report(
+                    &task_id,
+                    parse_state(&next_arg()?)?,
+                    &next_arg().unwrap_or_default(),
+                );
             }
-            "advance" => self.advance(span(&id()?)?),
-            "status" => return self.status(id()?),
+            "advance" => self.advance(parse_duration(&next_arg()?)?),
+            "status" => return self.status(next_arg()?),
             "show" => {
                 self.settle();
                 return Ok(self.trace() + &self.show());
             }
-            other => return Err(format!("no command: {other}").into()),
+            other => return Err(format!("unknown command: {other}").into()),
         }
         self.settle();
         Ok(self.trace())
@@ -160,7 +164,11 @@ impl World {
     }
 
     /// Changes a service as the Control API does.
-    fn change(&self, id: &str, f: impl FnOnce(&mut Service) -> Outcome<()>) -> Outcome<()> {
+    fn change(
+        &self,
+        id: &str,
+        f: impl FnOnce(&mut Service) -> ScriptResult<()>,
+    ) -> ScriptResult<()> {
         let mut service = self.get::<Service>(id).ok_or("no such service")?;
         f(&mut service)?;
         self.put(service);
@@ -184,14 +192,17 @@ impl World {
         self.put(cluster);
     }
 
-    /// `task web.1 running/running age=5s node=n1 version=3`
-    fn put_task(&mut self, command: &Command) -> Outcome<()> {
+    /// Runs a command such as `task web.1 running/running age=5s node=n1 version=3`.
+    fn put_task(&mut self, command: &Command) -> ScriptResult<()> {
         let mut args = command.consume_args();
         let name = &args.next_pos().ok_or("SERVICE.SLOT missing")?.value;
         let (service_id, slot) = name.rsplit_once('.').ok_or("SERVICE.SLOT")?;
         let states = &args.next_pos().ok_or("OBSERVED/DESIRED missing")?.value;
         let (observed, desired) = states.split_once('/').ok_or("OBSERVED/DESIRED")?;
-        let age = args.lookup("age").map(|age| span(&age.value)).transpose()?;
+        let age = args
+            .lookup("age")
+            .map(|age| parse_duration(&age.value))
+            .transpose()?;
         let node_id = args.lookup("node").map_or("", |node| node.value.as_str());
         let version: Option<u64> = args.lookup_parse("version")?;
         args.reject_rest()?;
@@ -220,9 +231,9 @@ impl World {
         task.spec_version = version
             .map(|index| Version { index })
             .or(owner.spec_version);
-        task.desired_state = state(desired)?;
+        task.desired_state = parse_state(desired)?;
         task.status = Some(TaskStatus {
-            state: state(observed)?,
+            state: parse_state(observed)?,
             timestamp: Some(since),
             ..TaskStatus::default()
         });
@@ -230,7 +241,7 @@ impl World {
         Ok(())
     }
 
-    fn status(&self, service_id: String) -> Outcome<String> {
+    fn status(&self, service_id: String) -> ScriptResult<String> {
         let explainer = Explainer::new(self.store.store(), self.scheduler.clone());
         let response = self
             .runtime
@@ -257,12 +268,12 @@ impl World {
     fn show(&mut self) -> String {
         let mut lines = Vec::new();
         for task in self.tasks() {
-            let mut line = format!("{} {}", self.name(&task), states(&task));
+            let mut line = format!("{} {}", self.name(&task), format_states(&task));
             if !task.node_id.is_empty() {
                 let _ = write!(line, " on {}", task.node_id);
             }
-            for given in generic::environment(&task.assigned_generic_resources, "given") {
-                let _ = write!(line, " {given}");
+            for variable in generic::environment(&task.assigned_generic_resources, "given") {
+                let _ = write!(line, " {variable}");
             }
             let status = task.status.as_ref();
             if let Some(err) = status

@@ -9,7 +9,6 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::script::ALL_SERVICES;
 use crate::api::defaults::update_config;
 use crate::api::time;
 use crate::api::types::node_spec::Availability;
@@ -37,7 +36,7 @@ struct Simulation {
     /// Tasks that the manager has told to run.
     started: HashSet<String>,
     /// Slots in which a task of the given `force_update` has run for the monitor period.
-    proven: HashSet<(SlotKey, u64)>,
+    passed_monitoring: HashSet<(SlotKey, u64)>,
     was_complete: bool,
     /// Nodes that have changed since the services were last idle. A completion that is already
     /// decided cannot take them into account.
@@ -77,7 +76,7 @@ impl Simulation {
             world,
             start_first,
             started: HashSet::new(),
-            proven: HashSet::new(),
+            passed_monitoring: HashSet::new(),
             was_complete: false,
             changed_nodes: HashSet::new(),
         }
@@ -144,8 +143,7 @@ impl Simulation {
             7..=10 => self.set_node(node, State::Ready, Availability::Active),
             11 | 12 => {
                 self.log("new leader");
-                self.world.stop();
-                self.world.start(&ALL_SERVICES);
+                self.world.change_leader();
             }
             13 => self.set_node(node, State::Disconnected, Availability::Active),
             14 => self.set_node(node, State::Ready, Availability::Pause),
@@ -179,7 +177,7 @@ impl Simulation {
     }
 
     fn run_for(&mut self, duration: Duration) {
-        let until = self.world.passed + duration;
+        let until = self.world.elapsed + duration;
         for _ in 0..10_000 {
             let busy = self.world.turn();
             self.check();
@@ -187,10 +185,10 @@ impl Simulation {
                 continue;
             }
             self.changed_nodes.clear();
-            if self.world.passed == until {
+            if self.world.elapsed == until {
                 return;
             }
-            self.world.passed = self.world.next_due().map_or(until, |due| due.min(until));
+            self.world.elapsed = self.world.next_due().map_or(until, |due| due.min(until));
         }
         self.require(false, "the orchestrator does not settle");
     }
@@ -239,7 +237,7 @@ impl Simulation {
                 if task::observed_state(task) == RUNNING
                     && task::time_in_state(task, self.world.now().wall) >= MONITOR
                 {
-                    self.proven.insert(generation.clone());
+                    self.passed_monitoring.insert(generation.clone());
                 }
                 self.require(
                     task::observed_state(task) != ASSIGNED
@@ -252,7 +250,7 @@ impl Simulation {
                         "completed with an outdated task",
                     );
                     self.require(
-                        self.proven.contains(&generation),
+                        self.passed_monitoring.contains(&generation),
                         "completed before the monitor period",
                     );
                 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::script::ALL_SERVICES;
 use crate::api::defaults::update_config;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
@@ -22,8 +21,10 @@ const REPLICAS: usize = 3;
 
 /// The limits that must hold throughout.
 #[derive(Debug, Clone, Copy)]
-struct Allowed {
+struct Limits {
+    /// Slots without a running task.
     down: usize,
+    /// Running tasks beyond the replica count.
     extra: usize,
 }
 
@@ -31,9 +32,9 @@ struct Allowed {
 struct Scenario {
     order: UpdateOrder,
     image: &'static str,
-    allowed: Allowed,
-    ends: UpdateState,
-    ends_with: &'static str,
+    limits: Limits,
+    final_state: UpdateState,
+    final_image: &'static str,
 }
 
 impl Scenario {
@@ -84,7 +85,7 @@ impl Scenario {
         let steps = world.run_with_leader_changes(leader_changes, |world, turn| {
             self.check(world, leader_changes, turn);
         });
-        self.check_end(&world, leader_changes);
+        self.check_final_state(&world, leader_changes);
         steps
     }
 
@@ -95,7 +96,7 @@ impl Scenario {
             .filter(|task| task::observed_state(task) == RUNNING);
         let slots: BTreeSet<u64> = running.clone().map(|task| task.slot).collect();
         let (up, all) = (slots.len(), running.count());
-        let Allowed { down, extra } = self.allowed;
+        let Limits { down, extra } = self.limits;
         assert!(
             up + down >= REPLICAS && all <= REPLICAS + extra,
             "{} {leader_changes:?}, turn {turn}: {up} slots up, {all} tasks run\n{}",
@@ -104,12 +105,12 @@ impl Scenario {
         );
     }
 
-    fn check_end(&self, world: &World, leader_changes: &[usize]) {
+    fn check_final_state(&self, world: &World, leader_changes: &[usize]) {
         let service = world.get::<Service>("web").expect("service");
         let state = service.update_status.as_ref().map(|status| status.state());
         assert_eq!(
             state,
-            Some(self.ends),
+            Some(self.final_state),
             "{leader_changes:?}\n{}",
             world.trace
         );
@@ -118,13 +119,13 @@ impl Scenario {
         let images: Vec<Option<&str>> = live.map(|task| image(task)).collect();
         assert_eq!(
             images,
-            [Some(self.ends_with); REPLICAS],
+            [Some(self.final_image); REPLICAS],
             "{leader_changes:?}\n{}",
             world.trace
         );
     }
 
-    fn run_all(&self) {
+    fn run_with_leader_change_at_every_step(&self) {
         let steps = self.run(&[]);
         assert!(steps > 10, "{steps}");
         for first in 0..steps {
@@ -140,11 +141,11 @@ fn stop_first_update() {
     Scenario {
         order: UpdateOrder::StopFirst,
         image: "v2",
-        allowed: Allowed { down: 1, extra: 0 },
-        ends: UpdateState::Completed,
-        ends_with: "v2",
+        limits: Limits { down: 1, extra: 0 },
+        final_state: UpdateState::Completed,
+        final_image: "v2",
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -152,11 +153,11 @@ fn start_first_update() {
     Scenario {
         order: UpdateOrder::StartFirst,
         image: "v2",
-        allowed: Allowed { down: 0, extra: 1 },
-        ends: UpdateState::Completed,
-        ends_with: "v2",
+        limits: Limits { down: 0, extra: 1 },
+        final_state: UpdateState::Completed,
+        final_image: "v2",
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -164,11 +165,11 @@ fn stop_first_rollback() {
     Scenario {
         order: UpdateOrder::StopFirst,
         image: "fails",
-        allowed: Allowed { down: 1, extra: 0 },
-        ends: UpdateState::RollbackCompleted,
-        ends_with: "v1",
+        limits: Limits { down: 1, extra: 0 },
+        final_state: UpdateState::RollbackCompleted,
+        final_image: "v1",
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 #[test]
@@ -176,11 +177,11 @@ fn start_first_rollback() {
     Scenario {
         order: UpdateOrder::StartFirst,
         image: "fails",
-        allowed: Allowed { down: 0, extra: 1 },
-        ends: UpdateState::RollbackCompleted,
-        ends_with: "v1",
+        limits: Limits { down: 0, extra: 1 },
+        final_state: UpdateState::RollbackCompleted,
+        final_image: "v1",
     }
-    .run_all();
+    .run_with_leader_change_at_every_step();
 }
 
 /// This holds even with a task history limit of zero.
@@ -205,7 +206,6 @@ fn new_leader_does_not_rerun_completed_task() {
         let tasks = world.tasks();
         let ids: Vec<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
         assert_eq!(ids, ["task000000"]);
-        world.stop();
-        world.start(&ALL_SERVICES);
+        world.change_leader();
     }
 }

@@ -37,7 +37,7 @@ use crate::storage::{
 const STEPS_MAX: usize = 10_000;
 
 /// A scenario ends when nothing is due for this long.
-const QUIET: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The virtual start time, in Unix seconds.
 const START_UNIX_SECS: i64 = 1_700_000_000;
@@ -50,24 +50,24 @@ pub fn scaled(count: usize) -> usize {
 }
 
 thread_local! {
-    pub static IDS: Cell<usize> = const { Cell::new(0) };
+    pub static NEXT_TASK_ID: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns sequential task IDs, for reproducibility.
 pub fn next_id() -> String {
-    let number = IDS.replace(IDS.get() + 1);
+    let number = NEXT_TASK_ID.replace(NEXT_TASK_ID.get() + 1);
     format!("task{number:06}")
 }
 
 /// A service under test.
-pub trait Machine {
+pub trait SimulatedService {
     fn drain_events(&mut self, now: Now);
     fn due(&self) -> Option<Instant>;
     /// Plans, performs or settles a pass. Returns true if the pass is unfinished.
     fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool;
 
     /// Runs a pass to its end.
-    fn work(&mut self, store: &Store, runtime: &Runtime, now: Now) {
+    fn run_pass(&mut self, store: &Store, runtime: &Runtime, now: Now) {
         while self.step(store, runtime, now) {}
     }
 }
@@ -78,29 +78,30 @@ enum Phase<R: Reconciler> {
     Performed(R::Outcome),
 }
 
-pub struct Running<R: Reconciler> {
-    machine: R,
+/// A reconciler with its subscription and its unfinished pass.
+pub struct ReconcilerDriver<R: Reconciler> {
+    reconciler: R,
     events: Subscription,
     pass: Option<(Instant, Phase<R>)>,
 }
 
-impl<R: Reconciler> Running<R> {
-    pub fn start(mut machine: R, store: &Store, now: Now) -> Box<dyn Machine> {
-        let interests = machine.interests();
-        let (loaded, events) = store.view_and_watch(&interests, |view| machine.load(view, now));
+impl<R: Reconciler> ReconcilerDriver<R> {
+    pub fn start(mut reconciler: R, store: &Store, now: Now) -> Box<dyn SimulatedService> {
+        let interests = reconciler.interests();
+        let (loaded, events) = store.view_and_watch(&interests, |view| reconciler.load(view, now));
         loaded.expect("loading");
-        Box::new(Running {
-            machine,
+        Box::new(ReconcilerDriver {
+            reconciler,
             events,
             pass: None,
         })
     }
 }
 
-impl<R: Reconciler> Machine for Running<R> {
+impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
     fn drain_events(&mut self, now: Now) {
         while let Some(batch) = self.events.try_recv().expect("events") {
-            self.machine.observe(&batch, now);
+            self.reconciler.observe(&batch, now);
         }
     }
 
@@ -108,12 +109,12 @@ impl<R: Reconciler> Machine for Running<R> {
         self.pass
             .as_ref()
             .map(|(since, _)| *since)
-            .or_else(|| self.machine.next_due())
+            .or_else(|| self.reconciler.next_due())
     }
 
     fn step(&mut self, store: &Store, runtime: &Runtime, now: Now) -> bool {
         let next = match self.pass.take() {
-            None => self.machine.plan(now).map(Phase::Planned),
+            None => self.reconciler.plan(now).map(Phase::Planned),
             Some((_, Phase::Planned(work))) => Some(Phase::Performed(
                 runtime
                     .block_on(R::perform(store.clone(), work))
@@ -122,7 +123,7 @@ impl<R: Reconciler> Machine for Running<R> {
             Some((_, Phase::Performed(outcome))) => {
                 // As in production, the events of a pass arrive before its outcome.
                 self.drain_events(now);
-                self.machine.settle(outcome, now);
+                self.reconciler.settle(outcome, now);
                 None
             }
         };
@@ -175,39 +176,40 @@ pub fn image(task: &Task) -> Option<&str> {
 pub struct World {
     pub store: TestStore,
     pub runtime: Runtime,
-    pub machines: Vec<Box<dyn Machine>>,
+    pub services: Vec<Box<dyn SimulatedService>>,
     pub scheduler: SchedulerView,
     pub agents: Agents,
     /// Spreads each pass over several turns, so that other writes can interleave with it.
     pub interleave: bool,
     pub started: Instant,
-    pub passed: Duration,
-    pub log: Subscription,
+    /// Virtual time since `started`.
+    pub elapsed: Duration,
+    pub trace_events: Subscription,
     pub trace: String,
     /// Task display names, by ID.
     pub names: BTreeMap<String, String>,
-    pub counts: BTreeMap<String, usize>,
+    pub tasks_per_slot: BTreeMap<String, usize>,
 }
 
 impl World {
     pub fn new() -> World {
-        IDS.set(0);
+        NEXT_TASK_ID.set(0);
         let store = TestStore::new();
-        let log = store.watch(&[Interest::All]);
+        let trace_events = store.watch(&[Interest::All]);
         World {
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
                 .expect("runtime"),
-            machines: Vec::new(),
+            services: Vec::new(),
             scheduler: SchedulerView::default(),
             agents: Agents::Obedient,
             interleave: false,
             started: Instant::now(),
-            passed: Duration::ZERO,
-            log,
+            elapsed: Duration::ZERO,
+            trace_events,
             trace: String::new(),
             names: BTreeMap::new(),
-            counts: BTreeMap::new(),
+            tasks_per_slot: BTreeMap::new(),
             store,
         }
     }
@@ -224,13 +226,13 @@ impl World {
     }
 
     pub fn now(&self) -> Now {
-        let since = time::from_std(self.passed);
+        let since = time::from_std(self.elapsed);
         let beginning = prost_types::Timestamp {
             seconds: START_UNIX_SECS,
             nanos: 0,
         };
         Now {
-            instant: self.started + self.passed,
+            instant: self.started + self.elapsed,
             wall: time::add(&beginning, &since),
         }
     }
@@ -240,25 +242,35 @@ impl World {
         let now = self.now();
         let store = self.store.store();
         for name in names {
-            self.machines.push(match *name {
-                "allocator" => Running::start(Allocation::default(), &store, now),
-                "scheduler" => Running::start(
+            self.services.push(match *name {
+                "allocator" => ReconcilerDriver::start(Allocation::default(), &store, now),
+                "scheduler" => ReconcilerDriver::start(
                     SchedulerLoop::with_view(self.scheduler.clone()),
                     &store,
                     now,
                 ),
-                "enforcer" => Running::start(Enforcer::new("leader"), &store, now),
-                "reaper" => Running::start(Reaper::default(), &store, now),
-                "replicated" => Running::start(Replicated::new(IdSource(next_id)), &store, now),
-                "jobs" => Running::start(ReplicatedJobs::new(IdSource(next_id)), &store, now),
-                "global" => Running::start(Global::new(IdSource(next_id)), &store, now),
+                "enforcer" => ReconcilerDriver::start(Enforcer::new("leader"), &store, now),
+                "reaper" => ReconcilerDriver::start(Reaper::default(), &store, now),
+                "replicated" => {
+                    ReconcilerDriver::start(Replicated::new(IdSource(next_id)), &store, now)
+                }
+                "jobs" => {
+                    ReconcilerDriver::start(ReplicatedJobs::new(IdSource(next_id)), &store, now)
+                }
+                "global" => ReconcilerDriver::start(Global::new(IdSource(next_id)), &store, now),
                 other => panic!("no service {other}"),
             });
         }
     }
 
     pub fn stop(&mut self) {
-        self.machines.clear();
+        self.services.clear();
+    }
+
+    /// Restarts all leader services from the store, as a new leader would.
+    pub fn change_leader(&mut self) {
+        self.stop();
+        self.start(&super::tests::script::ALL_SERVICES);
     }
 
     pub fn update(&self, f: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send) {
@@ -279,31 +291,31 @@ impl World {
                 return;
             }
         }
-        panic!("the services never come to rest");
+        panic!("the services never become idle");
     }
 
     /// Steps every service or, if all are idle, every agent. Returns false if nothing happened.
     pub fn turn(&mut self) -> bool {
         let now = self.now();
         let mut idle = true;
-        for machine in &mut self.machines {
-            machine.drain_events(now);
-            if machine.due().is_some_and(|due| due <= now.instant) {
+        for service in &mut self.services {
+            service.drain_events(now);
+            if service.due().is_some_and(|due| due <= now.instant) {
                 idle = false;
                 if self.interleave {
-                    machine.step(&self.store, &self.runtime, now);
+                    service.step(&self.store, &self.runtime, now);
                 } else {
-                    machine.work(&self.store, &self.runtime, now);
+                    service.run_pass(&self.store, &self.runtime, now);
                 }
             }
         }
-        self.listen();
+        self.record_trace();
         !idle || self.run_agents()
     }
 
     /// Returns the next deadline as elapsed virtual time.
     pub fn next_due(&self) -> Option<Duration> {
-        let due = self.machines.iter().filter_map(|machine| machine.due());
+        let due = self.services.iter().filter_map(|service| service.due());
         due.min().map(|due| due.duration_since(self.started))
     }
 
@@ -316,8 +328,7 @@ impl World {
     ) -> usize {
         for turn in 0.. {
             if leader_changes.contains(&turn) {
-                self.stop();
-                self.start(&super::tests::script::ALL_SERVICES);
+                self.change_leader();
             }
             let busy = self.turn();
             check(self, turn);
@@ -325,24 +336,26 @@ impl World {
                 continue;
             }
             match self.next_due() {
-                Some(due) if due < self.passed + QUIET => self.passed = self.passed.max(due),
+                Some(due) if due < self.elapsed + IDLE_TIMEOUT => {
+                    self.elapsed = self.elapsed.max(due)
+                }
                 _ => return turn,
             }
         }
-        unreachable!("stories have an end")
+        unreachable!("the loop only ends by returning")
     }
 
     /// Advances the clock, running everything that becomes due.
     pub fn advance(&mut self, duration: Duration) {
-        let until = self.passed + duration;
+        let until = self.elapsed + duration;
         loop {
             self.settle();
             match self.next_due() {
-                Some(due) if due <= until => self.passed = self.passed.max(due),
+                Some(due) if due <= until => self.elapsed = self.elapsed.max(due),
                 _ => break,
             }
         }
-        self.passed = until;
+        self.elapsed = until;
         self.settle();
     }
 
@@ -358,6 +371,7 @@ impl World {
         busy
     }
 
+    /// Returns the state that the task's agent would report next, if any.
     pub fn next_state(&self, task: &Task) -> Option<i32> {
         let state = task::observed_state(task);
         if self.agents == Agents::Silent || !(ASSIGNED..=RUNNING).contains(&state) {
@@ -401,13 +415,13 @@ impl World {
 
     /// Returns the trace of task changes since the last call.
     pub fn trace(&mut self) -> String {
-        self.listen();
+        self.record_trace();
         std::mem::take(&mut self.trace)
     }
 
-    pub fn listen(&mut self) {
+    pub fn record_trace(&mut self) {
         let mut trace = std::mem::take(&mut self.trace);
-        while let Some(batch) = self.log.try_recv().expect("log") {
+        while let Some(batch) = self.trace_events.try_recv().expect("log") {
             self.trace_batch(&batch, &mut trace);
         }
         self.trace = trace;
@@ -421,7 +435,7 @@ impl World {
                 AnyObject::Service(service) => {
                     if let Some(text) = self.describe_update(change.old().map(Arc::as_ref), service)
                     {
-                        trace.push_str(&format!("{:>6.2}s * {text}\n", self.passed.as_secs_f64()));
+                        trace.push_str(&format!("{:>6.2}s * {text}\n", self.elapsed.as_secs_f64()));
                     }
                     continue;
                 }
@@ -431,18 +445,22 @@ impl World {
             let text = match change.action {
                 Action::Create => {
                     let image = image(task).map_or(String::new(), |image| format!(" ({image})"));
-                    format!("{name} created {}{image}", states(task))
+                    format!("{name} created {}{image}", format_states(task))
                 }
-                Action::Remove => format!("{name} deleted {}", states(task)),
+                Action::Remove => format!("{name} deleted {}", format_states(task)),
                 Action::Update => {
                     let old = change.old::<Task>().expect("old task");
-                    format!("{name} {} → {}", states(old), describe_change(old, task))
+                    format!(
+                        "{name} {} → {}",
+                        format_states(old),
+                        describe_change(old, task)
+                    )
                 }
             };
             let mark = if first { '+' } else { '|' };
             trace.push_str(&format!(
                 "{:>6.2}s {mark} {text}\n",
-                self.passed.as_secs_f64()
+                self.elapsed.as_secs_f64()
             ));
             first = false;
         }
@@ -474,7 +492,7 @@ impl World {
             0 if !task.node_id.is_empty() => format!("{}.{}", task.service_id, task.node_id),
             slot => format!("{}.{slot}", task.service_id),
         };
-        let count = self.counts.entry(slot.clone()).or_default();
+        let count = self.tasks_per_slot.entry(slot.clone()).or_default();
         let letter = char::from(b'a' + (*count % 26) as u8);
         *count += 1;
         let name = format!("{slot}{letter}");
@@ -485,13 +503,13 @@ impl World {
     pub fn task_id(&self, name: &str) -> Option<String> {
         let mut names = self.names.iter();
         names
-            .find(|(_, known)| *known == name)
+            .find(|(_, task_name)| *task_name == name)
             .map(|(id, _)| id.clone())
     }
 }
 
 /// Formats the observed and desired state.
-pub fn states(task: &Task) -> String {
+pub fn format_states(task: &Task) -> String {
     format!(
         "{}/{}",
         state_name(task::observed_state(task)),
@@ -501,15 +519,11 @@ pub fn states(task: &Task) -> String {
 
 /// Describes a task change.
 pub fn describe_change(old: &Task, task: &Task) -> String {
-    let mut description = states(task);
+    let mut description = format_states(task);
     if task.node_id != old.node_id {
         description.push_str(&format!(" on {:?}", task.node_id));
     }
-    let err = |task: &Task| {
-        task.status
-            .as_ref()
-            .map_or(String::new(), |status| status.err.clone())
-    };
+    let err = |task: &Task| task.status().err.clone();
     if err(task) != err(old) {
         description.push_str(&format!(" {:?}", err(task)));
     }

@@ -24,32 +24,21 @@ use crate::api::types::{
 use crate::api::{generic, time};
 use crate::services::orchestrator::task;
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 /// Parses a duration such as `1m`, `5s` or `250ms`.
-pub fn span(text: &str) -> Outcome<Duration> {
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse()?;
-    Ok(match unit {
-        "ms" => Duration::from_millis(number),
-        "s" => Duration::from_secs(number),
-        "m" => Duration::from_secs(number * 60),
-        "h" => Duration::from_secs(number * 3600),
-        _ => return Err(format!("no span: {text}").into()),
-    })
+pub fn parse_duration(text: &str) -> ScriptResult<Duration> {
+    Ok(humantime::parse_duration(text)?)
 }
 
 /// Parses a task state.
-pub fn state(text: &str) -> Outcome<i32> {
+pub fn parse_state(text: &str) -> ScriptResult<i32> {
     let state = TaskState::from_str_name(&text.to_uppercase());
-    Ok(state.ok_or_else(|| format!("no state: {text}"))? as i32)
+    Ok(state.ok_or_else(|| format!("unknown task state: {text}"))? as i32)
 }
 
 /// Applies script arguments to a node.
-pub fn describe_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
+pub fn configure_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> ScriptResult<()> {
     for word in args.rest_pos() {
         let availability = match word.value.as_str() {
             "active" => Availability::Active,
@@ -62,7 +51,7 @@ pub fn describe_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> Outcom
                     "down" => node_status::State::Down,
                     "unknown" => node_status::State::Unknown,
                     "silent" => node_status::State::Disconnected,
-                    _ => return Err(format!("no state of a node: {other}").into()),
+                    _ => return Err(format!("unknown node state: {other}").into()),
                 } as i32;
                 continue;
             }
@@ -70,12 +59,12 @@ pub fn describe_node(node: &mut Node, args: &mut ArgumentConsumer<'_>) -> Outcom
         node.spec.get_or_insert_default().availability = availability as i32;
     }
     for argument in args.rest_key() {
-        describe_node_key(node, argument)?;
+        set_node_key(node, argument)?;
     }
     Ok(())
 }
 
-fn describe_node_key(node: &mut Node, argument: &Argument) -> Outcome<()> {
+fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
     let value = argument.value.as_str();
     let description = node.description.get_or_insert_default();
     let resources = description.resources.get_or_insert_default();
@@ -101,7 +90,7 @@ fn describe_node_key(node: &mut Node, argument: &Argument) -> Outcome<()> {
         key => {
             let label = key
                 .strip_prefix("label.")
-                .ok_or_else(|| format!("no key: {key}"))?;
+                .ok_or_else(|| format!("unknown key: {key}"))?;
             let annotations = node.spec.get_or_insert_default();
             let annotations = annotations.annotations.get_or_insert_default();
             annotations
@@ -156,14 +145,17 @@ pub fn service(id: &str) -> Service {
 }
 
 /// Applies script arguments to a service.
-pub fn describe_service(service: &mut Service, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
+pub fn configure_service(
+    service: &mut Service,
+    args: &mut ArgumentConsumer<'_>,
+) -> ScriptResult<()> {
     for argument in args.rest_key() {
-        describe_service_key(service, argument)?;
+        set_service_key(service, argument)?;
     }
     Ok(())
 }
 
-fn describe_service_key(service: &mut Service, argument: &Argument) -> Outcome<()> {
+fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<()> {
     let value = argument.value.as_str();
     if argument.key.as_deref() == Some("version") {
         service.spec_version = Some(Version {
@@ -204,9 +196,9 @@ fn describe_service_key(service: &mut Service, argument: &Argument) -> Outcome<(
                 _ => RestartCondition::Any,
             } as i32;
         }
-        "delay" => restart(task).delay = Some(time::from_std(span(value)?)),
+        "delay" => restart(task).delay = Some(time::from_std(parse_duration(value)?)),
         "attempts" => restart(task).max_attempts = value.parse()?,
-        "window" => restart(task).window = Some(time::from_std(span(value)?)),
+        "window" => restart(task).window = Some(time::from_std(parse_duration(value)?)),
         "label" => {
             let annotations = spec.annotations.get_or_insert_default();
             annotations.labels.insert(value.to_owned(), String::new());
@@ -246,22 +238,22 @@ fn describe_service_key(service: &mut Service, argument: &Argument) -> Outcome<(
         "force" => task.force_update = value.parse()?,
         key => match key.split_once('.') {
             Some(("update", key)) => {
-                describe_update(spec.update.get_or_insert_with(update_config), key, value)?;
+                set_update_key(spec.update.get_or_insert_with(update_config), key, value)?;
             }
             Some(("rollback", key)) => {
-                describe_update(spec.rollback.get_or_insert_with(update_config), key, value)?;
+                set_update_key(spec.rollback.get_or_insert_with(update_config), key, value)?;
             }
-            _ => describe_demand(task, key, value)?,
+            _ => set_requirement_key(task, key, value)?,
         },
     }
     Ok(())
 }
 
-fn describe_update(config: &mut UpdateConfig, key: &str, value: &str) -> Outcome<()> {
+fn set_update_key(config: &mut UpdateConfig, key: &str, value: &str) -> ScriptResult<()> {
     match key {
         "parallelism" => config.parallelism = value.parse()?,
-        "delay" => config.delay = Some(time::from_std(span(value)?)),
-        "monitor" => config.monitor = Some(time::from_std(span(value)?)),
+        "delay" => config.delay = Some(time::from_std(parse_duration(value)?)),
+        "monitor" => config.monitor = Some(time::from_std(parse_duration(value)?)),
         "ratio" => config.max_failure_ratio = value.parse()?,
         "failure" => config.set_failure_action(match value {
             "continue" => FailureAction::Continue,
@@ -272,13 +264,13 @@ fn describe_update(config: &mut UpdateConfig, key: &str, value: &str) -> Outcome
             "start-first" => UpdateOrder::StartFirst,
             _ => UpdateOrder::StopFirst,
         }),
-        _ => return Err(format!("no key of an update: {key}").into()),
+        _ => return Err(format!("unknown update key: {key}").into()),
     }
     Ok(())
 }
 
 /// Parses `global`, `global-job`, or `10/30` for a job of 30 completions, 10 at a time.
-fn mode(text: &str) -> Outcome<Mode> {
+fn mode(text: &str) -> ScriptResult<Mode> {
     Ok(match text {
         "global" => Mode::Global(GlobalService {}),
         "global-job" => Mode::GlobalJob(GlobalJob {}),
@@ -300,7 +292,7 @@ fn restart(task: &mut TaskSpec) -> &mut RestartPolicy {
 }
 
 /// Applies a placement or resource argument.
-fn describe_demand(task: &mut TaskSpec, key: &str, value: &str) -> Outcome<()> {
+fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptResult<()> {
     let placement = task.placement.get_or_insert_with(Placement::default);
     let resources = task
         .resources
@@ -332,20 +324,20 @@ fn describe_demand(task: &mut TaskSpec, key: &str, value: &str) -> Outcome<()> {
                 })),
             });
         }
-        _ => return Err(format!("no key: {key}").into()),
+        _ => return Err(format!("unknown key: {key}").into()),
     }
     Ok(())
 }
 
 /// Adds a mount of the given kind and volume driver.
-fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> Outcome<()> {
+fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> ScriptResult<()> {
     let Some(Runtime::Container(container)) = &mut task.runtime else {
         return Err("a mount without a container".into());
     };
     let kind = match kind {
         "bind" => MountType::Bind,
         "volume" => MountType::Volume,
-        _ => return Err(format!("no kind of mount: {kind}").into()),
+        _ => return Err(format!("unknown mount type: {kind}").into()),
     };
     container.mounts.push(Mount {
         r#type: kind as i32,
@@ -362,7 +354,7 @@ fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> Outcome<()> {
 }
 
 /// Parses a platform such as `linux/amd64`.
-fn platform(text: &str) -> Outcome<Platform> {
+fn platform(text: &str) -> ScriptResult<Platform> {
     let (os, architecture) = text.split_once('/').ok_or("platform=OS/ARCHITECTURE")?;
     Ok(Platform {
         architecture: architecture.to_owned(),

@@ -65,7 +65,7 @@ impl Filter {
 
     /// Returns a store subscription that covers all matching changes.
     pub(crate) fn interest(&self) -> Interest {
-        let narrow = self
+        let narrower = self
             .conditions
             .iter()
             .find_map(|condition| match condition {
@@ -75,7 +75,7 @@ impl Filter {
                 By::Slot(slot) => Some(Interest::TaskService(slot.service_id.clone())),
                 _ => None,
             });
-        narrow.unwrap_or(Interest::Table(self.table))
+        narrower.unwrap_or(Interest::Table(self.table))
     }
 
     pub fn matches(&self, change: &Change) -> bool {
@@ -84,7 +84,7 @@ impl Filter {
             && self
                 .conditions
                 .iter()
-                .all(|condition| holds(condition, &change.object))
+                .all(|condition| is_met(condition, &change.object))
     }
 }
 
@@ -103,7 +103,7 @@ fn property(table: Table, condition: &By) -> Option<&'static str> {
     })
 }
 
-fn holds(condition: &By, object: &AnyObject) -> bool {
+fn is_met(condition: &By, object: &AnyObject) -> bool {
     let mut indices = object
         .annotations()
         .into_iter()

@@ -34,20 +34,20 @@ use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, Resumption, Store};
 
-/// Entries per request. Every change is compared with each of them.
+/// Maximum entries per request. Every change is compared with each of them.
 const ENTRIES_MAX: usize = 1024;
 /// Time for a follower to reach a version that the client saw on another manager.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-static OPEN: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
+static OPEN_STREAMS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     registered(prometheus::register_int_gauge!(
         "swarm_watch_streams",
         "Open watch streams"
     ))
 });
 
-static LAGGED: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
+static LAGGED_STREAMS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_watch_lagged_total",
         "Watch streams that were closed because the client fell behind"
@@ -64,8 +64,8 @@ pub struct WatchService {
 impl WatchService {
     /// Creates a service whose streams end when `stop` is cancelled.
     pub fn new(store: Store, stop: CancellationToken) -> WatchService {
-        LazyLock::force(&OPEN);
-        LazyLock::force(&LAGGED);
+        LazyLock::force(&OPEN_STREAMS);
+        LazyLock::force(&LAGGED_STREAMS);
         WatchService { store, stop }
     }
 
@@ -104,16 +104,17 @@ impl Watch for WatchService {
         }
         let changes = self.store.watch_from(version, &interests).await;
         let watcher = Watcher {
-            changes: changes.map_err(|error| status(error, version))?,
+            changes: changes.map_err(|error| to_status(error, version))?,
             filters,
             include_old: request.include_old_object,
             version,
             stop: self.stop.clone(),
         };
-        OPEN.iter().for_each(IntGauge::inc);
+        OPEN_STREAMS.iter().for_each(IntGauge::inc);
         let messages = stream::try_unfold(watcher, |mut watcher| async move {
             Ok(Some((watcher.next().await?, watcher)))
         });
+        // The empty first message tells the client that the watch is established.
         let mut response = Response::new(
             stream::iter([Ok(WatchMessage::default())])
                 .chain(messages)
@@ -141,7 +142,7 @@ impl Watcher {
             let batch = self.stop.run_until_cancelled(self.changes.recv()).await;
             let batch = batch
                 .unwrap_or(Err(RecvError::Closed.into()))
-                .map_err(|error| status(error, self.version))?;
+                .map_err(|error| to_status(error, self.version))?;
             self.version = batch.index;
             let events: Vec<_> = batch
                 .changes
@@ -172,15 +173,15 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        OPEN.iter().for_each(IntGauge::dec);
+        OPEN_STREAMS.iter().for_each(IntGauge::dec);
     }
 }
 
-fn status(error: ResumeError, version: u64) -> Status {
-    let failed = format!("cannot watch from version {version}: {error}");
+fn to_status(error: ResumeError, version: u64) -> Status {
+    let message = format!("cannot watch from version {version}: {error}");
     match error {
         ResumeError::Live(RecvError::Lagged(_)) => {
-            LAGGED.iter().for_each(IntCounter::inc);
+            LAGGED_STREAMS.iter().for_each(IntCounter::inc);
             Status::resource_exhausted(format!(
                 "watch closed: the client fell too far behind; resume from version {version}"
             ))
@@ -188,11 +189,11 @@ fn status(error: ResumeError, version: u64) -> Status {
         ResumeError::Live(RecvError::Closed) => Status::unavailable(format!(
             "watch closed: the manager is stopping; resume from version {version}"
         )),
-        ResumeError::History(HistoryError::Compacted) => Status::out_of_range(failed),
+        ResumeError::History(HistoryError::Compacted) => Status::out_of_range(message),
         ResumeError::History(HistoryError::OutOfBounds | HistoryError::OutOfOrder) => {
-            Status::invalid_argument(failed)
+            Status::invalid_argument(message)
         }
-        ResumeError::History(_) => Status::unavailable(failed),
+        ResumeError::History(_) => Status::unavailable(message),
     }
 }
 

@@ -1,3 +1,5 @@
+//! Filtering, resumption and slow clients of the Watch API.
+
 use futures::FutureExt as _;
 use tonic::Code;
 
@@ -14,6 +16,7 @@ use crate::storage::{StoreError, StoreObject};
 const CREATE: i32 = 1;
 const UPDATE: i32 = 2;
 const REMOVE: i32 = 4;
+const MANAGER: i32 = crate::api::types::NodeRole::Manager as i32;
 
 type Messages = BoxStream<'static, Result<WatchMessage, Status>>;
 
@@ -67,7 +70,7 @@ fn node(id: &str) -> Node {
     }
 }
 
-fn named(name: &str) -> Option<Annotations> {
+fn annotations(name: &str) -> Option<Annotations> {
     let indices = vec![IndexEntry {
         key: "tag".into(),
         val: name.into(),
@@ -92,7 +95,7 @@ async fn promote(store: &Store, id: &str) {
     let updated = store.update(|tx| {
         let node = tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?;
         tx.update(Node {
-            role: 1,
+            role: MANAGER,
             ..Node::clone(&node)
         })
     });
@@ -114,7 +117,7 @@ async fn invalid_entries_are_rejected() {
             "conflicting filters specified",
         ),
         (
-            request("task", CREATE, vec![By::Role(1)]),
+            request("task", CREATE, vec![By::Role(MANAGER)]),
             "unsupported filter for kind task",
         ),
     ] {
@@ -149,7 +152,7 @@ async fn old_object_is_sent_only_live_and_on_request() {
     let store = test.store();
     create(&store, [node("a")]).await;
     let version = store.applied();
-    let plain = request("node", UPDATE, vec![By::Role(1)]);
+    let plain = request("node", UPDATE, vec![By::Role(MANAGER)]);
     let with_old = WatchRequest {
         include_old_object: true,
         ..plain.clone()
@@ -177,7 +180,7 @@ async fn filters_select_objects() {
     let version = store.applied();
     let tasks = [("web", 1), ("web", 2), ("db", 2)].map(|(service, slot)| Task {
         id: format!("{service}{slot}"),
-        annotations: named(service),
+        annotations: annotations(service),
         service_id: service.into(),
         slot,
         ..Default::default()
@@ -188,7 +191,7 @@ async fn filters_select_objects() {
         &store,
         kinds.map(|kind| Extension {
             id: kind.into(),
-            annotations: named(kind),
+            annotations: annotations(kind),
             ..Default::default()
         }),
     )
@@ -197,7 +200,7 @@ async fn filters_select_objects() {
         &store,
         kinds.map(|kind| Resource {
             id: kind.into(),
-            annotations: named(kind),
+            annotations: annotations(kind),
             kind: kind.into(),
             ..Default::default()
         }),

@@ -363,7 +363,7 @@ fn describe_attachment(attachment: &NetworkAttachment) -> String {
     format!("{}={}", network.id, values.join(","))
 }
 
-fn named(name: &str) -> Option<Annotations> {
+fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations {
         name: name.into(),
         ..Annotations::default()
@@ -390,7 +390,7 @@ fn network_spec(name: &str, args: &Args) -> NetworkSpec {
         }
     }
     NetworkSpec {
-        annotations: named(name),
+        annotations: annotations(name),
         driver_config: Some(driver),
         ipam: Some(ipam),
         ingress,
@@ -400,7 +400,7 @@ fn network_spec(name: &str, args: &Args) -> NetworkSpec {
 
 fn service_spec(name: &str, args: &Args) -> ServiceSpec {
     let mut spec = ServiceSpec {
-        annotations: named(name),
+        annotations: annotations(name),
         ..ServiceSpec::default()
     };
     let mut networks: Vec<NetworkAttachmentConfig> = Vec::new();
@@ -426,6 +426,7 @@ fn service_spec(name: &str, args: &Args) -> ServiceSpec {
                         name: String::new(),
                         published_port: parts[0].parse().unwrap(),
                         target_port: parts[1].parse().unwrap(),
+                        // UDP and host mode are both 1 in their enums.
                         protocol: parts.contains(&"udp").into(),
                         publish_mode: parts.contains(&"host").into(),
                     });
