@@ -108,7 +108,7 @@ impl SecretDrivers {
 }
 
 fn request_body(secret: &SecretSpec, task: &Task) -> String {
-    let secret = secret.annotations.clone().unwrap_or_default();
+    let secret = secret.annotations();
     let service = task.service_annotations.clone().unwrap_or_default();
     let (hostname, image) = match task.spec().runtime.as_ref() {
         Some(Runtime::Container(container)) => {

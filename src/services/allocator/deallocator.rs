@@ -62,18 +62,14 @@ impl Deallocator {
     pub fn load(view: &ReadTx) -> Result<Deallocator, StoreError> {
         let mut marked = BTreeSet::new();
         view.each::<Service>(By::All, |service| {
-            marked.extend(
-                service
-                    .pending_delete
-                    .then(|| PendingDelete::Service(service.id.clone())),
-            );
+            if service.pending_delete {
+                marked.insert(PendingDelete::Service(service.id.clone()));
+            }
         })?;
         view.each::<Network>(By::All, |network| {
-            marked.extend(
-                network
-                    .pending_delete
-                    .then(|| PendingDelete::Network(network.id.clone())),
-            );
+            if network.pending_delete {
+                marked.insert(PendingDelete::Network(network.id.clone()));
+            }
         })?;
         Ok(Deallocator {
             marked,

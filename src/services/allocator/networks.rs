@@ -228,13 +228,8 @@ impl AddressSpace {
             let repeated = requested[..index]
                 .contains(&id)
                 .then(|| network::name(network));
-            if let Some(owner) = self
-                .taken
-                .vxlan_ids
-                .get(&id)
-                .map(String::as_str)
-                .or(repeated)
-            {
+            let taken_by = self.taken.vxlan_ids.get(&id).map(String::as_str);
+            if let Some(owner) = taken_by.or(repeated) {
                 return Err(AllocError::VxlanIdInUse {
                     id,
                     owner: owner.to_owned(),

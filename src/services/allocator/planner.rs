@@ -146,11 +146,7 @@ impl<'a> Planner<'a> {
     }
 
     fn virtual_ips(&mut self, service: &ServiceInput) -> Result<Vec<VirtualIp>, Blocked> {
-        if service
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.mode() == ResolutionMode::Dnsrr)
-        {
+        if service.spec.as_ref().map(|spec| spec.mode()) == Some(ResolutionMode::Dnsrr) {
             return Ok(Vec::new());
         }
         let ingress = self.ingress_for(Some(service))?;
@@ -228,12 +224,8 @@ impl<'a> Planner<'a> {
         }
         let id = self.ledger.ingress_id().or_else(|| {
             let mut networks = self.unallocated.values().map(|entry| &entry.network);
-            Some(
-                networks
-                    .find(|network| network::is_ingress(network))?
-                    .id
-                    .as_str(),
-            )
+            let ingress = networks.find(|network| network::is_ingress(network))?;
+            Some(ingress.id.as_str())
         });
         match id {
             Some(id) => Ok(Some(id.to_owned())),

@@ -80,12 +80,8 @@ pub(super) fn awaits_start(task: &Task) -> bool {
 pub(super) type AttachmentKey = (String, String);
 
 pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
-    let network_id = attachment
-        .network
-        .as_ref()
-        .map(|network| network.id.clone());
     let address = attachment.addresses.first().cloned();
-    (network_id.unwrap_or_default(), address.unwrap_or_default())
+    (attachment.network().id.clone(), address.unwrap_or_default())
 }
 
 /// A planned attachment. It shares the network until it is written, which keeps plans small.

@@ -54,13 +54,11 @@ impl DriverSecrets {
                 .extract_if(.., |task_id| !uses(task_id))
             {
                 let id = format!("{id}.{task_id}");
-                resolved.push(secret_change(
-                    AssignmentAction::Remove,
-                    Secret {
-                        id,
-                        ..Default::default()
-                    },
-                ));
+                let removed = Secret {
+                    id,
+                    ..Default::default()
+                };
+                resolved.push(secret_change(AssignmentAction::Remove, removed));
             }
             for change in changes.iter() {
                 let Some(Item::Task(task)) = item(change) else {
@@ -103,15 +101,13 @@ impl DriverSecret {
             data: value.data,
             ..self.spec.clone()
         });
-        secret_change(
-            AssignmentAction::Update,
-            Secret {
-                id,
-                spec,
-                internal: value.task_specific,
-                meta: None,
-            },
-        )
+        let secret = Secret {
+            id,
+            spec,
+            internal: value.task_specific,
+            meta: None,
+        };
+        secret_change(AssignmentAction::Update, secret)
     }
 }
 

@@ -83,12 +83,8 @@ impl<T> Stream for Feed<T> {
             return Poll::Ready(Some(Ok(*message)));
         }
         self.ended = true;
-        let reason = self
-            .reason
-            .get()
-            .cloned()
-            .unwrap_or(DispatcherError::Stopped);
-        Poll::Ready(Some(Err(reason.into())))
+        let reason = self.reason.get().unwrap_or(&DispatcherError::Stopped);
+        Poll::Ready(Some(Err(reason.clone().into())))
     }
 }
 

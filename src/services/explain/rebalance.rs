@@ -21,7 +21,7 @@ use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::predecessor;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
 use crate::services::orchestrator::updater::has_unfinished_update;
-use crate::services::scheduler::rebalance::{Movable, Move};
+use crate::services::scheduler::rebalance::Movable;
 use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
 
@@ -135,7 +135,16 @@ pub(super) fn plan(
                 stop_first: candidate.stops_first(),
             });
         }
-        response.moves.push(to_proto(context, &task, &planned)?);
+        let node_name = |id: &str| {
+            let node = context.view.get::<Node>(id);
+            node.map(|node| node.map_or_else(|| id.to_owned(), |node| text::node_name(&node)))
+        };
+        response.moves.push(PlannedMove {
+            task_id: task.id.clone(),
+            name: short_task_name(&task),
+            from_node: node_name(&planned.from)?,
+            to_node: node_name(&planned.to)?,
+        });
     }
     let factory = context.factory()?;
     Ok((response, ReadyMoves { steps, factory }))
@@ -313,21 +322,4 @@ fn with_current_placement(task: &Task, service: &Service) -> Task {
     task.spec.get_or_insert_default().placement = spec.and_then(|spec| spec.placement.clone());
     task.spec_version = service.spec_version;
     task
-}
-
-fn to_proto(
-    context: &ExplainContext<'_>,
-    task: &Task,
-    planned: &Move,
-) -> ControlResult<PlannedMove> {
-    let node = |id: &str| {
-        let node = context.view.get::<Node>(id)?;
-        Ok::<_, ControlError>(node.map_or_else(|| id.to_owned(), |node| text::node_name(&node)))
-    };
-    Ok(PlannedMove {
-        task_id: task.id.clone(),
-        name: short_task_name(task),
-        from_node: node(&planned.from)?,
-        to_node: node(&planned.to)?,
-    })
 }

@@ -1,6 +1,7 @@
 //! Explanation of a service, with tasks grouped by what they are waiting for.
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -139,16 +140,11 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
     })?;
     scan.ended
         .retain(|slot, _| !scan.active.contains(slot) && !scan.completed.contains(slot));
-    let mut nodes: HashMap<&str, Option<Arc<Node>>> = HashMap::new();
+    let mut nodes = HashMap::new();
     for task in &tasks {
-        let node = match nodes.get(task.node_id.as_str()) {
-            Some(node) => node.clone(),
-            None if task.node_id.is_empty() => None,
-            None => {
-                let node = context.view.get::<Node>(&task.node_id)?;
-                nodes.insert(&task.node_id, node.clone());
-                node
-            }
+        let node = match nodes.entry(&task.node_id) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(context.view.get::<Node>(&task.node_id)?),
         };
         scan.add_runnable(service, task, node.as_deref());
     }

@@ -79,10 +79,7 @@ fn is_ready(node: &Node) -> bool {
 
 /// Explains one task. For a pending task, evaluates every node once.
 pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResult<TaskExplanation> {
-    let node = match task.node_id.as_str() {
-        "" => None,
-        id => context.view.get::<Node>(id)?,
-    };
+    let node = context.view.get::<Node>(&task.node_id)?;
     let node = node.as_deref();
     let stage = Stage::of(task, node);
     let mut explanation = TaskExplanation {

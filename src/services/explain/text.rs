@@ -207,16 +207,12 @@ fn rejected_node(example: &Example) -> RejectedNode {
         free: clamped(shortage.free),
     });
     let texts = example.shortages.iter().map(|shortage| {
-        let Shortage {
-            resource,
-            needed,
-            free,
-        } = shortage;
+        let resource = &shortage.resource;
         format!(
             "{}: need {}, free {}",
             resource_name(resource),
-            amount(resource, *needed),
-            amount(resource, *free)
+            amount(resource, shortage.needed),
+            amount(resource, shortage.free)
         )
     });
     RejectedNode {

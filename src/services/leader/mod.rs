@@ -167,28 +167,19 @@ async fn stop_all(running: Vec<RunningService>) {
         if task.is_finished() {
             continue;
         }
-        let abort = task.abort_handle();
+        let (service, abort) = (name, task.abort_handle());
         match tokio::time::timeout(STOP_TIMEOUT, task).await {
-            Ok(Ok(Ok(()))) => tracing::debug!(service = name, "ended"),
+            Ok(Ok(Ok(()))) => tracing::debug!(service, "ended"),
             Ok(Ok(Err(error))) => {
-                tracing::warn!(
-                    service = name,
-                    error = format!("{error:#}"),
-                    "leader service failed during shutdown"
-                )
+                let error = format!("{error:#}");
+                tracing::warn!(service, error, "leader service failed during shutdown");
             }
             Ok(Err(error)) => {
-                tracing::error!(
-                    service = name,
-                    error = describe_join_error(error),
-                    "leader service panicked during shutdown"
-                )
+                let error = describe_join_error(error);
+                tracing::error!(service, error, "leader service panicked during shutdown");
             }
             Err(_) => {
-                tracing::error!(
-                    service = name,
-                    "leader service did not stop in time; aborting it"
-                );
+                tracing::error!(service, "leader service did not stop in time; aborting it");
                 abort.abort();
             }
         }

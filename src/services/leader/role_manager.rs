@@ -70,7 +70,12 @@ impl LeaderService for RoleManager {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, RoleReconciler::new(self.group.clone())).boxed()
+        let reconciler = RoleReconciler {
+            group: self.group.clone(),
+            queue: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
+        };
+        drive(term, ready, reconciler).boxed()
     }
 }
 
@@ -81,16 +86,6 @@ struct RoleReconciler {
     queue: BTreeMap<String, Instant>,
     /// Retry backoff of blocked nodes.
     backoffs: BTreeMap<String, Backoff>,
-}
-
-impl RoleReconciler {
-    fn new(group: Arc<dyn GroupControl>) -> RoleReconciler {
-        RoleReconciler {
-            group,
-            queue: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
-        }
-    }
 }
 
 /// One pass over some nodes.

@@ -100,12 +100,9 @@ impl RestartHistory {
         };
         let reference_ns = timestamp_nanos(&reference);
         let since_ns = reference_ns - window_ns;
-        while entry
-            .restart_times_ns
-            .front()
-            .is_some_and(|created| *created <= since_ns)
-        {
-            entry.restart_times_ns.pop_front();
+        let times = &mut entry.restart_times_ns;
+        while times.front().is_some_and(|created| *created <= since_ns) {
+            times.pop_front();
         }
         // If the clock was set back, timestamps may be unordered or in the future.
         let created = entry.restart_times_ns.iter();

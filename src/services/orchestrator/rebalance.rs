@@ -6,10 +6,10 @@
 
 use super::slots::{MOVED_TASK_LABEL, predecessor};
 use super::stop::StopReason;
-use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, TaskFactory};
+use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::{has_unfinished_update, is_dirty};
 use crate::api::types::{Node, Service, Task};
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{StoreError, Tx};
 
 /// Label on the new task of a move. Its value is the ID of the old task's node.
 const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
@@ -33,10 +33,7 @@ pub fn begin(
     if !is_running || has_unfinished_update(&service) || is_dirty(&service, &old, node.as_deref()) {
         return Ok(false);
     }
-    let in_slot = tx.find::<Task>(By::Slot {
-        service_id: service.id.clone(),
-        slot: old.slot,
-    })?;
+    let in_slot = SlotKey::of(&old, &service).tasks(|by| tx.find::<Task>(by))?;
     for other in in_slot.iter().filter(|other| other.id != old.id) {
         if task::is_runnable(other)
             || task::may_be_running(other, tx.get::<Node>(&other.node_id)?.as_deref())

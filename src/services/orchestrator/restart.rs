@@ -46,11 +46,7 @@ pub fn restart(
     let reason = task::stop_reason(tx, task)?;
     task::raise_desired(tx, &task.id, SHUTDOWN, &reason)?;
 
-    let node = if task.node_id.is_empty() {
-        None
-    } else {
-        tx.get::<Node>(&task.node_id)?
-    };
+    let node = tx.get::<Node>(&task.node_id)?;
     // A task that no agent accepted is rescheduled regardless of the policy.
     let unaccepted = task::is_unaccepted(task, node.as_deref());
     let key = SlotKey::of(task, service);

@@ -208,10 +208,7 @@ pub(crate) fn eligibility_changed(old: &Node, new: &Node) -> bool {
 
 /// Returns true if a field changed that constraints or reservations depend on.
 pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
-    fn address(node: &Node) -> Option<&str> {
-        node.status.as_ref().map(|status| status.addr.as_str())
-    }
-    address(old) != address(new)
+    old.status().addr != new.status().addr
         || old.role != new.role
         || old.spec != new.spec
         || old.description != new.description
@@ -322,11 +319,15 @@ impl TaskFactory {
     /// state is RUNNING, or COMPLETE for a job.
     pub fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
-        let log_driver = spec
-            .task
-            .as_ref()
-            .and_then(|task| task.log_driver.clone())
-            .or_else(|| default_log_driver(self.cluster.as_deref()));
+        let cluster_default = || {
+            self.cluster
+                .as_ref()?
+                .spec()
+                .task_defaults
+                .clone()?
+                .log_driver
+        };
+        let log_driver = spec.task().log_driver.clone().or_else(cluster_default);
         Task {
             id: (self.ids.0)(),
             meta: Some(Meta {
@@ -355,11 +356,6 @@ impl TaskFactory {
             ..Task::default()
         }
     }
-}
-
-fn default_log_driver(cluster: Option<&Cluster>) -> Option<crate::api::types::Driver> {
-    let spec = cluster?.spec.as_ref()?;
-    spec.task_defaults.as_ref()?.log_driver.clone()
 }
 
 /// The outcome of [`edit`].

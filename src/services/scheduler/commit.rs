@@ -10,9 +10,7 @@ use prost_types::Timestamp;
 use super::requirements::Requirements;
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
 use crate::services::leader::reconcile::each_in_batches;
-use crate::services::orchestrator::task::{
-    self, ASSIGNED, COMPLETE, EditOutcome, PENDING, SHUTDOWN,
-};
+use crate::services::orchestrator::task::{self, ASSIGNED, EditOutcome, PENDING, SHUTDOWN};
 use crate::storage::{Store, StoreError, Tx};
 
 const ASSIGNED_MESSAGE: &str = "scheduler assigned task to node";
@@ -88,29 +86,17 @@ pub async fn write(
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {
     let id = &decision.task_id;
     let edited = match &decision.kind {
-        DecisionKind::Assign(placement) => {
-            if !is_still_valid(tx, placement)? {
-                return rejected(tx, id);
-            }
-            edit_pending(tx, id, "", |task| {
-                task.desired_state <= COMPLETE && {
-                    task.node_id = placement.node_id.as_ref().to_owned();
-                    assign(task, placement, ASSIGNED_MESSAGE, now);
-                    true
-                }
-            })?
+        DecisionKind::Assign(placement) | DecisionKind::Confirm(placement)
+            if !is_still_valid(tx, placement)? =>
+        {
+            return rejected(tx, id);
         }
-        DecisionKind::Confirm(placement) => {
-            if !is_still_valid(tx, placement)? {
-                return rejected(tx, id);
-            }
-            edit_pending(tx, id, &placement.node_id, |task| {
-                task.desired_state <= COMPLETE && {
-                    assign(task, placement, CONFIRMED_MESSAGE, now);
-                    true
-                }
-            })?
-        }
+        DecisionKind::Assign(placement) => edit_pending(tx, id, "", |task| {
+            assign(task, placement, ASSIGNED_MESSAGE, now)
+        })?,
+        DecisionKind::Confirm(placement) => edit_pending(tx, id, &placement.node_id, |task| {
+            assign(task, placement, CONFIRMED_MESSAGE, now)
+        })?,
         DecisionKind::Explain { node_id, reason } => {
             edit_pending(tx, id, node_id, |task| explain(task, reason, now))?;
             return Ok(CommitResult::Done);
@@ -154,7 +140,9 @@ fn edit_pending(
     })
 }
 
-fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp) {
+/// Assigns the task. Returns false, so that nothing is written, if it has been told to stop.
+fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp) -> bool {
+    task.node_id = placement.node_id.to_string();
     task.assigned_generic_resources
         .clone_from(&placement.generic);
     task.status = Some(TaskStatus {
@@ -163,6 +151,7 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
         message: message.to_owned(),
         ..TaskStatus::default()
     });
+    task::is_runnable(task)
 }
 
 /// Sets the pending reason. Returns whether it changed.

@@ -84,7 +84,7 @@ impl TaskUsage {
 }
 
 /// A node and the resources in use on it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
     pub id: Arc<str>,
     /// An integer that sorts like the node ID.
@@ -107,14 +107,7 @@ impl NodeInfo {
         NodeInfo {
             id,
             order,
-            node: None,
-            nano_cpus_reserved: 0,
-            memory_bytes_reserved: 0,
-            generic_left: Vec::new(),
-            generic_assigned: BTreeMap::new(),
-            host_ports: BTreeMap::new(),
-            tasks: 0,
-            active: 0,
+            ..NodeInfo::default()
         }
     }
 

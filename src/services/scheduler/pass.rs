@@ -147,18 +147,11 @@ impl State {
         if let Some(next_pass_at) = explanations.next_pass_at {
             budget.request_pass_at(next_pass_at);
         }
-        decisions.extend(
-            explanations
-                .tasks
-                .into_iter()
-                .map(|(task_id, reason)| Decision {
-                    task_id,
-                    kind: DecisionKind::Explain {
-                        node_id: String::new(),
-                        reason,
-                    },
-                }),
-        );
+        for (task_id, reason) in explanations.tasks {
+            let node_id = String::new();
+            let kind = DecisionKind::Explain { node_id, reason };
+            decisions.push(Decision { task_id, kind });
+        }
     }
 
     fn place_group(

@@ -98,7 +98,12 @@ pub enum Candidates {
 impl Candidates {
     pub fn new(ranking: Ranking, spread: &[SpreadLabel], nodes: &Nodes) -> Candidates {
         if spread.is_empty() {
-            Candidates::Flat(Flat::new(ranking))
+            Candidates::Flat(Flat {
+                ranking,
+                cursor: None,
+                with_service: None,
+                faulty: NodeQueue::default(),
+            })
         } else {
             Candidates::Tree(Tree::new(ranking, spread, nodes))
         }
@@ -135,15 +140,6 @@ pub struct Flat {
 }
 
 impl Flat {
-    fn new(ranking: Ranking) -> Flat {
-        Flat {
-            ranking,
-            cursor: None,
-            with_service: None,
-            faulty: NodeQueue::default(),
-        }
-    }
-
     fn next(&mut self, nodes: &Nodes) -> Option<NodeIndex> {
         if self.with_service.is_none() {
             if let Some(index) = self.next_without_service(nodes) {
@@ -313,12 +309,8 @@ impl Tree {
 
     /// Returns the parent of a branch and the branch's entry in the parent's `open` set.
     fn entry(&self, vertex: usize) -> Option<(usize, (u64, String, usize))> {
-        let Vertex {
-            parent,
-            label,
-            service_tasks,
-            ..
-        } = &self.vertices[vertex];
-        Some(((*parent)?, (*service_tasks, label.clone(), vertex)))
+        let branch = &self.vertices[vertex];
+        let entry = (branch.service_tasks, branch.label.clone(), vertex);
+        Some((branch.parent?, entry))
     }
 }

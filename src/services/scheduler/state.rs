@@ -279,13 +279,9 @@ impl State {
             usage,
             tentative: true,
         };
-        let preassigned = self
-            .tasks
-            .get(task_id)
-            .is_some_and(|tracked| tracked.preassigned);
+        let preassigned = self.tasks.get(task_id).is_some_and(|task| task.preassigned);
         self.unconfirmed.remove(task_id);
-        self.tasks
-            .insert(Arc::clone(task_id), TrackedTask { stage, preassigned });
+        self.insert(task_id, stage, preassigned);
     }
 
     /// Rolls back a rejected decision. `task` is the stored version.
@@ -306,24 +302,12 @@ impl State {
     }
 
     fn is_tentative(&self, task_id: &str) -> bool {
-        let tracked = self.tasks.get(task_id);
-        tracked.is_some_and(|tracked| {
-            matches!(
-                tracked.stage,
-                Stage::Holding {
-                    tentative: true,
-                    ..
-                }
-            )
-        })
+        let stage = self.tasks.get(task_id).map(|tracked| &tracked.stage);
+        matches!(stage, Some(Stage::Holding { tentative, .. }) if *tentative)
     }
 
     fn enqueue(&mut self, id: &Arc<str>, task: &Task) -> bool {
-        if let Some(TrackedTask {
-            stage: Stage::Queued(..),
-            ..
-        }) = self.tasks.get(id)
-        {
+        if let Some(Stage::Queued(..)) = self.tasks.get(id).map(|tracked| &tracked.stage) {
             return false;
         }
         self.forget(id);
@@ -391,10 +375,7 @@ impl State {
             let deactivated = self.nodes.set_active(on_node, usage, task.desired_state);
             return deactivated && !self.queue.is_empty();
         }
-        let preassigned = self
-            .tasks
-            .get(id)
-            .is_some_and(|tracked| tracked.preassigned);
+        let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
         // Forgetting the task may release the node's slot, so look it up again.
         self.forget(id);
         let index = self.nodes.index_of(&task.node_id);

@@ -84,14 +84,11 @@ impl ControlSocket {
             .and_then(|metadata| {
                 std::fs::rename(&staging, path).map(|()| (metadata.dev(), metadata.ino()))
             });
-        match prepared {
-            Ok(file_id) => Ok(ControlSocket {
-                listener,
-                path: path.to_owned(),
-                file_id,
-            }),
-            Err(source) => Err(io_error("rename")(source)),
-        }
+        Ok(ControlSocket {
+            file_id: prepared.map_err(io_error("rename"))?,
+            listener,
+            path: path.to_owned(),
+        })
     }
 
     pub fn path(&self) -> &Path {

@@ -62,22 +62,14 @@ impl HealthService {
 
     /// Returns the status of a service. The empty name means the process, which is always serving.
     fn status(&self, service: &str) -> Option<ServingStatus> {
-        match service {
-            "" => Some(ServingStatus::Serving),
-            name => {
-                let status = self.services.read().get(name).copied()?;
-                Some(if self.is_unhealthy() {
-                    ServingStatus::NotServing
-                } else {
-                    status
-                })
-            }
+        if service.is_empty() {
+            return Some(ServingStatus::Serving);
         }
-    }
-
-    fn is_unhealthy(&self) -> bool {
-        let liveness = self.liveness.as_ref();
-        liveness.is_some_and(|liveness| !liveness.unhealthy().is_empty())
+        let status = self.services.read().get(service).copied()?;
+        match &self.liveness {
+            Some(liveness) if !liveness.unhealthy().is_empty() => Some(ServingStatus::NotServing),
+            _ => Some(status),
+        }
     }
 }
 
@@ -139,14 +131,9 @@ impl Liveness {
                 "committed entries are not being applied: the disk or the object store is stalled"
                     .to_owned(),
         });
-        let others = [
-            self.writer_failure.lock().clone(),
-            self.service_failure.lock().clone(),
-        ];
-        apply
-            .into_iter()
-            .chain(others.into_iter().flatten())
-            .collect()
+        let writer = self.writer_failure.lock().clone();
+        let service = self.service_failure.lock().clone();
+        [apply, writer, service].into_iter().flatten().collect()
     }
 
     /// Records or clears a leader service failure.

@@ -398,13 +398,8 @@ impl Registry {
 
     /// Removes the nodes for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
-        let gone: Vec<Arc<str>> = self
-            .entries
-            .keys()
-            .filter(|node_id| !keep(node_id))
-            .cloned()
-            .collect();
-        for node_id in gone {
+        let removed = self.entries.keys().filter(|node_id| !keep(node_id));
+        for node_id in removed.cloned().collect::<Vec<_>>() {
             self.remove(&node_id);
         }
     }

@@ -135,7 +135,7 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
             let mut tasks_to_evict = Vec::new();
             for node_id in nodes {
                 if let Some(node) = view.get::<Node>(&node_id)?
-                    && is_active(&node)
+                    && node.spec().availability == Availability::Active as i32
                 {
                     tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
                 }
@@ -157,10 +157,6 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
         .await?;
     }
     Ok(())
-}
-
-fn is_active(node: &Node) -> bool {
-    node.spec().availability == Availability::Active as i32
 }
 
 /// Marks a task as rejected, unless it has terminated or is already shutting down.

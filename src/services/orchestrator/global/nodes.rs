@@ -13,12 +13,6 @@ use crate::services::orchestrator::task;
 use crate::services::orchestrator::updater::{is_dirty, is_in_progress};
 use crate::storage::{By, ReadTx, Store, StoreError};
 
-/// A node and its tasks.
-struct NodeTasks {
-    node: Option<Arc<Node>>,
-    tasks: Vec<Arc<Task>>,
-}
-
 /// Creates missing tasks on the nodes and queues misplaced ones for repair. Deletes the tasks of
 /// global services on removed nodes.
 pub async fn reconcile(
@@ -32,17 +26,20 @@ pub async fn reconcile(
     }
     for node_id in nodes {
         let id = node_id.clone();
-        let on_node = read(store, move |view| read_node_tasks(view, &id)).await?;
-        if task::is_invalid_node(on_node.node.as_deref()) {
-            let live = on_node.tasks.iter().filter(|task| task::is_runnable(task));
+        let loaded = read(store, move |view| {
+            Ok((view.get::<Node>(&id)?, view.find::<Task>(By::NodeId(id))?))
+        });
+        let (node, tasks) = loaded.await?;
+        if task::is_invalid_node(node.as_deref()) {
+            let live = tasks.iter().filter(|task| task::is_runnable(task));
             pass.pending.tasks.extend(live.map(|task| task.id.clone()));
         }
-        let Some(node) = on_node.node else {
-            delete_tasks(store, on_node.tasks, &services).await?;
+        let Some(node) = node else {
+            delete_tasks(store, tasks, &services).await?;
             continue;
         };
         let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
-        for task in on_node.tasks {
+        for task in tasks {
             let tasks = by_service.entry(task.service_id.clone()).or_default();
             tasks.push(task);
         }
@@ -83,13 +80,6 @@ fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
         }
     })?;
     Ok(services)
-}
-
-fn read_node_tasks(view: &ReadTx, node_id: &str) -> Result<NodeTasks, StoreError> {
-    Ok(NodeTasks {
-        node: view.get::<Node>(node_id)?,
-        tasks: view.find::<Task>(By::NodeId(node_id.to_owned()))?,
-    })
 }
 
 /// Deletes the tasks of global services on a removed node. Job tasks are kept as the job's result.

@@ -3,7 +3,8 @@
 use std::sync::LazyLock;
 
 use prometheus::IntGauge;
-use tracing::warn;
+
+use crate::storage::metrics::registered;
 
 /// A gauge, unless it could not be registered.
 pub type Gauge = LazyLock<Option<IntGauge>>;
@@ -25,9 +26,7 @@ pub static STALLED: Gauge = LazyLock::new(|| {
 });
 
 fn register(name: &str, help: &str) -> Option<IntGauge> {
-    prometheus::register_int_gauge!(name, help)
-        .inspect_err(|failure| warn!(name, %failure, "cannot register metric"))
-        .ok()
+    registered(prometheus::register_int_gauge!(name, help))
 }
 
 /// A guard that increments a gauge until it is dropped.
@@ -36,17 +35,13 @@ pub struct GaugeGuard(&'static Gauge);
 
 impl GaugeGuard {
     pub fn new(gauge: &'static Gauge) -> GaugeGuard {
-        if let Some(gauge) = &**gauge {
-            gauge.inc();
-        }
+        gauge.iter().for_each(IntGauge::inc);
         GaugeGuard(gauge)
     }
 }
 
 impl Drop for GaugeGuard {
     fn drop(&mut self) {
-        if let Some(gauge) = &**self.0 {
-            gauge.dec();
-        }
+        self.0.iter().for_each(IntGauge::dec);
     }
 }

@@ -40,11 +40,8 @@ pub fn advance(
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
-    let live: Vec<Arc<Task>> = tasks
-        .iter()
-        .filter(|task| task::is_runnable(task))
-        .cloned()
-        .collect();
+    let mut live = tasks.clone();
+    live.retain(|task| task::is_runnable(task));
     if live.is_empty() {
         // A task that may not restart occupies its slot until the spec changes.
         let last = tasks.iter().filter(|task| task.desired_state < REMOVE);
@@ -124,11 +121,7 @@ fn closer_to_running<'a>(
 }
 
 fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreError> {
-    let node = if task.node_id.is_empty() {
-        None
-    } else {
-        tx.get::<Node>(&task.node_id)?
-    };
+    let node = tx.get::<Node>(&task.node_id)?;
     Ok(is_dirty(service, task, node.as_deref()))
 }
 
@@ -141,11 +134,8 @@ fn keep(
     live: &[Arc<Task>],
     start_first: bool,
 ) -> Result<Progress, StoreError> {
-    let others: Vec<Arc<Task>> = live
-        .iter()
-        .filter(|task| task.id != kept.id)
-        .cloned()
-        .collect();
+    let mut others = live.to_vec();
+    others.retain(|task| task.id != kept.id);
     let is_running = task::observed_state(kept) == RUNNING;
     shut_down(tx, service, &others, start_first && !is_running)?;
     if is_running {

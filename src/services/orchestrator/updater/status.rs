@@ -85,11 +85,8 @@ impl StatusChange {
                 pause(status, rolling_back, message);
             }
             StatusChange::Pause { task_id } => {
-                pause(
-                    status,
-                    rolling_back,
-                    &failure_message("update paused", task_id),
-                );
+                let message = failure_message("update paused", task_id);
+                pause(status, rolling_back, &message);
             }
             StatusChange::PauseRollback { task_id } => {
                 pause(status, true, &failure_message("rollback paused", task_id));

@@ -14,7 +14,7 @@ use crate::services::orchestrator::task::{self, RUNNING, SlotKey};
 use crate::storage::{ReadTx, StoreError};
 
 /// The state of a service's slots relative to its spec.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Survey {
     pub service: Arc<Service>,
     /// Slots to be replaced, in the order in which that should happen.
@@ -54,13 +54,8 @@ pub fn survey(
 ) -> Result<Survey, StoreError> {
     let mut survey = Survey {
         service: Arc::clone(&service),
-        dirty: Vec::new(),
-        unplaced: Vec::new(),
-        starting: Vec::new(),
-        unscheduled: Vec::new(),
-        failed: Vec::new(),
-        current: Vec::new(),
         slots: slots.len(),
+        ..Survey::default()
     };
     if policy::is_halted(&service) {
         return Ok(survey);

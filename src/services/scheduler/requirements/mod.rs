@@ -305,15 +305,9 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
             continue;
         };
         let text = over.spread_descriptor.as_str();
-        let label = after_prefix(text, "node.labels.")
-            .map(str::to_owned)
-            .map(SpreadLabel::Node)
-            .or_else(|| {
-                after_prefix(text, "engine.labels.")
-                    .map(str::to_owned)
-                    .map(SpreadLabel::Engine)
-            });
-        if let Some(label) = label
+        let key = |prefix| after_prefix(text, prefix).map(str::to_owned);
+        let node_label = key("node.labels.").map(SpreadLabel::Node);
+        if let Some(label) = node_label.or(key("engine.labels.").map(SpreadLabel::Engine))
             && labels.len() < SPREAD_LEVELS_MAX
             && !labels.contains(&label)
         {

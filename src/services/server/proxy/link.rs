@@ -75,12 +75,7 @@ impl LeaderLink {
             Err(reason) => return SendOutcome::NotDelivered(reason),
         };
         let mut channel = connection.channel.clone();
-        let response = async {
-            match channel.ready().await {
-                Ok(ready) => ready.call(request).await,
-                Err(error) => Err(error),
-            }
-        };
+        let response = async { channel.ready().await?.call(request).await };
         let result = tokio::select! {
             result = response => result,
             () = deposed_with_grace(&connection.deposed) => {
@@ -150,14 +145,7 @@ impl LeaderLink {
     /// Drops a broken connection unless it has been replaced. Its other calls fail on their own.
     async fn discard(&self, broken: &LeaderConnection) {
         let mut slot = self.connection.lock().await;
-        let is_current = !broken.stale.is_cancelled();
-        if is_current
-            && slot
-                .as_ref()
-                .is_some_and(|connection| connection.peer == broken.peer)
-        {
-            *slot = None;
-        }
+        slot.take_if(|current| !broken.stale.is_cancelled() && current.peer == broken.peer);
     }
 }
 
