@@ -122,7 +122,7 @@ impl Broker {
     }
 
     /// Waits until the local manager next starts serving, even if it is serving now.
-    pub async fn local_appeared(&self) {
+    pub async fn wait_for_local_manager(&self) {
         let mut local = self.local.clone();
         local.mark_unchanged();
         while local.changed().await.is_ok() {
@@ -151,11 +151,10 @@ impl Connection {
         }
     }
 
-    /// Closes the connection and adjusts the manager's weight.
-    pub fn close(self, success: bool) {
+    /// Closes the connection after a failure and lowers the manager's weight.
+    pub fn close_failed(self) {
         if let Some(remote) = &self.remote {
-            let observation = if success { OBSERVATION } else { -OBSERVATION };
-            self.remotes.observe_if_exists(remote, observation);
+            self.remotes.observe_if_exists(remote, -OBSERVATION);
         }
     }
 }

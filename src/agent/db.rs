@@ -5,7 +5,7 @@
 //! | `meta` | `version`, `salt` | `1`, salt for deriving the row key |
 //! | `task` | task ID | sealed protobuf `Task` without status |
 //! | `status` | task ID | sealed protobuf `TaskStatus` |
-//! | `assigned` | task ID | `0xFF` |
+//! | `assigned_task` | task ID | `0xFF` |
 //!
 //! Each assignment message is one synced write, completed before the agent acts on it. Statuses are
 //! synced in batches and then reported. If that write fails they are reported anyway and retried,
@@ -41,8 +41,7 @@ const ASSIGNED_MARK: &[u8] = &[0xff];
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// WAL size that triggers a flush.
 const WAL_BYTES_MAX: u64 = 4 << 20;
-/// Manifest preallocation size.
-const MANIFEST_STEP_BYTES: usize = 64 << 10;
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 /// The database is compacted when deletions exceed both this and the number of live tasks.
 const COMPACT_AFTER_DELETES: usize = 1000;
 /// Delay before retrying a failed status write.
@@ -54,7 +53,7 @@ const CHANGES_MAX: usize = 64;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
     #[error("cannot {action} the task database {}: {reason}", path.display())]
-    Engine {
+    Io {
         action: &'static str,
         path: PathBuf,
         reason: String,
@@ -146,7 +145,7 @@ impl TaskDb {
                 tracing::error!(%error, moved_to = %quarantine.display(), "task database is corrupt; starting with an empty one");
                 crate::storage::files::remove_directory(&quarantine)
                     .and_then(|()| std::fs::rename(path, &quarantine))
-                    .map_err(|error| engine_error("quarantine", path, &error))?;
+                    .map_err(|error| io_error("quarantine", path, &error))?;
                 TaskDb::open(path, key, on_status)
             }
             opened => opened,
@@ -166,7 +165,7 @@ impl TaskDb {
             wake: Condvar::new(),
         });
         let writer = Writer {
-            known: stored.iter().map(|stored| stored.task.id.clone()).collect(),
+            stored_ids: stored.iter().map(|stored| stored.task.id.clone()).collect(),
             deletes: 0,
             disk,
             shared: shared.clone(),
@@ -175,7 +174,7 @@ impl TaskDb {
         let thread = std::thread::Builder::new()
             .name("task-db".to_owned())
             .spawn(move || writer.run())
-            .map_err(|error| engine_error("start the thread of", path, &error))?;
+            .map_err(|error| io_error("start the thread of", path, &error))?;
         let db = TaskDb {
             shared,
             thread: Some(thread),
@@ -237,7 +236,7 @@ struct Writer {
     disk: Disk,
     shared: Arc<Shared>,
     on_status: OnStatus,
-    known: HashSet<String>,
+    stored_ids: HashSet<String>,
     /// Tasks deleted since the last compaction.
     deletes: usize,
 }
@@ -280,7 +279,7 @@ impl Writer {
             Change::Assign(assignments) => {
                 for task in &assignments.put {
                     self.disk
-                        .put_task(&mut batch, task, !self.known.contains(&task.id))?;
+                        .put_task(&mut batch, task, !self.stored_ids.contains(&task.id))?;
                 }
                 for id in &assignments.unassign {
                     self.disk.unassign(&mut batch, id)?;
@@ -296,12 +295,12 @@ impl Writer {
         match change {
             Change::Assign(assignments) => {
                 let ids = assignments.put.iter().map(|task| task.id.clone());
-                self.known.extend(ids);
+                self.stored_ids.extend(ids);
             }
             Change::Delete(ids) => {
                 self.deletes += ids.len();
                 for id in &ids {
-                    self.known.remove(id);
+                    self.stored_ids.remove(id);
                 }
             }
         }
@@ -310,19 +309,19 @@ impl Writer {
 
     /// Writes the statuses in one batch and passes them to the callback.
     fn write_statuses(&mut self, mut statuses: BTreeMap<String, TaskStatus>) {
-        statuses.retain(|id, _| self.known.contains(id));
+        statuses.retain(|id, _| self.stored_ids.contains(id));
         if statuses.is_empty() {
             return;
         }
         let mut batch = WriteBatch::default();
-        let written = statuses
+        let result = statuses
             .iter()
             .try_for_each(|(id, status)| self.disk.put_status(&mut batch, id, status))
             .and_then(|()| self.disk.write(batch));
         for (id, status) in &statuses {
             (self.on_status)(id, status);
         }
-        if let Err(error) = written {
+        if let Err(error) = result {
             tracing::warn!(%error, tasks = statuses.len(), "failed to store task statuses; will retry");
             self.requeue(statuses);
         }
@@ -343,7 +342,7 @@ impl Writer {
     }
 
     fn compact_if_due(&mut self) {
-        if self.deletes > COMPACT_AFTER_DELETES.max(self.known.len()) {
+        if self.deletes > COMPACT_AFTER_DELETES.max(self.stored_ids.len()) {
             self.disk.compact();
             self.deletes = 0;
         }
@@ -367,7 +366,7 @@ impl Disk {
         options.set_max_total_wal_size(WAL_BYTES_MAX);
         options.set_max_open_files(64);
         options.set_keep_log_file_num(2);
-        options.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
+        options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
         options.set_max_background_jobs(2);
         let db = DB::open_cf_descriptors(&options, path, families)
             .map_err(|error| rocks_error("open", path, &error))?;
@@ -396,13 +395,13 @@ impl Disk {
         Ok(stored)
     }
 
-    fn put_task(&self, batch: &mut WriteBatch, task: &Task, new: bool) -> Result<(), DbError> {
-        let bare = Task {
+    fn put_task(&self, batch: &mut WriteBatch, task: &Task, is_new: bool) -> Result<(), DbError> {
+        let without_status = Task {
             status: None,
             ..task.clone()
         };
-        self.seal(batch, TASK, &task.id, &bare.encode_to_vec())?;
-        if new {
+        self.seal(batch, TASK, &task.id, &without_status.encode_to_vec())?;
+        if is_new {
             let status = task.status.clone().unwrap_or_default();
             self.put_status(batch, &task.id, &status)?;
         }
@@ -432,7 +431,7 @@ impl Disk {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), DbError> {
-        fail::fail_point!("tasks::write", |_| Err(engine_error(
+        fail::fail_point!("tasks::write", |_| Err(io_error(
             "write to",
             &self.path,
             &"injected failure"
@@ -506,7 +505,7 @@ fn family<'a>(
     path: &Path,
 ) -> Result<&'a rocksdb::ColumnFamily, DbError> {
     db.cf_handle(name)
-        .ok_or_else(|| engine_error("find a column family of", path, &name))
+        .ok_or_else(|| io_error("find a column family of", path, &name))
 }
 
 /// Checks the format version and returns the salt, initializing both in a new database.
@@ -555,12 +554,12 @@ fn rocks_error(action: &'static str, path: &Path, error: &rocksdb::Error) -> DbE
             path: path.to_owned(),
             reason: error.to_string(),
         },
-        _ => engine_error(action, path, error),
+        _ => io_error(action, path, error),
     }
 }
 
-fn engine_error(action: &'static str, path: &Path, error: &dyn std::fmt::Display) -> DbError {
-    DbError::Engine {
+fn io_error(action: &'static str, path: &Path, error: &dyn std::fmt::Display) -> DbError {
+    DbError::Io {
         action,
         path: path.to_owned(),
         reason: error.to_string(),
@@ -613,14 +612,19 @@ mod tests {
             stored
                 .iter()
                 .map(|stored| {
-                    let state = stored.task.status.as_ref().unwrap().state;
-                    format!("{} {state} {}", stored.task.id, stored.assigned)
+                    let state = stored.task.status().state();
+                    let assigned = if stored.assigned {
+                        "assigned"
+                    } else {
+                        "unassigned"
+                    };
+                    format!("{} {state:?} {assigned}", stored.task.id)
                 })
                 .collect()
         }
     }
 
-    fn assigned(id: &str) -> Arc<Task> {
+    fn assigned_task(id: &str) -> Arc<Task> {
         let mut task = task(id, TaskState::Running, TaskState::Assigned);
         task.service_annotations = Some(Annotations {
             name: "canary-service".to_owned(),
@@ -629,7 +633,7 @@ mod tests {
         Arc::new(task)
     }
 
-    fn running() -> TaskStatus {
+    fn running_status() -> TaskStatus {
         TaskStatus {
             state: TaskState::Running as i32,
             message: "canary-message".to_owned(),
@@ -639,7 +643,7 @@ mod tests {
 
     fn assignments(put: &[&str], unassign: &[&str]) -> Assignments {
         Assignments {
-            put: put.iter().map(|id| assigned(id)).collect(),
+            put: put.iter().map(|id| assigned_task(id)).collect(),
             unassign: unassign.iter().map(|id| (*id).to_owned()).collect(),
         }
     }
@@ -651,7 +655,7 @@ mod tests {
             let (db, stored) = fixture.open();
             assert!(stored.is_empty());
             db.assign(assignments(&["a", "b", "c"], &[])).await.unwrap();
-            db.put_status("a", running());
+            db.put_status("a", running_status());
             assert_eq!(
                 fixture.reported.recv().await,
                 Some(("a".to_owned(), TaskState::Running as i32))
@@ -660,7 +664,10 @@ mod tests {
             db.assign(assignments(&["a"], &["b"])).await.unwrap();
             db.delete(vec!["c".to_owned()]).await.unwrap();
         }
-        assert_eq!(fixture.stored(), ["a 512 true", "b 192 false"]);
+        assert_eq!(
+            fixture.stored(),
+            ["a Running assigned", "b Assigned unassigned"]
+        );
         let (_, stored) = fixture.open();
         let service = stored[0].task.service_annotations.as_ref().unwrap();
         assert_eq!(service.name, "canary-service");
@@ -671,14 +678,14 @@ mod tests {
         let mut fixture = Fixture::new();
         {
             let (db, _) = fixture.open();
-            db.put_status("ghost", running());
+            db.put_status("ghost", running_status());
             db.assign(assignments(&["a"], &[])).await.unwrap();
             db.delete(vec!["a".to_owned()]).await.unwrap();
-            db.put_status("a", running());
+            db.put_status("a", running_status());
             db.assign(assignments(&["b"], &[])).await.unwrap();
         }
         assert!(fixture.reported.try_recv().is_err());
-        assert_eq!(fixture.stored(), ["b 192 true"]);
+        assert_eq!(fixture.stored(), ["b Assigned assigned"]);
     }
 
     #[tokio::test]
@@ -688,10 +695,10 @@ mod tests {
             let (db, _) = fixture.open();
             db.assign(assignments(&["a"], &[])).await.unwrap();
             for _ in 0..100 {
-                db.put_status("a", running());
+                db.put_status("a", running_status());
             }
         }
-        assert_eq!(fixture.stored(), ["a 512 true"]);
+        assert_eq!(fixture.stored(), ["a Running assigned"]);
         assert!(fixture.reported.recv().await.is_some());
     }
 
@@ -701,15 +708,15 @@ mod tests {
         {
             let (db, _) = fixture.open();
             db.assign(assignments(&["task-id-1"], &[])).await.unwrap();
-            db.put_status("task-id-1", running());
+            db.put_status("task-id-1", running_status());
         }
-        let mut all = Vec::new();
+        let mut file_bytes = Vec::new();
         for entry in std::fs::read_dir(fixture.path()).unwrap() {
-            all.extend(std::fs::read(entry.unwrap().path()).unwrap());
+            file_bytes.extend(std::fs::read(entry.unwrap().path()).unwrap());
         }
-        let holds = |word: &str| all.windows(word.len()).any(|w| w == word.as_bytes());
-        assert!(holds("task-id-1"));
-        assert!(!holds("canary"));
+        let contains = |word: &str| file_bytes.windows(word.len()).any(|w| w == word.as_bytes());
+        assert!(contains("task-id-1"));
+        assert!(!contains("canary"));
     }
 
     #[tokio::test]
@@ -719,15 +726,16 @@ mod tests {
             let (db, _) = fixture.open();
             db.assign(assignments(&["a"], &[])).await.unwrap();
         }
-        let other =
+        let other_key =
             WorkerKey::open_or_create(&fixture.dir.path().join("other"), &Default::default())
                 .unwrap();
-        let error = TaskDb::open(&fixture.path(), &other, fixture.on_status.clone())
+        let error = TaskDb::open(&fixture.path(), &other_key, fixture.on_status.clone())
             .err()
             .unwrap();
         assert!(error.is_corruption(), "{error}");
         let (db, stored) =
-            TaskDb::open_or_replace(&fixture.path(), &other, fixture.on_status.clone()).unwrap();
+            TaskDb::open_or_replace(&fixture.path(), &other_key, fixture.on_status.clone())
+                .unwrap();
         assert!(stored.is_empty());
         assert!(fixture.dir.path().join("tasks.damaged").exists());
         db.assign(assignments(&["b"], &[])).await.unwrap();
@@ -764,13 +772,13 @@ mod tests {
             }
             db.assign(assignments(&["last"], &[])).await.unwrap();
         }
-        assert_eq!(fixture.stored(), ["last 192 true"]);
-        let tables: u64 = std::fs::read_dir(fixture.path())
+        assert_eq!(fixture.stored(), ["last Assigned assigned"]);
+        let sst_bytes: u64 = std::fs::read_dir(fixture.path())
             .unwrap()
             .map(|entry| entry.unwrap())
             .filter(|entry| entry.path().extension().is_some_and(|ext| ext == "sst"))
             .map(|entry| entry.metadata().unwrap().len())
             .sum();
-        assert!(tables < 200_000, "{tables} bytes");
+        assert!(sst_bytes < 200_000, "{sst_bytes} bytes");
     }
 }

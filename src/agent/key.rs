@@ -50,8 +50,9 @@ pub enum KeyError {
     Locked(PathBuf),
 }
 
+/// The contents of the key file.
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct KeyRecord {
     version: u32,
     #[serde(flatten)]
     first: WrappedKey,
@@ -89,9 +90,7 @@ impl WorkerKey {
             Err(error) => return Err(io_error("read", path, error)),
         };
         let record = parse(path, &bytes)?;
-        let copies = record.more.iter().chain([&record.first]);
-        let opened = copies.filter_map(|copy| copy.open(kek)).next();
-        let key = WorkerKey(opened.ok_or_else(|| KeyError::Locked(path.to_owned()))?);
+        let key = WorkerKey(record.open(path, kek)?);
         let expected = match kek.key() {
             None => WRAPPING_NONE,
             Some(_) => WRAPPING_KEK,
@@ -107,19 +106,12 @@ impl WorkerKey {
     pub fn verify(path: &Path, kek: &Kek) -> Result<(), KeyError> {
         let bytes =
             Zeroizing::new(std::fs::read(path).map_err(|error| io_error("read", path, error))?);
-        let record = parse(path, &bytes)?;
-        let key = record
-            .more
-            .iter()
-            .chain([&record.first])
-            .find_map(|copy| copy.open(kek));
-        key.map(drop)
-            .ok_or_else(|| KeyError::Locked(path.to_owned()))
+        parse(path, &bytes)?.open(path, kek).map(drop)
     }
 
     /// Returns a [`KekFollower`] that rewraps the key at `path` when the node's KEK changes.
     pub fn follower(&self, path: &Path) -> Arc<dyn KekFollower> {
-        Arc::new(Follower {
+        Arc::new(Rewrapper {
             path: path.to_owned(),
             key: self.clone(),
         })
@@ -132,7 +124,7 @@ impl WorkerKey {
         let first = copies.as_mut().ok().and_then(Vec::pop);
         let record = copies.and_then(|more| {
             let first = first.ok_or_else(|| io::Error::other("no KEK given"))?;
-            let record = Record {
+            let record = KeyRecord {
                 version: VERSION,
                 first,
                 more,
@@ -159,18 +151,27 @@ impl WorkerKey {
     }
 }
 
-struct Follower {
+struct Rewrapper {
     path: PathBuf,
     key: WorkerKey,
 }
 
-impl KekFollower for Follower {
+impl KekFollower for Rewrapper {
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         self.key.write(&self.path, keks).map_err(|error| FileError {
             action: "rewrap",
             path: self.path.clone(),
             source: io::Error::other(error),
         })
+    }
+}
+
+impl KeyRecord {
+    /// Unwraps the first copy that `kek` opens. `path` is for the error message.
+    fn open(&self, path: &Path, kek: &Kek) -> Result<Dek, KeyError> {
+        let mut copies = self.more.iter().chain([&self.first]);
+        let key = copies.find_map(|copy| copy.open(kek));
+        key.ok_or_else(|| KeyError::Locked(path.to_owned()))
     }
 }
 
@@ -202,16 +203,16 @@ impl WrappedKey {
 }
 
 /// Parses the file and checks that its version and wrapping are supported.
-fn parse(path: &Path, bytes: &[u8]) -> Result<Record, KeyError> {
+fn parse(path: &Path, bytes: &[u8]) -> Result<KeyRecord, KeyError> {
     let invalid = |reason: String| KeyError::Invalid {
         path: path.to_owned(),
         reason,
     };
-    let record: Record =
+    let record: KeyRecord =
         serde_json::from_slice(bytes).map_err(|error| invalid(error.to_string()))?;
-    let is_known =
+    let is_supported =
         |copy: &WrappedKey| [WRAPPING_NONE, WRAPPING_KEK].contains(&copy.wrapping.as_str());
-    if record.version != VERSION || !is_known(&record.first) {
+    if record.version != VERSION || !is_supported(&record.first) {
         return Err(invalid(format!(
             "version {} with wrapping {:?} requires a newer release",
             record.version, record.first.wrapping

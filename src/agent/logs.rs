@@ -17,6 +17,7 @@ use crate::api::types::{
     LogContext, LogMessage, LogSelector, LogStream, LogSubscriptionOptions, PublishLogsMessage,
     SubscriptionMessage, Task,
 };
+use crate::runtime::blocking;
 
 /// Interval between polls for new lines and new tasks under `follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -65,8 +66,7 @@ impl Publisher {
                 let mut log = previous
                     .remove(&task.id)
                     .unwrap_or_else(|| TaskLog::new(&*executor, &task, &self.options));
-                let (messages, log) =
-                    tokio::task::spawn_blocking(move || (log.read(), log)).await?;
+                let (messages, log) = blocking(move || (log.read(), log)).await;
                 logs.insert(task.id.clone(), log);
                 for batch in messages.chunks(BATCH_LINES_MAX) {
                     idle = false;
@@ -120,6 +120,7 @@ struct TaskLog {
 
 impl TaskLog {
     fn new(executor: &dyn Executor, task: &Task, options: &LogSubscriptionOptions) -> TaskLog {
+        // A `tail` of `-n - 1` selects the last `n` lines, and a positive one skips that many.
         let tail = u64::try_from(-1 - options.tail).ok();
         TaskLog {
             context: LogContext {

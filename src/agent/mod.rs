@@ -18,13 +18,12 @@
 //! - [`reporter`]: delivery of task statuses.
 //! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
 
-pub(crate) mod backoff;
 pub(crate) mod connect;
 pub(crate) mod db;
 pub mod exec;
+pub(crate) mod host;
 pub mod key;
 mod logs;
-pub(crate) mod machine;
 pub mod remotes;
 mod reporter;
 pub(crate) mod run;

@@ -62,10 +62,10 @@ impl Remotes {
     /// Sets the weight to the mean of its old value and `observation`, rounded up. New managers
     /// start at 0.
     pub fn observe(&mut self, remote: &Remote, observation: i64) {
-        let known = self.weights.len();
+        let count = self.weights.len();
         match self.weights.get_mut(remote) {
             Some(weight) => *weight = blend(*weight, observation),
-            None if known < REMOTES_MAX => {
+            None if count < REMOTES_MAX => {
                 self.weights.insert(remote.clone(), blend(0, observation));
             }
             None => {}
@@ -124,7 +124,7 @@ impl Remotes {
             return;
         }
         self.weights
-            .retain(|known, _| listed.iter().any(|(remote, _)| remote == known));
+            .retain(|existing, _| listed.iter().any(|(remote, _)| remote == existing));
         for (remote, weight) in &listed {
             self.observe(remote, *weight);
         }
@@ -140,7 +140,7 @@ impl Remotes {
     }
 }
 
-/// `ceil(0.5 * clip(observation) + 0.5 * old)`, clipped.
+/// Returns the mean of `old` and `observation`, rounded up and clamped to ±[`WEIGHT_MAX`].
 fn blend(old: i64, observation: i64) -> i64 {
     let sum = old + observation.clamp(-WEIGHT_MAX, WEIGHT_MAX);
     (sum.div_euclid(2) + sum.rem_euclid(2)).clamp(-WEIGHT_MAX, WEIGHT_MAX)
@@ -283,7 +283,7 @@ mod tests {
         }
     }
 
-    fn listed(node_id: &str, addr: &str, weight: i64) -> WeightedPeer {
+    fn weighted_peer(node_id: &str, addr: &str, weight: i64) -> WeightedPeer {
         WeightedPeer {
             peer: Some(Peer {
                 node_id: node_id.to_owned(),
@@ -384,15 +384,21 @@ mod tests {
         assert_eq!(*watch.borrow_and_update(), [remote("", "join:2377")]);
 
         shared.replace(&[]);
-        shared.replace(&[listed("m", "", 10), WeightedPeer::default()]);
+        shared.replace(&[weighted_peer("m", "", 10), WeightedPeer::default()]);
         assert!(!watch.has_changed().unwrap());
 
-        shared.replace(&[listed("m2", "b:1", 10), listed("m1", "a:1", 10)]);
+        shared.replace(&[
+            weighted_peer("m2", "b:1", 10),
+            weighted_peer("m1", "a:1", 10),
+        ]);
         assert_eq!(
             *watch.borrow_and_update(),
             [remote("m1", "a:1"), remote("m2", "b:1")]
         );
-        shared.replace(&[listed("m1", "a:1", 10), listed("m2", "b:1", 10)]);
+        shared.replace(&[
+            weighted_peer("m1", "a:1", 10),
+            weighted_peer("m2", "b:1", 10),
+        ]);
         assert!(!watch.has_changed().unwrap(), "weights alone are no change");
     }
 
@@ -436,7 +442,7 @@ mod tests {
         let path = dir.path().join("state.json");
         let shared = SharedRemotes::new([remote("", "join:2377")]);
         let writer = tokio::spawn(shared.clone().persist(path.clone()));
-        shared.replace(&[listed("m1", "a:1", 10)]);
+        shared.replace(&[weighted_peer("m1", "a:1", 10)]);
         drop(shared);
         writer.await.unwrap();
         assert_eq!(load(&path).unwrap(), [remote("m1", "a:1")]);
@@ -444,16 +450,16 @@ mod tests {
 
     #[test]
     fn fallbacks_are_used_after_failures() {
-        let given = remote("", "join:2377");
-        let shared = SharedRemotes::new([given.clone()]);
-        shared.add_fallbacks([remote("m1", "a:1"), given.clone()]);
+        let join_target = remote("", "join:2377");
+        let shared = SharedRemotes::new([join_target.clone()]);
+        shared.add_fallbacks([remote("m1", "a:1"), join_target.clone()]);
         assert_eq!(shared.watch().borrow().len(), 2);
         let fallbacks = |shared: &SharedRemotes| {
             let chosen = (0..200).map(|_| shared.select(&[]).unwrap());
-            chosen.filter(|chosen| *chosen != given).count()
+            chosen.filter(|chosen| *chosen != join_target).count()
         };
         assert!(fallbacks(&shared) < 10);
-        shared.observe_if_exists(&given, -OBSERVATION);
+        shared.observe_if_exists(&join_target, -OBSERVATION);
         assert!(fallbacks(&shared) > 50);
     }
 }

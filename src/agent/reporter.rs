@@ -24,26 +24,26 @@ const BATCH_MAX: usize = 1024;
 /// task's error may quote its spec.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Largest backlog that is sent one status at a time.
-const SINGLE_MAX: usize = 8;
+const UNBATCHED_BACKLOG_MAX: usize = 8;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unsent statuses, and those acknowledged in this session.
 #[derive(Debug, Default)]
-pub struct Pending {
-    waiting: BTreeMap<String, TaskStatus>,
+pub struct StatusQueue {
+    unacked: BTreeMap<String, TaskStatus>,
     acked: BTreeMap<String, TaskStatus>,
     /// Round-robin cursor, so that no task starves.
     cursor: String,
 }
 
-impl Pending {
+impl StatusQueue {
     /// Queues a status unless it is a duplicate or older than the latest.
     pub fn put(&mut self, id: &str, status: TaskStatus) {
-        let newest = self.waiting.get(id).or_else(|| self.acked.get(id));
+        let newest = self.unacked.get(id).or_else(|| self.acked.get(id));
         if newest.is_some_and(|newest| newest.state > status.state || *newest == status) {
             return;
         }
-        self.waiting.insert(id.to_owned(), status);
+        self.unacked.insert(id.to_owned(), status);
     }
 
     /// Queues `statuses` for a new session, discarding earlier acknowledgements.
@@ -56,25 +56,25 @@ impl Pending {
 
     /// Drops the state of a removed task.
     pub fn forget(&mut self, id: &str) {
-        self.waiting.remove(id);
+        self.unacked.remove(id);
         self.acked.remove(id);
     }
 
     /// Returns the next batch, which is empty if nothing is pending.
     pub(crate) fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
-        let count = if self.waiting.len() > SINGLE_MAX {
+        let count = if self.unacked.len() > UNBATCHED_BACKLOG_MAX {
             BATCH_MAX
         } else {
             1
         };
-        self.next(count)
+        self.peek_batch(count)
     }
 
     /// Returns up to `count` statuses after the cursor, within the size limit.
-    fn next(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
+    fn peek_batch(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let after = self
-            .waiting
+            .unacked
             .range::<str, _>((Excluded(self.cursor.as_str()), Unbounded));
         let mut bytes = 0;
         let fits = |(id, status): &(&String, &TaskStatus)| {
@@ -83,8 +83,8 @@ impl Pending {
             is_first || bytes <= BATCH_BYTES_MAX
         };
         let batch: Vec<(String, TaskStatus)> = after
-            .chain(self.waiting.iter())
-            .take(count.min(self.waiting.len()))
+            .chain(self.unacked.iter())
+            .take(count.min(self.unacked.len()))
             .take_while(fits)
             .map(|(id, status)| (id.clone(), status.clone()))
             .collect();
@@ -97,8 +97,8 @@ impl Pending {
     /// Records the acknowledgement of a batch.
     pub(crate) fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
         for (id, status) in batch {
-            if self.waiting.get(&id) == Some(&status) {
-                self.waiting.remove(&id);
+            if self.unacked.get(&id) == Some(&status) {
+                self.unacked.remove(&id);
             }
             self.acked.insert(id, status);
         }
@@ -107,15 +107,15 @@ impl Pending {
     /// Drops statuses that the manager has rejected.
     pub(crate) fn discard(&mut self, batch: &[(String, TaskStatus)]) {
         for (id, status) in batch {
-            if self.waiting.get(id) == Some(status) {
-                self.waiting.remove(id);
+            if self.unacked.get(id) == Some(status) {
+                self.unacked.remove(id);
             }
         }
     }
 
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.unacked.is_empty()
     }
 }
 
@@ -130,7 +130,7 @@ pub struct ReportChannel {
 
 /// The sender of task statuses, which outlives individual sessions.
 pub struct Reporter {
-    pending: Mutex<Pending>,
+    pending: Mutex<StatusQueue>,
     wake: Notify,
     channel: watch::Sender<Option<ReportChannel>>,
 }
@@ -260,6 +260,9 @@ mod tests {
     use crate::agent::testutil::{Behavior, Call, FakeManager};
     use crate::api::types::TaskState;
 
+    const RUNNING: i32 = TaskState::Running as i32;
+    const FAILED: i32 = TaskState::Failed as i32;
+
     fn status(state: TaskState) -> TaskStatus {
         TaskStatus {
             state: state as i32,
@@ -276,38 +279,38 @@ mod tests {
 
     #[test]
     fn only_latest_status_is_sent() {
-        let mut pending = Pending::default();
+        let mut pending = StatusQueue::default();
         pending.put("a", status(TaskState::Running));
         pending.put("a", status(TaskState::Starting));
-        assert_eq!(states(&pending.next_batch()), [("a", 512)]);
+        assert_eq!(states(&pending.next_batch()), [("a", RUNNING)]);
         pending.put("a", status(TaskState::Failed));
         let batch = pending.next_batch();
-        assert_eq!(states(&batch), [("a", 704)]);
+        assert_eq!(states(&batch), [("a", FAILED)]);
         pending.acknowledge(batch);
         assert!(pending.is_empty());
         pending.put("a", status(TaskState::Failed));
         assert!(pending.is_empty(), "already acknowledged");
         pending.reset([("a".to_owned(), status(TaskState::Failed))]);
-        assert_eq!(states(&pending.next_batch()), [("a", 704)]);
+        assert_eq!(states(&pending.next_batch()), [("a", FAILED)]);
         pending.forget("a");
         assert!(pending.is_empty());
     }
 
     #[test]
     fn status_queued_during_call_is_sent() {
-        let mut pending = Pending::default();
+        let mut pending = StatusQueue::default();
         pending.put("a", status(TaskState::Running));
         let batch = pending.next_batch();
         pending.put("a", status(TaskState::Failed));
         pending.acknowledge(batch);
-        assert_eq!(states(&pending.next_batch()), [("a", 704)]);
+        assert_eq!(states(&pending.next_batch()), [("a", FAILED)]);
         pending.discard(&[("a".to_owned(), status(TaskState::Running))]);
         assert!(!pending.is_empty(), "only the older status was rejected");
     }
 
     #[test]
     fn small_backlog_is_sent_singly_and_large_in_batches() {
-        let mut pending = Pending::default();
+        let mut pending = StatusQueue::default();
         for id in ["a", "b", "c"] {
             pending.put(id, status(TaskState::Running));
         }
@@ -325,7 +328,7 @@ mod tests {
 
     #[test]
     fn batches_respect_size_limit() {
-        let mut pending = Pending::default();
+        let mut pending = StatusQueue::default();
         for n in 0..100 {
             let rejected = TaskStatus {
                 err: "x".repeat(100_000),
@@ -346,8 +349,8 @@ mod tests {
 
     #[test]
     fn final_status_is_delivered_once_despite_failures() {
-        let mut random = StdRng::seed_from_u64(5);
-        let mut pending = Pending::default();
+        let mut rng = StdRng::seed_from_u64(5);
+        let mut pending = StatusQueue::default();
         let steps = [
             TaskState::Preparing,
             TaskState::Starting,
@@ -355,10 +358,10 @@ mod tests {
             TaskState::Complete,
         ];
         let mut acked: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-        let mut moves: Vec<(usize, usize)> =
+        let mut transitions: Vec<(usize, usize)> =
             (0..100).flat_map(|n| (0..4).map(move |s| (s, n))).collect();
-        moves.sort_by_key(|(step, _)| *step);
-        let mut queue = moves.into_iter();
+        transitions.sort_by_key(|(step, _)| *step);
+        let mut queue = transitions.into_iter();
         loop {
             for (step, n) in queue.by_ref().take(7) {
                 pending.put(&format!("task-{n}"), status(steps[step]));
@@ -367,7 +370,7 @@ mod tests {
             if batch.is_empty() {
                 break;
             }
-            if random.random_bool(0.1) {
+            if rng.random_bool(0.1) {
                 continue;
             }
             for (id, status) in &batch {
@@ -382,7 +385,9 @@ mod tests {
         }
     }
 
-    async fn connected() -> (
+    /// Returns a running reporter, a manager, its call log, a session with it and the receiver of
+    /// that session's failure.
+    async fn start_reporter() -> (
         Arc<Reporter>,
         FakeManager,
         mpsc::UnboundedReceiver<Call>,
@@ -414,7 +419,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reports_wait_for_session() {
-        let (reporter, _manager, mut calls, channel, _failures) = connected().await;
+        let (reporter, _manager, mut calls, channel, _failures) = start_reporter().await;
         let mut stored = status(TaskState::Running);
         stored.applied_by = "manager".to_owned();
         stored.applied_at = Some(Default::default());
@@ -422,41 +427,41 @@ mod tests {
         tokio::task::yield_now().await;
         assert!(calls.try_recv().is_err());
         reporter.session_started(channel, vec![("b".to_owned(), status(TaskState::Failed))]);
-        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), 512)]);
-        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 704)]);
+        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), RUNNING)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), FAILED)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn not_found_drops_status_and_other_errors_end_session() {
-        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
         manager.set_statuses(Behavior::Fail(Status::not_found("node not registered")));
         reporter.session_started(channel.clone(), Vec::new());
         reporter.put("a", &status(TaskState::Running));
-        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("a".to_owned(), RUNNING)]);
 
         manager.set_statuses(Behavior::Fail(Status::aborted("dispatcher is stopped")));
         reporter.put("b", &status(TaskState::Running));
-        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), RUNNING)]);
         assert_eq!(failures.recv().await.unwrap().code(), Code::Aborted);
         reporter.session_ended();
 
         manager.set_statuses(Behavior::Succeed);
         reporter.session_started(channel, Vec::new());
-        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("b".to_owned(), RUNNING)]);
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(calls.try_recv().is_err(), "everything is acknowledged");
     }
 
     #[tokio::test(start_paused = true)]
     async fn denied_batch_is_retried_individually() {
-        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
         manager.set_statuses(Behavior::Fail(Status::permission_denied(
             "cannot update a task not assigned this node",
         )));
         let all = (0..20).map(|n| (format!("t{n:02}"), status(TaskState::Running)));
         reporter.session_started(channel, all.collect());
         assert_eq!(next_report(&mut calls).await.len(), 20);
-        assert_eq!(next_report(&mut calls).await, [("t00".to_owned(), 512)]);
+        assert_eq!(next_report(&mut calls).await, [("t00".to_owned(), RUNNING)]);
         assert_eq!(
             failures.recv().await.unwrap().code(),
             Code::PermissionDenied
@@ -465,7 +470,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn report_timeout_ends_session() {
-        let (reporter, manager, mut calls, channel, mut failures) = connected().await;
+        let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
         manager.set_statuses(Behavior::Hang);
         reporter.session_started(channel, Vec::new());
         reporter.put("a", &status(TaskState::Running));

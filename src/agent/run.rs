@@ -9,7 +9,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::backoff::Backoff;
 use super::connect::Broker;
 use super::db::{DbError, TaskDb};
 use super::exec::Executor;
@@ -29,6 +28,8 @@ pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A session that fails sooner than this does not reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
+const BACKOFF_STEP: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The configuration of an agent.
 pub struct AgentConfig {
@@ -124,13 +125,13 @@ impl Agent {
             tls_info: config.tls_info,
             hostname: config.hostname,
         };
-        let persisting = tokio::spawn(context.remotes.clone().persist(config.state_file));
-        let parts = Parts {
+        let persist_task = tokio::spawn(context.remotes.clone().persist(config.state_file));
+        let supervisor = Supervisor {
             worker_task,
-            persisting: Some(persisting),
+            persist_task: Some(persist_task),
             fail_if_untrusted: config.fail_if_untrusted,
         };
-        Ok(parts.run(context, config.broker))
+        Ok(supervisor.run(context, config.broker))
     }
 
     /// Starts a lightweight agent that simulates its tasks. One process can run thousands.
@@ -146,23 +147,23 @@ impl Agent {
             tls_info: config.tls_info,
             hostname: config.hostname,
         };
-        let parts = Parts {
+        let supervisor = Supervisor {
             worker_task,
-            persisting: None,
+            persist_task: None,
             fail_if_untrusted: false,
         };
-        parts.run(context, config.broker)
+        supervisor.run(context, config.broker)
     }
 }
 
-/// The background tasks and options of an agent.
-struct Parts {
+/// The owner of an agent's background tasks.
+struct Supervisor {
     worker_task: JoinHandle<()>,
-    persisting: Option<JoinHandle<()>>,
+    persist_task: Option<JoinHandle<()>>,
     fail_if_untrusted: bool,
 }
 
-impl Parts {
+impl Supervisor {
     /// Spawns the session loop, and shuts everything down when it ends.
     fn run(self, context: Context, broker: Broker) -> AgentHandle {
         let context = Arc::new(context);
@@ -175,16 +176,18 @@ impl Parts {
             worker: context.worker.clone(),
         };
         let reporter = context.reporter.clone();
-        let reporting = tokio::spawn(async move { reporter.run().await });
+        let reporter_task = tokio::spawn(async move { reporter.run().await });
         let sessions = SessionLoop {
             context: context.clone(),
             broker,
             phase: phase.clone(),
             fail_if_untrusted: self.fail_if_untrusted,
             failed_quickly: false,
+            backoff: Duration::ZERO,
+            session_id: String::new(),
         };
         tokio::spawn(async move {
-            let ended = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(()),
                 error = sessions.run() => Err(error),
@@ -194,11 +197,11 @@ impl Parts {
             if self.worker_task.await.is_err() {
                 tracing::error!("the worker panicked");
             }
-            reporting.abort();
-            if let Some(persisting) = self.persisting {
-                persisting.abort();
+            reporter_task.abort();
+            if let Some(persist_task) = self.persist_task {
+                persist_task.abort();
             }
-            phase.send_replace(Phase::Ended(ended));
+            phase.send_replace(Phase::Ended(result));
         });
         handle
     }
@@ -226,22 +229,29 @@ struct SessionLoop {
     fail_if_untrusted: bool,
     /// Whether the last session failed within [`STABLE_AFTER`].
     failed_quickly: bool,
+    /// The upper bound of the delay before the next session.
+    backoff: Duration,
+    /// The ID of the last session, which the next one tries to resume.
+    session_id: String,
+}
+
+/// Returns the backoff after one more failure, in the same steps as a Docker Engine.
+fn grow_backoff(backoff: Duration) -> Duration {
+    (BACKOFF_STEP + 2 * backoff).min(BACKOFF_MAX)
 }
 
 impl SessionLoop {
     /// Runs until a fatal error.
     async fn run(mut self) -> AgentError {
-        let mut backoff = Backoff::default();
-        let mut session_id = String::new();
         loop {
-            self.wait(&backoff).await;
-            match self.session(&mut backoff, &mut session_id).await {
+            self.back_off().await;
+            match self.run_session().await {
                 Ok(SessionEnd::NewDescription) => {
                     tracing::info!("node description changed; reopening session");
                 }
                 Ok(SessionEnd::Failed(reason)) => {
-                    backoff.grow();
-                    tracing::warn!(reason, max_backoff = ?backoff.ceiling(), "agent session failed");
+                    self.backoff = grow_backoff(self.backoff);
+                    tracing::warn!(reason, max_backoff = ?self.backoff, "agent session failed");
                 }
                 Err(fatal) => return fatal,
             }
@@ -249,20 +259,17 @@ impl SessionLoop {
     }
 
     /// Waits for the backoff delay, or until the local manager starts serving.
-    async fn wait(&self, backoff: &Backoff) {
-        let delay = backoff.draw(&mut rand::rng());
+    async fn back_off(&self) {
+        // The delay is random, so that nodes do not all reconnect at once.
+        let delay = self.backoff.mul_f64(rand::random());
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = self.broker.local_appeared() => {}
+            () = self.broker.wait_for_local_manager() => {}
         }
     }
 
     /// Opens one session and runs it to its end.
-    async fn session(
-        &mut self,
-        backoff: &mut Backoff,
-        session_id: &mut String,
-    ) -> Result<SessionEnd, AgentError> {
+    async fn run_session(&mut self) -> Result<SessionEnd, AgentError> {
         let description = match self.context.describe().await {
             Ok(description) => description,
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
@@ -275,15 +282,15 @@ impl SessionLoop {
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
         };
         let registered =
-            Session::register(&self.context, connection, description, session_id).await;
+            Session::register(&self.context, connection, description, &self.session_id).await;
         let session = match registered {
             Ok(session) => session,
             Err(end) => return Ok(end),
         };
-        session_id.clone_from(&session.id);
+        self.session_id.clone_from(&session.id);
         // Registration alone does not reset the backoff if the last session failed quickly.
         if !self.failed_quickly {
-            backoff.reset();
+            self.backoff = Duration::ZERO;
         }
         self.fail_if_untrusted = false;
         self.phase.send_if_modified(|phase| {
@@ -299,7 +306,7 @@ impl SessionLoop {
         self.failed_quickly =
             matches!(end, SessionEnd::Failed(_)) && started_at.elapsed() < STABLE_AFTER;
         if !self.failed_quickly {
-            backoff.reset();
+            self.backoff = Duration::ZERO;
         }
         Ok(end)
     }
@@ -354,9 +361,9 @@ impl AgentHandle {
 
     /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops.
     pub async fn leave(&self) -> Result<LeaveOutcome, AgentError> {
-        let left = self.worker.leave(LEAVE_TIMEOUT).await;
+        let outcome = self.worker.leave(LEAVE_TIMEOUT).await;
         self.stop().await?;
-        left.map_err(|_| AgentError::Stopped)
+        outcome.map_err(|_| AgentError::Stopped)
     }
 }
 
@@ -371,8 +378,8 @@ mod tests {
     use crate::agent::connect::DialError;
     use crate::agent::remotes::{Remote, SharedRemotes};
     use crate::agent::testutil::{
-        Behavior, Call, FakeDialer, FakeManager, Shared, TestExecutor, complete, incremental, put,
-        remove, task,
+        Behavior, Call, FakeDialer, FakeManager, SharedExecutor, TestExecutor, complete,
+        incremental, put, remove, task,
     };
     use crate::api::types::{
         EncryptionKey, Node, NodeRole, Peer, SessionMessage, TaskState, WeightedPeer,
@@ -447,7 +454,7 @@ mod tests {
                 .unwrap(),
                 state_file: self.dir.path().join("state.json"),
                 broker,
-                executor: Arc::new(Shared(self.executor.clone())),
+                executor: Arc::new(SharedExecutor(self.executor.clone())),
                 dependencies: Dependencies::new(),
                 tls_info: self.tls_info.subscribe(),
                 fail_if_untrusted: false,
@@ -496,19 +503,19 @@ mod tests {
             .await
         }
 
-        async fn until_state(&mut self, task: &str, state: TaskState) {
+        async fn wait_for_state(&mut self, task: &str, state: TaskState) {
             while self.next_state(task).await != state as i32 {}
         }
     }
 
-    fn heartbeat(call: &Call) -> Option<String> {
+    fn as_heartbeat(call: &Call) -> Option<String> {
         match call {
             Call::Heartbeat(id) => Some(id.clone()),
             _ => None,
         }
     }
 
-    fn listen(call: &Call) -> Option<()> {
+    fn as_listen(call: &Call) -> Option<()> {
         (*call == Call::Listen).then_some(())
     }
 
@@ -522,7 +529,7 @@ mod tests {
             panic!("the first call opens a session");
         };
         assert_eq!((id.as_str(), description.hostname.as_str()), ("", "box"));
-        assert_eq!(fixture.next(heartbeat).await, "session-1");
+        assert_eq!(fixture.next(as_heartbeat).await, "session-1");
 
         let mut changes = agent.changes();
         use crate::agent::view::NodeChange;
@@ -582,15 +589,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn heartbeats_use_period_from_manager() {
         let mut fixture = Fixture::new();
-        fixture.manager.set_period(7);
+        fixture.manager.set_heartbeat_period(7);
         let agent = fixture.start().await;
         agent.ready().await.unwrap();
         // The paused clock advances while the database thread works, so heartbeats may be queued.
         while fixture.calls.try_recv().is_ok() {}
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
         let started_at = Instant::now();
         for _ in 0..3 {
-            fixture.next(heartbeat).await;
+            fixture.next(as_heartbeat).await;
         }
         let waited = started_at.elapsed().as_secs_f64();
         assert!((21.0..21.5).contains(&waited), "{waited}");
@@ -601,12 +608,12 @@ mod tests {
         let mut fixture = Fixture::new();
         let _agent = fixture.start().await;
         assert_eq!(fixture.next_session().await, "");
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
 
         // Without a change, the session stays open.
         fixture.tls_info.send_replace(None);
-        let quiet = Instant::now() + Duration::from_secs(300);
-        while Instant::now() < quiet {
+        let quiet_until = Instant::now() + Duration::from_secs(300);
+        while Instant::now() < quiet_until {
             let call = fixture.calls.recv().await.unwrap();
             assert!(!matches!(call, Call::Session { .. }), "{call:?}");
         }
@@ -618,21 +625,21 @@ mod tests {
         assert!(started_at.elapsed() <= Duration::from_millis(20_100));
 
         // A TLS change applies immediately, without backoff.
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
         let started_at = Instant::now();
         let info = NodeTlsInfo {
             trust_root: b"new".to_vec(),
             ..Default::default()
         };
         fixture.tls_info.send_replace(Some(info.clone()));
-        let described = fixture
+        let (id, description) = fixture
             .next(|call| match call {
                 Call::Session { id, description } => Some((id.clone(), description.clone())),
                 _ => None,
             })
             .await;
-        assert_eq!(described.0, "session-1");
-        assert_eq!(described.1.tls_info, Some(info));
+        assert_eq!(id, "session-1");
+        assert_eq!(description.tls_info, Some(info));
         assert!(started_at.elapsed() < Duration::from_millis(50));
     }
 
@@ -641,38 +648,38 @@ mod tests {
         let mut fixture = Fixture::new();
         let _agent = fixture.start().await;
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
 
         // The session stream ends, with and without an error.
         fixture
             .manager
             .send_session(Err(Status::aborted("node must disconnect")));
         assert_eq!(fixture.next_session().await, "session-1");
-        fixture.next(heartbeat).await;
-        fixture.manager.hang_up();
+        fixture.next(as_heartbeat).await;
+        fixture.manager.close_session();
         assert_eq!(fixture.next_session().await, "session-1");
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
 
         // Heartbeats fail or time out. Each setting applies from the next heartbeat.
         fixture
             .manager
             .set_heartbeat(Behavior::Fail(Status::invalid_argument("session invalid")));
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
         fixture.manager.set_heartbeat(Behavior::Hang);
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
         fixture.manager.set_heartbeat(Behavior::Succeed);
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
+        fixture.next(as_heartbeat).await;
 
         // A failing log broker ends the session, unlike an unimplemented one.
         fixture
             .manager
             .set_logs(Some(Behavior::Fail(Status::unavailable("no"))));
-        fixture.manager.hang_up();
+        fixture.manager.close_session();
         fixture.next_session().await;
-        fixture.next(listen).await;
+        fixture.next(as_listen).await;
         fixture.next_session().await;
         fixture.manager.set_logs(Some(Behavior::Succeed));
     }
@@ -688,7 +695,10 @@ mod tests {
         let _agent = fixture.start().await;
         fixture.next_session().await;
         let mut last = Instant::now();
+        let mut backoff = Duration::ZERO;
         for ceiling_ms in [100, 300, 700, 1500, 3100, 6300, 8000, 8000] {
+            backoff = grow_backoff(backoff);
+            assert_eq!(backoff, Duration::from_millis(ceiling_ms));
             fixture.next_session().await;
             let waited = last.elapsed();
             assert!(
@@ -699,8 +709,8 @@ mod tests {
         }
         fixture.manager.set_session(Behavior::Succeed);
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
-        fixture.manager.hang_up();
+        fixture.next(as_heartbeat).await;
+        fixture.manager.close_session();
         let last = Instant::now();
         fixture.next_session().await;
         assert!(last.elapsed() <= Duration::from_millis(150));
@@ -708,7 +718,7 @@ mod tests {
         // Registration times out after 5 s.
         tokio::time::sleep(2 * STABLE_AFTER).await;
         fixture.manager.set_session(Behavior::Hang);
-        fixture.manager.hang_up();
+        fixture.manager.close_session();
         fixture.next_session().await;
         let last = Instant::now();
         fixture.next_session().await;
@@ -730,15 +740,15 @@ mod tests {
         for _ in 0..20 {
             fixture.next_session().await;
         }
-        let took = started_at.elapsed();
-        assert!(took > Duration::from_secs(15), "{took:?}");
+        let elapsed = started_at.elapsed();
+        assert!(elapsed > Duration::from_secs(15), "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn untrusted_manager_is_fatal_only_before_registration() {
-        let foreign = || Some(DialError::Untrusted("unknown issuer".to_owned()));
+        let untrusted = || Some(DialError::Untrusted("unknown issuer".to_owned()));
         let fixture = Fixture::new();
-        fixture.manager.set_dial_error(foreign());
+        fixture.manager.set_dial_error(untrusted());
         let config = AgentConfig {
             fail_if_untrusted: true,
             ..fixture.config()
@@ -756,9 +766,9 @@ mod tests {
         };
         let _agent = Agent::start(config).await.unwrap();
         fixture.next_session().await;
-        fixture.next(heartbeat).await;
-        fixture.manager.set_dial_error(foreign());
-        fixture.manager.hang_up();
+        fixture.next(as_heartbeat).await;
+        fixture.manager.set_dial_error(untrusted());
+        fixture.manager.close_session();
         tokio::time::sleep(Duration::from_secs(60)).await;
         fixture.manager.set_dial_error(None);
         fixture.next_session().await;
@@ -772,16 +782,16 @@ mod tests {
             .manager
             .set_assignments(Some(complete(vec![running("a")])));
         let agent = fixture.start().await;
-        fixture.until_state("a", TaskState::Running).await;
+        fixture.wait_for_state("a", TaskState::Running).await;
         fixture.manager.assign(incremental(1, vec![running("b")]));
-        fixture.until_state("b", TaskState::Running).await;
+        fixture.wait_for_state("b", TaskState::Running).await;
         fixture.executor.exit("b");
-        fixture.until_state("b", TaskState::Complete).await;
+        fixture.wait_for_state("b", TaskState::Complete).await;
         fixture.manager.assign(incremental(2, vec![remove("b")]));
 
         // A new session reports the remaining tasks again.
         fixture.manager.set_assignments(None);
-        fixture.manager.hang_up();
+        fixture.manager.close_session();
         fixture.next_session().await;
         assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
 
@@ -814,14 +824,14 @@ mod tests {
             .manager
             .set_assignments(Some(complete(vec![running("a")])));
         let _agent = fixture.start().await;
-        fixture.until_state("a", TaskState::Running).await;
+        fixture.wait_for_state("a", TaskState::Running).await;
         fixture.executor.take_log();
         fixture
             .manager
             .assign(incremental(5, vec![running("wrong"), remove("a")]));
         fixture.next_assignments().await;
         fixture.manager.assign(incremental(1, vec![running("b")]));
-        fixture.until_state("b", TaskState::Running).await;
+        fixture.wait_for_state("b", TaskState::Running).await;
         let log = fixture.executor.take_log();
         assert!(
             !log.iter()
@@ -833,7 +843,7 @@ mod tests {
         fixture
             .manager
             .set_assignments(Some(incremental(3, vec![running("wrong")])));
-        fixture.manager.hang_up();
+        fixture.manager.close_session();
         fixture.next_session().await;
         let mut requests = 0;
         loop {
@@ -849,7 +859,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn local_manager_is_used_as_soon_as_it_serves() {
         let mut fixture = Fixture::new();
-        let (own, mut local_calls) = FakeManager::start();
+        let (local_manager, mut local_calls) = FakeManager::start();
         fixture
             .manager
             .set_session(Behavior::Fail(Status::unavailable("no leader")));
@@ -858,7 +868,9 @@ mod tests {
             fixture.next_session().await;
         }
         let started_at = Instant::now();
-        fixture.local.send_replace(Some(own.channel().await));
+        fixture
+            .local
+            .send_replace(Some(local_manager.channel().await));
         agent.ready().await.unwrap();
         assert!(
             started_at.elapsed() < Duration::from_millis(20),
@@ -907,10 +919,10 @@ mod tests {
             fixture.manager.set_assignments(Some(list));
             fail::cfg("tasks::write", "return").unwrap();
             let _agent = fixture.start().await;
-            fixture.until_state("a", TaskState::Rejected).await;
+            fixture.wait_for_state("a", TaskState::Rejected).await;
             // A task that is still assigned runs once the disk recovers.
             fail::remove("tasks::write");
-            fixture.until_state("a", TaskState::Running).await;
+            fixture.wait_for_state("a", TaskState::Running).await;
             scenario.teardown();
         }
 
@@ -922,10 +934,11 @@ mod tests {
             let _agent = fixture.start().await;
             fixture.next_session().await;
             assert_eq!(fixture.next_session().await, "session-1");
-            let silence = tokio::time::timeout(Duration::from_secs(600), fixture.next(heartbeat));
+            let silence =
+                tokio::time::timeout(Duration::from_secs(600), fixture.next(as_heartbeat));
             assert!(silence.await.is_err());
             fail::remove("tasks::write");
-            fixture.next(heartbeat).await;
+            fixture.next(as_heartbeat).await;
             scenario.teardown();
         }
     }

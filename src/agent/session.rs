@@ -32,7 +32,7 @@ use crate::api::types::{
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Heartbeat period if the manager sends none.
-const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
+const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Lower bound on the period, so that a bad response cannot cause a busy loop.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Interval for checking whether the node description has changed.
@@ -81,9 +81,9 @@ pub(crate) enum SessionEnd {
     Failed(String),
 }
 
-fn failed(what: &str, status: &Status) -> SessionEnd {
+fn rpc_failure(event: &str, status: &Status) -> SessionEnd {
     SessionEnd::Failed(format!(
-        "{what}: {} ({:?})",
+        "{event}: {} ({:?})",
         status.message(),
         status.code()
     ))
@@ -133,9 +133,9 @@ impl Session {
                 handle_message(context, first).await;
                 Ok(session)
             }
-            Err(end) => {
-                connection.close(false);
-                Err(end)
+            Err(reason) => {
+                connection.close_failed();
+                Err(reason)
             }
         }
     }
@@ -157,20 +157,20 @@ impl Session {
             failed: failed_sender,
         };
         context.reporter.session_started(channel, statuses);
-        let end = tokio::select! {
-            end = read_messages(context, self.messages) => end,
-            end = heartbeats(self.client.clone(), self.id.clone()) => end,
-            end = assignments(context, self.client.clone(), self.id.clone()) => end,
-            end = log_subscriptions(context, self.connection.channel.clone()) => end,
-            end = description_changes(context, &self.description) => end,
-            Some(status) = reports_failed.recv() => failed("cannot report task statuses", &status),
+        let reason = tokio::select! {
+            reason = read_messages(context, self.messages) => reason,
+            reason = send_heartbeats(self.client.clone(), self.id.clone()) => reason,
+            reason = receive_assignments(context, self.client.clone(), self.id.clone()) => reason,
+            reason = serve_log_subscriptions(context, self.connection.channel.clone()) => reason,
+            reason = watch_description(context, &self.description) => reason,
+            Some(status) = reports_failed.recv() => rpc_failure("cannot report task statuses", &status),
         };
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not lower its weight.
-        if matches!(end, SessionEnd::Failed(_)) {
-            self.connection.close(false);
+        if matches!(reason, SessionEnd::Failed(_)) {
+            self.connection.close_failed();
         }
-        end
+        reason
     }
 }
 
@@ -182,7 +182,7 @@ async fn open(
     let mut messages = client
         .session(request)
         .await
-        .map_err(|status| failed("cannot open a session", &status))?
+        .map_err(|status| rpc_failure("cannot open a session", &status))?
         .into_inner();
     match messages.message().await {
         Ok(Some(first)) if !first.session_id.is_empty() => Ok((first, messages)),
@@ -190,7 +190,7 @@ async fn open(
         Ok(None) => Err(SessionEnd::Failed(
             "manager closed the session during registration".to_owned(),
         )),
-        Err(status) => Err(failed("cannot open a session", &status)),
+        Err(status) => Err(rpc_failure("cannot open a session", &status)),
     }
 }
 
@@ -199,7 +199,7 @@ async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage
         match messages.message().await {
             Ok(Some(message)) => handle_message(context, message).await,
             Ok(None) => return SessionEnd::Failed("the manager closed the session".to_owned()),
-            Err(status) => return failed("session ended", &status),
+            Err(status) => return rpc_failure("session ended", &status),
         }
     }
 }
@@ -226,7 +226,7 @@ async fn handle_message(context: &Context, message: SessionMessage) {
     }
 }
 
-async fn heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -> SessionEnd {
+async fn send_heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -> SessionEnd {
     loop {
         let request = HeartbeatRequest {
             session_id: session_id.clone(),
@@ -234,11 +234,11 @@ async fn heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -
         let response = tokio::time::timeout(HEARTBEAT_TIMEOUT, client.heartbeat(request)).await;
         let period = match response {
             Ok(Ok(response)) => response.into_inner().period,
-            Ok(Err(status)) => return failed("heartbeat failed", &status),
+            Ok(Err(status)) => return rpc_failure("heartbeat failed", &status),
             Err(_) => return SessionEnd::Failed("heartbeat timed out".to_owned()),
         };
         let period = match time::to_std_or_zero(period.as_ref()) {
-            Duration::ZERO => HEARTBEAT_PERIOD,
+            Duration::ZERO => DEFAULT_HEARTBEAT_PERIOD,
             period => period.max(HEARTBEAT_PERIOD_MIN),
         };
         tokio::time::sleep(period).await;
@@ -246,7 +246,7 @@ async fn heartbeats(mut client: DispatcherClient<Channel>, session_id: String) -
 }
 
 /// Passes assignments to the worker. After a gap, reopens the stream to get a complete set.
-async fn assignments(
+async fn receive_assignments(
     context: &Context,
     mut client: DispatcherClient<Channel>,
     session_id: String,
@@ -258,7 +258,7 @@ async fn assignments(
         };
         let mut stream = match client.assignments(request).await {
             Ok(stream) => stream.into_inner(),
-            Err(status) => return failed("cannot open assignment stream", &status),
+            Err(status) => return rpc_failure("cannot open assignment stream", &status),
         };
         let mut sequence = Sequence::default();
         loop {
@@ -267,7 +267,7 @@ async fn assignments(
                 Ok(None) => {
                     return SessionEnd::Failed("manager closed the assignment stream".to_owned());
                 }
-                Err(status) => return failed("assignment stream failed", &status),
+                Err(status) => return rpc_failure("assignment stream failed", &status),
             };
             let kind = match sequence.check(&message) {
                 SequenceCheck::Complete => AssignmentKind::Complete,
@@ -302,7 +302,7 @@ async fn assignments(
 }
 
 /// Serves log subscriptions. A manager without a log broker is not an error.
-async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
+async fn serve_log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     let mut client = LogBrokerClient::new(channel);
     let mut subscriptions = match client
         .listen_subscriptions(ListenSubscriptionsRequest {})
@@ -310,7 +310,7 @@ async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     {
         Ok(stream) => stream.into_inner(),
         Err(status) if status.code() == Code::Unimplemented => return std::future::pending().await,
-        Err(status) => return failed("cannot listen for log requests", &status),
+        Err(status) => return rpc_failure("cannot listen for log requests", &status),
     };
     let mut publishers = HashMap::new();
     loop {
@@ -331,13 +331,13 @@ async fn log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
             Err(status) if status.code() == Code::Unimplemented => {
                 return std::future::pending().await;
             }
-            Err(status) => return failed("log requests ended", &status),
+            Err(status) => return rpc_failure("log requests ended", &status),
         }
     }
 }
 
 /// Ends the session when the node description changes.
-async fn description_changes(context: &Context, registered: &NodeDescription) -> SessionEnd {
+async fn watch_description(context: &Context, registered: &NodeDescription) -> SessionEnd {
     let mut tls_info = context.tls_info.clone();
     tls_info.mark_unchanged();
     loop {
@@ -346,7 +346,7 @@ async fn description_changes(context: &Context, registered: &NodeDescription) ->
             Ok(()) = tls_info.changed() => {}
         }
         match context.describe().await {
-            Ok(now) if now != *registered => return SessionEnd::NewDescription,
+            Ok(current) if current != *registered => return SessionEnd::NewDescription,
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to describe node; keeping the last description")
@@ -371,24 +371,24 @@ pub(crate) enum SequenceCheck {
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
     /// The last `results_in`, or `None` at the start and after a gap.
-    reference: Option<String>,
+    last_results_in: Option<String>,
 }
 
 impl Sequence {
     /// Classifies the next message.
     pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
-        let follows = match &self.reference {
+        let follows = match &self.last_results_in {
             None => complete,
-            Some(reference) => *reference == message.applies_to,
+            Some(last_results_in) => *last_results_in == message.applies_to,
         };
         // A complete set restarts the sequence only if its `applies_to` is empty.
-        let fresh = complete && message.applies_to.is_empty();
-        if !follows && !fresh {
-            self.reference = None;
+        let restarts = complete && message.applies_to.is_empty();
+        if !follows && !restarts {
+            self.last_results_in = None;
             return SequenceCheck::Gap;
         }
-        self.reference = Some(message.results_in.clone());
+        self.last_results_in = Some(message.results_in.clone());
         if complete {
             SequenceCheck::Complete
         } else {
@@ -401,7 +401,7 @@ impl Sequence {
 mod tests {
     use super::*;
 
-    fn list(kind: Type, applies_to: &str, results_in: &str) -> AssignmentsMessage {
+    fn message(kind: Type, applies_to: &str, results_in: &str) -> AssignmentsMessage {
         AssignmentsMessage {
             r#type: kind as i32,
             applies_to: applies_to.to_owned(),
@@ -413,14 +413,14 @@ mod tests {
     #[test]
     fn consecutive_messages_are_accepted() {
         let mut sequence = Sequence::default();
-        let complete = list(Type::Complete, "", "1");
+        let complete = message(Type::Complete, "", "1");
         assert_eq!(sequence.check(&complete), SequenceCheck::Complete);
         for n in 1..5 {
-            let next = list(Type::Incremental, &n.to_string(), &(n + 1).to_string());
+            let next = message(Type::Incremental, &n.to_string(), &(n + 1).to_string());
             assert_eq!(sequence.check(&next), SequenceCheck::Incremental);
         }
         assert_eq!(
-            sequence.check(&list(Type::Complete, "", "1")),
+            sequence.check(&message(Type::Complete, "", "1")),
             SequenceCheck::Complete
         );
     }
@@ -429,25 +429,25 @@ mod tests {
     fn gap_requires_complete_set() {
         let mut sequence = Sequence::default();
         assert_eq!(
-            sequence.check(&list(Type::Incremental, "1", "2")),
+            sequence.check(&message(Type::Incremental, "1", "2")),
             SequenceCheck::Gap,
             "a stream must start with a complete set"
         );
         assert_eq!(
-            sequence.check(&list(Type::Complete, "", "1")),
+            sequence.check(&message(Type::Complete, "", "1")),
             SequenceCheck::Complete
         );
         assert_eq!(
-            sequence.check(&list(Type::Incremental, "2", "3")),
+            sequence.check(&message(Type::Incremental, "2", "3")),
             SequenceCheck::Gap
         );
         assert_eq!(
-            sequence.check(&list(Type::Incremental, "1", "2")),
+            sequence.check(&message(Type::Incremental, "1", "2")),
             SequenceCheck::Gap,
             "only a complete set may follow a gap"
         );
         assert_eq!(
-            sequence.check(&list(Type::Complete, "", "1")),
+            sequence.check(&message(Type::Complete, "", "1")),
             SequenceCheck::Complete
         );
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::exec::sim::controller::{exit, outcome};
+use super::exec::sim::controller::{exit_result, stage_result};
 use super::exec::sim::plan::{Plan, Timeline};
 use super::exec::sim::{SimExecutor, container_id, plan_of};
 use crate::agent::exec::TaskError;
@@ -116,7 +116,7 @@ impl SimTasks {
         now: Instant,
         report: Report<'_>,
     ) -> Vec<Arc<str>> {
-        let (updates, removals) = worker::split(changes);
+        let (updates, removals) = worker::split_changes(changes);
         let mut removed: Vec<Arc<str>> = Vec::new();
         for id in &removals {
             removed.extend(self.tasks.remove_entry(id.as_str()).map(|(id, _)| id));
@@ -138,10 +138,10 @@ impl SimTasks {
     }
 
     fn put(&mut self, id: String, task: &Task) -> Arc<str> {
-        if let Some((id, known)) = self.tasks.get_key_value(id.as_str()) {
-            let (id, desired) = (id.clone(), known.desired_state.max(task.desired_state));
-            if let Some(known) = self.tasks.get_mut(&id) {
-                known.desired_state = desired;
+        if let Some((id, existing)) = self.tasks.get_key_value(id.as_str()) {
+            let (id, desired) = (id.clone(), existing.desired_state.max(task.desired_state));
+            if let Some(existing) = self.tasks.get_mut(&id) {
+                existing.desired_state = desired;
             }
             return id;
         }
@@ -150,7 +150,7 @@ impl SimTasks {
             Ok(plan) => (plan, None),
             Err(error) => (
                 Plan::default(),
-                machine::unresolvable(&status, &error.to_string()),
+                machine::controller_failed(&status, &error.to_string()),
             ),
         };
         let id: Arc<str> = Arc::from(id);
@@ -203,7 +203,7 @@ impl SimTasks {
 impl SimTask {
     /// Starts or completes the next step. Returns its deadline, or `None` if the task is idle.
     fn step(&mut self, id: &str, now: Instant) -> Option<Instant> {
-        let step = machine::next(self.desired_state, self.status.state);
+        let step = machine::next_step(self.desired_state, self.status.state);
         let due = match self.in_progress {
             Some((in_progress, due)) if in_progress == step => due,
             _ => now + self.duration(step)?,
@@ -219,7 +219,7 @@ impl SimTask {
             Err(TaskError::Exit { code, .. }) => *code,
             _ => 0,
         };
-        self.status = machine::after(step, &self.status, result, 0).status;
+        self.status = machine::apply_result(step, &self.status, result, 0).status;
         self.changed = true;
         let is_started = self.status.state >= TaskState::Starting as i32;
         if exit_code != 0 || (is_started && self.status.runtime_status.is_none()) {
@@ -246,9 +246,9 @@ impl SimTask {
 
     fn result(&self, step: Step) -> Result<(), TaskError> {
         match step {
-            Step::Prepare => outcome(self.timeline.prepare, "prepare"),
-            Step::Start => outcome(self.timeline.start, "start"),
-            Step::Wait => exit(self.timeline.exit),
+            Step::Prepare => stage_result(self.timeline.prepare, "prepare"),
+            Step::Start => stage_result(self.timeline.start, "start"),
+            Step::Wait => exit_result(self.timeline.exit),
             Step::Pause | Step::Advance(..) | Step::Shutdown => Ok(()),
         }
     }
@@ -286,7 +286,7 @@ mod tests {
             }
         }
 
-        fn reported(&self) -> String {
+        fn take_reports(&self) -> String {
             std::mem::take(&mut *self.reported.borrow_mut()).join(", ")
         }
 
@@ -303,15 +303,15 @@ mod tests {
 
         fn set_desired(&mut self, id: &str, desired: TaskState) -> String {
             self.assign(AssignmentKind::Incremental, vec![update(id, desired, &[])]);
-            self.reported()
+            self.take_reports()
         }
 
-        fn after(&mut self, time: Duration) -> String {
+        fn advance_clock(&mut self, time: Duration) -> String {
             self.now += time;
             let reported = &self.reported;
             self.tasks
                 .tick(self.now, &|id, status| record(reported, id, status));
-            self.reported()
+            self.take_reports()
         }
     }
 
@@ -362,7 +362,7 @@ mod tests {
         assert_eq!(node.set_desired("a", TaskState::Ready), "a READY");
         assert_eq!(node.set_desired("a", TaskState::Running), "a RUNNING");
         assert_eq!(node.set_desired("a", TaskState::Running), "");
-        assert_eq!(node.after(3600 * SECOND), "");
+        assert_eq!(node.advance_clock(3600 * SECOND), "");
         assert_eq!(node.set_desired("a", TaskState::Shutdown), "a SHUTDOWN");
         assert_eq!(node.tasks.next_due(), None);
     }
@@ -372,12 +372,12 @@ mod tests {
         let mut node = Node::new(&["prepare=2s", "run=5s", "exit=3", "stop=1s"]);
         assert_eq!(node.set_desired("a", TaskState::Running), "a PREPARING");
         assert_eq!(node.set_desired("b", TaskState::Running), "b PREPARING");
-        assert_eq!(node.after(SECOND), "");
-        assert_eq!(node.after(SECOND), "a RUNNING, b RUNNING");
-        assert_eq!(node.after(4 * SECOND), "");
+        assert_eq!(node.advance_clock(SECOND), "");
+        assert_eq!(node.advance_clock(SECOND), "a RUNNING, b RUNNING");
+        assert_eq!(node.advance_clock(4 * SECOND), "");
         assert_eq!(node.set_desired("b", TaskState::Shutdown), "");
-        assert_eq!(node.after(SECOND), "a FAILED 3, b SHUTDOWN");
-        assert_eq!(node.after(3600 * SECOND), "");
+        assert_eq!(node.advance_clock(SECOND), "a FAILED 3, b SHUTDOWN");
+        assert_eq!(node.advance_clock(3600 * SECOND), "");
     }
 
     #[test]
@@ -390,7 +390,7 @@ mod tests {
             vec![update("b", TaskState::Running, &[])],
         );
         assert_eq!(removed, [Arc::from("a")]);
-        assert_eq!(node.reported(), "", "the other task is unchanged");
+        assert_eq!(node.take_reports(), "", "the other task is unchanged");
         let statuses = node.tasks.statuses();
         assert_eq!(statuses.len(), 1);
         assert_eq!(statuses[0].1.state(), TaskState::Running);
@@ -401,7 +401,7 @@ mod tests {
         let mut node = Node::new(&[]);
         let change = update("a", TaskState::Running, &[("sim.run", "soon")]);
         node.assign(AssignmentKind::Incremental, vec![change]);
-        assert_eq!(node.reported(), "a REJECTED");
+        assert_eq!(node.take_reports(), "a REJECTED");
         let (_, status) = node.tasks.statuses().remove(0);
         assert!(
             status.err.contains("invalid value \"soon\" for run"),

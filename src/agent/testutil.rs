@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::connect::{DialError, Dialer};
 use super::exec::{Controller, Executor, ExecutorError, TaskError};
+use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::dispatcher_server::{Dispatcher, DispatcherServer};
 use crate::api::types::log_broker_server::{LogBroker, LogBrokerServer};
 use crate::api::types::*;
@@ -28,9 +29,9 @@ pub(crate) struct TestExecutor {
     pub(crate) description: Mutex<NodeDescription>,
     exits: Mutex<BTreeMap<String, Arc<Notify>>>,
     /// Removals hang while this is set.
-    pub(crate) stuck: AtomicBool,
+    pub(crate) removals_hang: AtomicBool,
     /// The driver of this task panics.
-    pub(crate) panicking: Mutex<Option<String>>,
+    pub(crate) panicking_task: Mutex<Option<String>>,
 }
 
 impl TestExecutor {
@@ -48,18 +49,18 @@ impl TestExecutor {
 
     /// Ends a running task with code 0.
     pub(crate) fn exit(&self, id: &str) {
-        self.exit_of(id).notify_one();
+        self.exit_signal(id).notify_one();
     }
 
-    fn exit_of(&self, id: &str) -> Arc<Notify> {
+    fn exit_signal(&self, id: &str) -> Arc<Notify> {
         self.exits.lock().entry(id.to_owned()).or_default().clone()
     }
 }
 
 /// A [`TestExecutor`] shared between a test and the agent.
-pub(crate) struct Shared(pub(crate) Arc<TestExecutor>);
+pub(crate) struct SharedExecutor(pub(crate) Arc<TestExecutor>);
 
-impl Executor for Shared {
+impl Executor for SharedExecutor {
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
         Box::pin(std::future::ready(Ok(self.0.description.lock().clone())))
     }
@@ -78,12 +79,12 @@ impl Executor for Shared {
     }
 
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        if self.0.panicking.lock().as_deref() == Some(&task.id) {
+        if self.0.panicking_task.lock().as_deref() == Some(&task.id) {
             panic!("injected panic");
         }
         let controller = TestController {
             executor: self.0.clone(),
-            exit: self.0.exit_of(&task.id),
+            exit: self.0.exit_signal(&task.id),
             id: task.id.clone(),
         };
         Box::pin(std::future::ready(Ok(
@@ -105,7 +106,7 @@ struct TestController {
 }
 
 impl TestController {
-    fn done(&self, what: &str) -> BoxFuture<'_, Result<(), TaskError>> {
+    fn record_success(&self, what: &str) -> BoxFuture<'_, Result<(), TaskError>> {
         self.executor.record(format!("{what} {}", self.id));
         Box::pin(std::future::ready(Ok(())))
     }
@@ -113,13 +114,13 @@ impl TestController {
 
 impl Controller for TestController {
     fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.done("update")
+        self.record_success("update")
     }
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.done("prepare")
+        self.record_success("prepare")
     }
     fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.done("start")
+        self.record_success("start")
     }
     fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
@@ -128,17 +129,17 @@ impl Controller for TestController {
         })
     }
     fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.done("shutdown")
+        self.record_success("shutdown")
     }
     fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        self.done("terminate")
+        self.record_success("terminate")
     }
     fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
-            if self.executor.stuck.load(Ordering::Acquire) {
+            if self.executor.removals_hang.load(Ordering::Acquire) {
                 std::future::pending::<()>().await;
             }
-            self.done("remove").await
+            self.record_success("remove").await
         })
     }
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -172,7 +173,7 @@ type StreamSender<T> = mpsc::UnboundedSender<Result<T, Status>>;
 
 #[derive(Default)]
 struct State {
-    sessions: u32,
+    session_count: u32,
     session: Behavior,
     heartbeat: Behavior,
     statuses: Behavior,
@@ -235,7 +236,7 @@ impl FakeManager {
         self.state.lock().logs = behavior;
     }
 
-    pub(crate) fn set_period(&self, seconds: i64) {
+    pub(crate) fn set_heartbeat_period(&self, seconds: i64) {
         self.state.lock().period = Some(prost_types::Duration { seconds, nanos: 0 });
     }
 
@@ -265,7 +266,7 @@ impl FakeManager {
     }
 
     /// Closes the latest session stream without an error.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn close_session(&self) {
         self.state.lock().session_streams.pop();
     }
 
@@ -307,8 +308,8 @@ impl FakeManager {
             let connections = connections.clone();
             async move {
                 let (ours, theirs) = tokio::io::duplex(1 << 16);
-                let gone = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-                connections.send(Ok(theirs)).await.map_err(gone)?;
+                let refused = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+                connections.send(Ok(theirs)).await.map_err(refused)?;
                 Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(ours))
             }
         });
@@ -342,10 +343,10 @@ impl Dispatcher for FakeManager {
         let behavior = self.state.lock().session.clone();
         Self::respond(behavior).await?;
         let mut state = self.state.lock();
-        state.sessions += 1;
+        state.session_count += 1;
         let session_id = match request.session_id.as_str() {
-            "" => format!("session-{}", state.sessions),
-            known => known.to_owned(),
+            "" => format!("session-{}", state.session_count),
+            previous_id => previous_id.to_owned(),
         };
         let (sender, receiver) = stream();
         let first = SessionMessage {
@@ -458,7 +459,7 @@ pub(crate) fn task(id: &str, desired: TaskState, state: TaskState) -> Task {
 
 /// Returns a change that adds or updates a task.
 pub(crate) fn put(task: Task) -> AssignmentChange {
-    change(assignment::Item::Task(task), true)
+    change(assignment::Item::Task(task), AssignmentAction::Update)
 }
 
 /// Returns a change that removes a task.
@@ -467,16 +468,17 @@ pub(crate) fn remove(id: &str) -> AssignmentChange {
         id: id.to_owned(),
         ..Default::default()
     };
-    change(assignment::Item::Task(task), false)
+    change(assignment::Item::Task(task), AssignmentAction::Remove)
 }
 
-pub(crate) fn change(item: assignment::Item, update: bool) -> AssignmentChange {
+pub(crate) fn change(item: assignment::Item, action: AssignmentAction) -> AssignmentChange {
     AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
-        action: i32::from(!update),
+        action: action as i32,
     }
 }
 
+/// Returns a complete assignment set with sequence number 1.
 pub(crate) fn complete(changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     AssignmentsMessage {
         r#type: assignments_message::Type::Complete as i32,
@@ -486,6 +488,7 @@ pub(crate) fn complete(changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     }
 }
 
+/// Returns the incremental message that follows sequence number `from`.
 pub(crate) fn incremental(from: u32, changes: Vec<AssignmentChange>) -> AssignmentsMessage {
     AssignmentsMessage {
         r#type: assignments_message::Type::Incremental as i32,

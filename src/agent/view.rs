@@ -48,7 +48,7 @@ impl ClusterView {
     }
 
     /// Returns whether the managers have requested a certificate renewal.
-    pub fn wants_rotation(&self) -> bool {
+    pub fn renewal_requested(&self) -> bool {
         self.certificate()
             .and_then(|certificate| certificate.status.as_ref())
             .is_some_and(|status| status.state == IssuanceState::Rotate as i32)
@@ -64,22 +64,24 @@ impl ClusterView {
 }
 
 /// Returns whether any offered key has an unknown Lamport time.
-fn has_new_key(known: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
-    offered
-        .iter()
-        .any(|new| known.iter().all(|old| old.lamport_time != new.lamport_time))
+fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
+    offered.iter().any(|new| {
+        current_keys
+            .iter()
+            .all(|old| old.lamport_time != new.lamport_time)
+    })
 }
 
 /// Compares two nodes, ignoring metadata and status.
 pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => {
-            let bare = |node: &Node| Node {
+            let without_status = |node: &Node| Node {
                 meta: None,
                 status: None,
                 ..node.clone()
             };
-            Arc::ptr_eq(one, other) || bare(one) == bare(other)
+            Arc::ptr_eq(one, other) || without_status(one) == without_status(other)
         }
         (None, None) => true,
         _ => false,
@@ -120,7 +122,7 @@ pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
         changes.push(NodeChange::Role(role));
     }
     // Compare the entire record: a second request can arrive before the first is seen to complete.
-    if after.wants_rotation() && after.certificate() != before.certificate() {
+    if after.renewal_requested() && after.certificate() != before.certificate() {
         changes.push(NodeChange::CertificateRotation);
     }
     let port = after.vxlan_port();
@@ -149,9 +151,9 @@ impl NodeChanges {
     /// Returns the next change, or `None` once the agent has stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<NodeChange> {
         loop {
-            let now = self.view.borrow_and_update().clone();
-            self.pending.extend(changes(&self.seen, &now));
-            self.seen = now;
+            let current = self.view.borrow_and_update().clone();
+            self.pending.extend(changes(&self.seen, &current));
+            self.seen = current;
             if let Some(change) = self.pending.pop_front() {
                 return Some(change);
             }

@@ -20,6 +20,7 @@ use super::task::driver::{StatusSink, TaskHandle};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::{Assignment, AssignmentChange, Task, TaskState, TaskStatus};
+use crate::runtime::blocking;
 
 /// Capacity of the request queue. Sessions send one request at a time.
 const REQUESTS_MAX: usize = 16;
@@ -92,19 +93,16 @@ impl Worker {
             dependencies,
             reporter,
             tasks: BTreeMap::new(),
-            ended: JoinSet::new(),
+            driver_exits: JoinSet::new(),
             leaving: false,
         };
-        let join = tokio::spawn(async move {
+        let join_handle = tokio::spawn(async move {
             actor.resume(stored);
             actor.run(inbox).await;
             // Closing the database waits for the disk.
-            let closed = tokio::task::spawn_blocking(move || drop(actor)).await;
-            if closed.is_err() {
-                tracing::error!("closing the task database panicked");
-            }
+            blocking(move || drop(actor)).await;
         });
-        (worker, join)
+        (worker, join_handle)
     }
 
     /// Creates a handle and the receiver of its requests.
@@ -169,14 +167,16 @@ impl StatusSink for DbSink {
     }
 }
 
-struct Entry {
+/// A task on this node and its driver.
+struct TaskEntry {
     handle: TaskHandle,
     driver: AbortHandle,
     /// Number of driver panics so far.
     panics: u32,
-    /// Whether the task is being removed. A reassignment waits in `next` until that completes.
+    /// Whether the task is being removed. A reassignment waits in `reassignment` until that
+    /// completes.
     removing: bool,
-    next: Option<Arc<Task>>,
+    reassignment: Option<Arc<Task>>,
 }
 
 struct Actor {
@@ -185,9 +185,9 @@ struct Actor {
     executor: Arc<dyn Executor>,
     dependencies: Arc<Dependencies>,
     reporter: Arc<Reporter>,
-    tasks: BTreeMap<String, Entry>,
+    tasks: BTreeMap<String, TaskEntry>,
     /// Yields the task ID of each driver that exits, and whether it panicked.
-    ended: JoinSet<(String, bool)>,
+    driver_exits: JoinSet<(String, bool)>,
     /// Set once the node is leaving. Further assignments are rejected.
     leaving: bool,
 }
@@ -207,7 +207,7 @@ impl Actor {
     async fn run(&mut self, mut inbox: mpsc::Receiver<Request>) {
         loop {
             tokio::select! {
-                Some(ended) = self.ended.join_next() => self.driver_ended(ended).await,
+                Some(exit) = self.driver_exits.join_next() => self.on_driver_exit(exit).await,
                 request = inbox.recv() => match request {
                     None => return self.close_all().await,
                     Some(Request::Stop(reply)) => {
@@ -246,7 +246,7 @@ impl Actor {
             AssignmentKind::Complete => self.dependencies.replace(&changes),
             AssignmentKind::Incremental => self.dependencies.update(&changes),
         }
-        let (updates, mut removals) = split(changes);
+        let (updates, mut removals) = split_changes(changes);
         if kind == AssignmentKind::Complete {
             let unlisted = self.tasks.keys().filter(|id| !updates.contains_key(*id));
             removals.extend(unlisted.cloned());
@@ -262,7 +262,7 @@ impl Actor {
         });
         if let Err(error) = stored.await {
             self.reject(&put, &error);
-            self.stop_unstored(&put, &removals);
+            self.stop_without_storing(&put, &removals);
             return Err(error.into());
         }
         for task in put {
@@ -298,7 +298,7 @@ impl Actor {
 
     /// Stops tasks after a failed write. Their resources are freed by the next set that is stored;
     /// an agent that restarts before then finds that they have exited.
-    fn stop_unstored(&self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
+    fn stop_without_storing(&self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
             if let Some(entry) = self.tasks.get(&task.id) {
@@ -314,7 +314,6 @@ impl Actor {
         }
     }
 
-    /// Returns whether the task is new or has changed.
     fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
             Some(entry) if !entry.removing => {
@@ -326,7 +325,7 @@ impl Actor {
 
     fn put(&mut self, task: Arc<Task>) {
         match self.tasks.get_mut(&task.id) {
-            Some(entry) if entry.removing => entry.next = Some(task),
+            Some(entry) if entry.removing => entry.reassignment = Some(task),
             Some(entry) => {
                 entry.handle.update(task);
             }
@@ -340,17 +339,18 @@ impl Actor {
 
     fn spawn(&mut self, task: Arc<Task>) {
         let id = task.id.clone();
-        let (handle, join) = TaskHandle::spawn(task, self.executor.clone(), self.sink.clone());
-        let entry = Entry {
+        let (handle, join_handle) =
+            TaskHandle::spawn(task, self.executor.clone(), self.sink.clone());
+        let entry = TaskEntry {
             handle,
-            driver: join.abort_handle(),
+            driver: join_handle.abort_handle(),
             panics: 0,
             removing: false,
-            next: None,
+            reassignment: None,
         };
         self.tasks.insert(id.clone(), entry);
-        self.ended.spawn(async move {
-            let panicked = join.await.is_err_and(|error| error.is_panic());
+        self.driver_exits.spawn(async move {
+            let panicked = join_handle.await.is_err_and(|error| error.is_panic());
             (id, panicked)
         });
     }
@@ -358,15 +358,15 @@ impl Actor {
     fn start_removal(&mut self, id: &str) {
         if let Some(entry) = self.tasks.get_mut(id) {
             entry.removing = true;
-            entry.next = None;
+            entry.reassignment = None;
             entry.handle.remove();
         }
         self.reporter.forget(id);
     }
 
     /// Handles a driver that finished its removal or panicked.
-    async fn driver_ended(&mut self, ended: Result<(String, bool), tokio::task::JoinError>) {
-        let Ok((id, panicked)) = ended else { return };
+    async fn on_driver_exit(&mut self, exit: Result<(String, bool), tokio::task::JoinError>) {
+        let Ok((id, panicked)) = exit else { return };
         let Some(entry) = self.tasks.remove(&id) else {
             return;
         };
@@ -382,12 +382,12 @@ impl Actor {
             tracing::warn!(task = %id, %error, "failed to delete removed task");
         }
         self.reporter.forget(&id);
-        if let Some(task) = entry.next {
-            let again = Assignments {
+        if let Some(task) = entry.reassignment {
+            let assignments = Assignments {
                 put: vec![task.clone()],
                 unassign: Vec::new(),
             };
-            match self.db.assign(again).await {
+            match self.db.assign(assignments).await {
                 Ok(()) => self.spawn(task),
                 Err(error) => {
                     tracing::error!(task = %id, %error, "failed to store reassigned task")
@@ -397,7 +397,7 @@ impl Actor {
     }
 
     /// Fails the task whose driver panicked, without affecting the others.
-    fn restart_after_panic(&mut self, id: &str, entry: Entry) {
+    fn restart_after_panic(&mut self, id: &str, entry: TaskEntry) {
         tracing::error!(task = %id, "task driver panicked; marking the task as failed");
         let mut task = Task::clone(&entry.handle.task());
         let mut status = entry.handle.status();
@@ -412,8 +412,8 @@ impl Actor {
             return;
         }
         self.spawn(Arc::new(task));
-        if let Some(again) = self.tasks.get_mut(id) {
-            again.panics = entry.panics + 1;
+        if let Some(restarted) = self.tasks.get_mut(id) {
+            restarted.panics = entry.panics + 1;
         }
         if entry.removing {
             self.start_removal(id);
@@ -435,16 +435,16 @@ impl Actor {
             ids.iter().for_each(|id| self.start_removal(id));
         }
         self.leaving = true;
-        let all_gone = async {
+        let removals_done = async {
             while !self.tasks.is_empty() {
-                match self.ended.join_next().await {
-                    Some(ended) => self.driver_ended(ended).await,
+                match self.driver_exits.join_next().await {
+                    Some(exit) => self.on_driver_exit(exit).await,
                     None => return,
                 }
             }
         };
         // Tasks that remain after the timeout are counted below.
-        let _ = tokio::time::timeout(timeout, all_gone).await;
+        let _ = tokio::time::timeout(timeout, removals_done).await;
         match self.tasks.len() {
             0 => LeaveOutcome::Clean,
             remaining => LeaveOutcome::Remaining(remaining),
@@ -460,13 +460,13 @@ impl Actor {
                 entry.handle.close();
             }
         }
-        while self.ended.join_next().await.is_some() {}
+        while self.driver_exits.join_next().await.is_some() {}
         self.tasks.clear();
     }
 }
 
 /// Splits task changes into updates and removals. The last change to a task wins.
-pub(crate) fn split(
+pub(crate) fn split_changes(
     changes: Vec<AssignmentChange>,
 ) -> (BTreeMap<String, Arc<Task>>, BTreeSet<String>) {
     let mut updates = BTreeMap::new();
@@ -494,9 +494,10 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::atomic::Ordering;
 
+    use super::AssignmentAction::{Remove, Update};
     use super::*;
     use crate::agent::key::WorkerKey;
-    use crate::agent::testutil::{Shared, TestExecutor, change, put, remove, task};
+    use crate::agent::testutil::{SharedExecutor, TestExecutor, change, put, remove, task};
     use crate::api::types::{Config, Secret};
 
     /// A worker on a directory that outlives it.
@@ -519,7 +520,7 @@ mod tests {
             let (worker, actor) = Worker::start(
                 db,
                 stored,
-                Arc::new(Shared(executor.clone())),
+                Arc::new(SharedExecutor(executor.clone())),
                 dependencies.clone(),
                 Reporter::new(),
             );
@@ -547,13 +548,13 @@ mod tests {
         }
 
         /// Waits until the tasks, formatted as `id state`, equal `expected`.
-        async fn expect(&self, expected: &[&str]) {
+        async fn wait_for_states(&self, expected: &[&str]) {
             let deadline = std::time::Instant::now() + Duration::from_secs(30);
             loop {
                 let statuses = self.worker.statuses().await.unwrap();
                 let seen: Vec<String> = statuses
                     .iter()
-                    .map(|(id, status)| format!("{id} {}", status.state))
+                    .map(|(id, status)| format!("{id} {:?}", status.state()))
                     .collect();
                 if seen == expected {
                     return;
@@ -584,33 +585,38 @@ mod tests {
         stored
             .iter()
             .map(|stored| {
-                let state = stored.task.status.as_ref().unwrap().state;
-                format!("{} {state} {}", stored.task.id, stored.assigned)
+                let state = stored.task.status().state();
+                let assigned = if stored.assigned {
+                    "assigned"
+                } else {
+                    "unassigned"
+                };
+                format!("{} {state:?} {assigned}", stored.task.id)
             })
             .collect()
     }
 
-    fn runs(id: &str) -> AssignmentChange {
+    fn assign_running(id: &str) -> AssignmentChange {
         put(task(id, TaskState::Running, TaskState::Assigned))
     }
 
-    fn secret(id: &str, update: bool) -> AssignmentChange {
+    fn secret(id: &str, action: AssignmentAction) -> AssignmentChange {
         change(
             Item::Secret(Secret {
                 id: id.to_owned(),
                 ..Default::default()
             }),
-            update,
+            action,
         )
     }
 
-    fn config(id: &str, update: bool) -> AssignmentChange {
+    fn config(id: &str, action: AssignmentAction) -> AssignmentChange {
         change(
             Item::Config(Config {
                 id: id.to_owned(),
                 ..Default::default()
             }),
-            update,
+            action,
         )
     }
 
@@ -620,17 +626,21 @@ mod tests {
         let fixture = Fixture::start(dir.path());
         fixture
             .complete(vec![
-                runs("a"),
-                runs("b"),
-                secret("s1", true),
-                config("c1", true),
+                assign_running("a"),
+                assign_running("b"),
+                secret("s1", Update),
+                config("c1", Update),
             ])
             .await;
-        fixture.expect(&["a 512", "b 512"]).await;
+        fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
-            .complete(vec![runs("b"), runs("c"), secret("s2", true)])
+            .complete(vec![
+                assign_running("b"),
+                assign_running("c"),
+                secret("s2", Update),
+            ])
             .await;
-        fixture.expect(&["b 512", "c 512"]).await;
+        fixture.wait_for_states(&["b Running", "c Running"]).await;
         let (secrets, configs, _) = fixture.dependencies.ids();
         assert_eq!((secrets, configs), (vec!["s2".to_owned()], vec![]));
         let log = fixture.executor.take_log();
@@ -641,7 +651,7 @@ mod tests {
         );
         // A set with only an empty change.
         fixture.complete(vec![AssignmentChange::default()]).await;
-        fixture.expect(&[]).await;
+        fixture.wait_for_states(&[]).await;
         let dir_path = fixture.stop().await;
         assert!(on_disk(&dir_path).is_empty());
     }
@@ -653,28 +663,28 @@ mod tests {
         fixture.complete(vec![]).await;
         fixture
             .incremental(vec![
-                runs("a"),
-                runs("b"),
+                assign_running("a"),
+                assign_running("b"),
                 remove("unknown"),
-                secret("s1", true),
-                secret("unknown", false),
+                secret("s1", Update),
+                secret("unknown", Remove),
             ])
             .await;
-        fixture.expect(&["a 512", "b 512"]).await;
+        fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
             .incremental(vec![
                 put(task("a", TaskState::Shutdown, TaskState::Running)),
                 remove("b"),
                 // Within a list the last change wins.
                 remove("c"),
-                runs("c"),
-                runs("d"),
+                assign_running("c"),
+                assign_running("d"),
                 remove("d"),
-                secret("s1", false),
-                config("c1", true),
+                secret("s1", Remove),
+                config("c1", Update),
             ])
             .await;
-        fixture.expect(&["a 640", "c 512"]).await;
+        fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
         let (secrets, configs, _) = fixture.dependencies.ids();
         assert_eq!((secrets, configs), (vec![], vec!["c1".to_owned()]));
         // The desired state never moves backwards.
@@ -685,30 +695,37 @@ mod tests {
                 TaskState::Assigned,
             ))])
             .await;
-        fixture.expect(&["a 640", "c 512"]).await;
+        fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
         let dir_path = fixture.stop().await;
-        assert_eq!(on_disk(&dir_path), ["a 640 true", "c 512 true"]);
+        assert_eq!(
+            on_disk(&dir_path),
+            ["a Shutdown assigned", "c Running assigned"]
+        );
     }
 
     #[tokio::test]
     async fn tasks_resume_with_stored_status() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![runs("a"), runs("b")]).await;
-        fixture.expect(&["a 512", "b 512"]).await;
+        fixture
+            .complete(vec![assign_running("a"), assign_running("b")])
+            .await;
+        fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture.executor.exit("b");
-        fixture.expect(&["a 512", "b 576"]).await;
+        fixture.wait_for_states(&["a Running", "b Complete"]).await;
         fixture.stop().await;
 
         let fixture = Fixture::start(dir.path());
-        fixture.expect(&["a 512", "b 576"]).await;
+        fixture.wait_for_states(&["a Running", "b Complete"]).await;
         assert!(
             fixture.executor.take_log().is_empty(),
             "nothing is started twice"
         );
-        fixture.complete(vec![runs("a"), runs("b")]).await;
+        fixture
+            .complete(vec![assign_running("a"), assign_running("b")])
+            .await;
         fixture.executor.exit("a");
-        fixture.expect(&["a 576", "b 576"]).await;
+        fixture.wait_for_states(&["a Complete", "b Complete"]).await;
         assert_eq!(fixture.executor.take_log(), ["retain a b"]);
         fixture.stop().await;
     }
@@ -717,32 +734,35 @@ mod tests {
     async fn removal_survives_restart_and_reassignment() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![runs("a")]).await;
-        fixture.expect(&["a 512"]).await;
-        fixture.executor.stuck.store(true, Ordering::Release);
+        fixture.complete(vec![assign_running("a")]).await;
+        fixture.wait_for_states(&["a Running"]).await;
+        fixture
+            .executor
+            .removals_hang
+            .store(true, Ordering::Release);
         fixture.complete(vec![]).await;
-        fixture.expect(&[]).await;
+        fixture.wait_for_states(&[]).await;
         let path = fixture.stop().await;
-        assert_eq!(on_disk(&path), ["a 512 false"]);
+        assert_eq!(on_disk(&path), ["a Running unassigned"]);
 
         let executor = TestExecutor::new();
-        executor.stuck.store(true, Ordering::Release);
+        executor.removals_hang.store(true, Ordering::Release);
         let fixture = Fixture::start_with(dir.path(), executor);
-        fixture.expect(&[]).await;
-        fixture.complete(vec![runs("a")]).await;
+        fixture.wait_for_states(&[]).await;
+        fixture.complete(vec![assign_running("a")]).await;
         assert_eq!(fixture.executor.take_log(), ["retain a"]);
         let path = fixture.stop().await;
         assert_eq!(
             on_disk(&path),
-            ["a 512 true"],
+            ["a Running assigned"],
             "assigned again, not yet removed"
         );
 
         let fixture = Fixture::start(dir.path());
         fixture.complete(vec![]).await;
-        fixture.expect(&[]).await;
-        fixture.complete(vec![runs("a")]).await;
-        fixture.expect(&["a 512"]).await;
+        fixture.wait_for_states(&[]).await;
+        fixture.complete(vec![assign_running("a")]).await;
+        fixture.wait_for_states(&["a Running"]).await;
         fixture.stop().await;
     }
 
@@ -750,13 +770,15 @@ mod tests {
     async fn leaving_removes_everything() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![runs("a"), runs("b")]).await;
-        fixture.expect(&["a 512", "b 512"]).await;
-        let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(left, LeaveOutcome::Clean);
+        fixture
+            .complete(vec![assign_running("a"), assign_running("b")])
+            .await;
+        fixture.wait_for_states(&["a Running", "b Running"]).await;
+        let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(outcome, LeaveOutcome::Clean);
         let rejected = fixture
             .worker
-            .assign(AssignmentKind::Complete, vec![runs("c")])
+            .assign(AssignmentKind::Complete, vec![assign_running("c")])
             .await;
         assert!(rejected.is_err(), "a leaving node accepts no assignments");
         fixture.stop().await;
@@ -766,11 +788,16 @@ mod tests {
     async fn leave_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![runs("a"), runs("b")]).await;
-        fixture.expect(&["a 512", "b 512"]).await;
-        fixture.executor.stuck.store(true, Ordering::Release);
-        let left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(left, LeaveOutcome::Remaining(2));
+        fixture
+            .complete(vec![assign_running("a"), assign_running("b")])
+            .await;
+        fixture.wait_for_states(&["a Running", "b Running"]).await;
+        fixture
+            .executor
+            .removals_hang
+            .store(true, Ordering::Release);
+        let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(outcome, LeaveOutcome::Remaining(2));
         fixture.stop().await;
     }
 
@@ -778,13 +805,18 @@ mod tests {
     async fn driver_panic_fails_only_its_task() {
         let dir = tempfile::tempdir().unwrap();
         let executor = TestExecutor::new();
-        *executor.panicking.lock() = Some("bad".to_owned());
+        *executor.panicking_task.lock() = Some("bad".to_owned());
         let fixture = Fixture::start_with(dir.path(), executor);
-        fixture.complete(vec![runs("bad"), runs("good")]).await;
+        fixture
+            .complete(vec![assign_running("bad"), assign_running("good")])
+            .await;
         // The driver is restarted a few times and then dropped.
-        fixture.expect(&["good 512"]).await;
+        fixture.wait_for_states(&["good Running"]).await;
         let path = fixture.stop().await;
-        assert_eq!(on_disk(&path), ["bad 704 true", "good 512 true"]);
+        assert_eq!(
+            on_disk(&path),
+            ["bad Failed assigned", "good Running assigned"]
+        );
     }
 
     #[cfg(feature = "failpoints")]
@@ -797,23 +829,31 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let fixture = Fixture::start(dir.path());
             fixture
-                .complete(vec![runs("a"), runs("b"), runs("c")])
+                .complete(vec![
+                    assign_running("a"),
+                    assign_running("b"),
+                    assign_running("c"),
+                ])
                 .await;
-            fixture.expect(&["a 512", "b 512", "c 512"]).await;
+            fixture
+                .wait_for_states(&["a Running", "b Running", "c Running"])
+                .await;
             fail::cfg("tasks::write", "return").unwrap();
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
-            let changes = vec![stopped, remove("b"), runs("d")];
+            let changes = vec![stopped, remove("b"), assign_running("d")];
             let result = fixture
                 .worker
                 .assign(AssignmentKind::Incremental, changes)
                 .await;
             assert!(matches!(result, Err(WorkerError::Db(_))));
-            fixture.expect(&["a 640", "b 640", "c 512"]).await;
+            fixture
+                .wait_for_states(&["a Shutdown", "b Shutdown", "c Running"])
+                .await;
 
             fail::remove("tasks::write");
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
-            fixture.complete(vec![stopped, runs("c")]).await;
-            fixture.expect(&["a 640", "c 512"]).await;
+            fixture.complete(vec![stopped, assign_running("c")]).await;
+            fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
             fixture.stop().await;
             scenario.teardown();
         }

@@ -71,18 +71,29 @@ impl Stores {
         let Some(Assignment { item: Some(item) }) = &change.assignment else {
             return;
         };
-        let update = change.action == AssignmentAction::Update as i32;
+        let is_update = change.action == AssignmentAction::Update as i32;
         match item {
             Item::Task(_) => {}
-            Item::Secret(secret) => set(&mut self.secrets, &secret.id, secret, update),
-            Item::Config(config) => set(&mut self.configs, &config.id, config, update),
-            Item::Volume(volume) => set(&mut self.volumes, &volume.id, volume, update),
+            Item::Secret(secret) => {
+                insert_or_remove(&mut self.secrets, &secret.id, secret, is_update)
+            }
+            Item::Config(config) => {
+                insert_or_remove(&mut self.configs, &config.id, config, is_update)
+            }
+            Item::Volume(volume) => {
+                insert_or_remove(&mut self.volumes, &volume.id, volume, is_update)
+            }
         }
     }
 }
 
-fn set<T: Clone>(map: &mut BTreeMap<String, Arc<T>>, id: &str, value: &T, update: bool) {
-    if update {
+fn insert_or_remove<T: Clone>(
+    map: &mut BTreeMap<String, Arc<T>>,
+    id: &str,
+    value: &T,
+    is_update: bool,
+) {
+    if is_update {
         map.insert(id.to_owned(), Arc::new(value.clone()));
     } else {
         map.remove(id);
@@ -104,9 +115,9 @@ impl TaskDependencies {
             return Err(unauthorized("secret", id));
         }
         let stores = self.all.0.read();
-        let own_id = format!("{id}.{}", self.task.id);
-        if let Some(own) = stores.secrets.get(&own_id) {
-            let mut secret = Secret::clone(own);
+        let task_specific_id = format!("{id}.{}", self.task.id);
+        if let Some(task_specific) = stores.secrets.get(&task_specific_id) {
+            let mut secret = Secret::clone(task_specific);
             secret.id = id.to_owned();
             return Ok(Arc::new(secret));
         }

@@ -58,11 +58,11 @@ impl TaskError {
 
 /// An error describing or configuring the node.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("executor {executor}: cannot {attempt}: {reason}")]
+#[error("executor {executor}: cannot {action}: {reason}")]
 pub struct ExecutorError {
     /// Name of the executor, such as `process`.
     pub executor: &'static str,
-    pub attempt: String,
+    pub action: String,
     pub reason: String,
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::{Controller, Executor, ExecutorError, TaskError};
-use crate::agent::machine;
+use crate::agent::host;
 use crate::api::types::{EngineDescription, NodeDescription, PluginDescription, Resources, Task};
 
 /// An executor that rejects every task.
@@ -19,14 +19,14 @@ impl Executor for NoneExecutor {
         let description = NodeDescription {
             resources: Some(Resources::default()),
             engine: Some(EngineDescription {
-                engine_version: format!("swarmd/{}", env!("CARGO_PKG_VERSION")),
+                engine_version: host::engine_version(),
                 plugins: vec![PluginDescription {
                     r#type: "Executor".to_owned(),
                     name: "none".to_owned(),
                 }],
                 ..Default::default()
             }),
-            ..machine::platform()
+            ..host::platform()
         };
         Box::pin(std::future::ready(Ok(description)))
     }

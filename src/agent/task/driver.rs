@@ -38,7 +38,7 @@ enum StopMode {
 /// A running driver. Dropping the handle closes it.
 pub struct TaskHandle {
     task: watch::Sender<Arc<Task>>,
-    end: watch::Sender<Option<StopMode>>,
+    stop: watch::Sender<Option<StopMode>>,
     status: watch::Receiver<TaskStatus>,
 }
 
@@ -52,17 +52,17 @@ impl TaskHandle {
         let status = watch::Sender::new(task.status.clone().unwrap_or_default());
         let handle = TaskHandle {
             task: watch::Sender::new(task.clone()),
-            end: watch::Sender::new(None),
+            stop: watch::Sender::new(None),
             status: status.subscribe(),
         };
         let driver = Driver {
             current: task,
             updates: handle.task.subscribe(),
-            end: handle.end.subscribe(),
+            stop: handle.stop.subscribe(),
             status,
             executor,
             sink,
-            attempts: 0,
+            consecutive_failures: 0,
         };
         (handle, tokio::spawn(driver.run()))
     }
@@ -90,56 +90,56 @@ impl TaskHandle {
 
     /// Stops the driver and leaves the workload running.
     pub fn close(&self) {
-        self.end.send_if_modified(|end| {
-            let first = end.is_none();
-            end.get_or_insert(StopMode::Close);
+        self.stop.send_if_modified(|stop| {
+            let first = stop.is_none();
+            stop.get_or_insert(StopMode::Close);
             first
         });
     }
 
     /// Stops the workload, frees its resources and then stops the driver.
     pub fn remove(&self) {
-        self.end.send_replace(Some(StopMode::Remove));
+        self.stop.send_replace(Some(StopMode::Remove));
     }
 }
 
 struct Driver {
     current: Arc<Task>,
     updates: watch::Receiver<Arc<Task>>,
-    end: watch::Receiver<Option<StopMode>>,
+    stop: watch::Receiver<Option<StopMode>>,
     status: watch::Sender<TaskStatus>,
     executor: Arc<dyn Executor>,
     sink: Arc<dyn StatusSink>,
-    /// Consecutive temporary failures.
-    attempts: u32,
+    /// Temporary failures since the last completed step or task update.
+    consecutive_failures: u32,
 }
 
 impl Driver {
     async fn run(mut self) {
-        let mut end = self.end.clone();
+        let mut stop = self.stop.clone();
         let controller = tokio::select! {
             biased;
-            () = stop_requested(&mut end) => None,
-            controller = self.resolve() => controller,
+            () = stop_requested(&mut stop) => None,
+            controller = self.create_controller() => controller,
         };
         match controller {
             Some(controller) => {
                 tokio::select! {
                     biased;
-                    () = stop_requested(&mut end) => {}
-                    () = self.progress(&*controller) => {}
+                    () = stop_requested(&mut stop) => {}
+                    () = self.run_steps(&*controller) => {}
                 }
                 self.finish(Some(controller)).await;
             }
             None => {
-                stop_requested(&mut end).await;
+                stop_requested(&mut stop).await;
                 self.finish(None).await;
             }
         }
     }
 
     /// Creates the controller. On a permanent failure, publishes the reason and returns `None`.
-    async fn resolve(&mut self) -> Option<Arc<dyn Controller>> {
+    async fn create_controller(&mut self) -> Option<Arc<dyn Controller>> {
         loop {
             match self.executor.controller(self.current.clone()).await {
                 Ok(controller) => {
@@ -153,11 +153,12 @@ impl Driver {
                     let mut status = self.status.borrow().clone();
                     status.err = reason;
                     self.publish(status);
-                    self.attempts = self.attempts.saturating_add(1);
-                    tokio::time::sleep(retry_delay(self.attempts - 1)).await;
+                    self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+                    tokio::time::sleep(retry_delay(self.consecutive_failures - 1)).await;
                 }
                 Err(error) => {
-                    let status = machine::unresolvable(&self.status.borrow(), &error.to_string());
+                    let status =
+                        machine::controller_failed(&self.status.borrow(), &error.to_string());
                     if let Some(status) = status {
                         self.publish(status);
                     }
@@ -168,24 +169,24 @@ impl Driver {
     }
 
     /// Runs steps until the future is dropped.
-    async fn progress(&mut self, controller: &dyn Controller) {
+    async fn run_steps(&mut self, controller: &dyn Controller) {
         loop {
             self.apply_update(controller).await;
-            let step = machine::next(self.current.desired_state, self.status.borrow().state);
+            let step = machine::next_step(self.current.desired_state, self.status.borrow().state);
             let mut updates = self.updates.clone();
             if step == Step::Pause {
-                changed(&mut updates).await;
+                next_update(&mut updates).await;
                 continue;
             }
             let retry = tokio::select! {
                 biased;
-                () = changed(&mut updates) => None,
+                () = next_update(&mut updates) => None,
                 result = perform(step, controller) => self.record_result(step, result, controller).await,
             };
             let Some(delay) = retry else { continue };
             tokio::select! {
                 biased;
-                () = changed(&mut updates) => {}
+                () = next_update(&mut updates) => {}
                 () = tokio::time::sleep(delay) => {}
             }
         }
@@ -198,7 +199,7 @@ impl Driver {
             return;
         }
         self.current = newest;
-        self.attempts = 0;
+        self.consecutive_failures = 0;
         if let Err(error) = controller.update(self.current.clone()).await {
             tracing::warn!(task = %self.current.id, %error, "controller rejected task update");
         }
@@ -216,10 +217,10 @@ impl Driver {
             _ => None,
         };
         let before = self.status.borrow().clone();
-        let outcome = machine::after(step, &before, result, self.attempts);
+        let outcome = machine::apply_result(step, &before, result, self.consecutive_failures);
         let mut status = outcome.status;
         if status.state >= TaskState::Starting as i32 {
-            add_details(&mut status, controller, exit_code).await;
+            add_runtime_status(&mut status, controller, exit_code).await;
         }
         if status.state == TaskState::Running as i32
             && before.state < status.state
@@ -230,13 +231,13 @@ impl Driver {
         self.publish(status);
         match outcome.retry {
             None => {
-                self.attempts = 0;
+                self.consecutive_failures = 0;
                 None
             }
             Some(Retry::Cancelled) => Some(RETRY_DELAY_MIN),
             Some(Retry::Temporary) => {
-                let delay = retry_delay(self.attempts);
-                self.attempts = self.attempts.saturating_add(1);
+                let delay = retry_delay(self.consecutive_failures);
+                self.consecutive_failures = self.consecutive_failures.saturating_add(1);
                 Some(delay)
             }
         }
@@ -252,11 +253,11 @@ impl Driver {
 
     /// Closes or removes the task, as requested.
     async fn finish(self, controller: Option<Arc<dyn Controller>>) {
-        let remove = *self.end.borrow() == Some(StopMode::Remove);
+        let remove = *self.stop.borrow() == Some(StopMode::Remove);
         let controller = match controller {
             // A previous agent process may have left resources behind.
             None if remove => self.executor.controller(self.current.clone()).await.ok(),
-            known => known,
+            existing => existing,
         };
         let Some(controller) = controller else { return };
         if remove {
@@ -290,7 +291,11 @@ async fn perform(step: Step, controller: &dyn Controller) -> Result<(), TaskErro
 }
 
 /// Adds the container and port status.
-async fn add_details(status: &mut TaskStatus, controller: &dyn Controller, exit_code: Option<i32>) {
+async fn add_runtime_status(
+    status: &mut TaskStatus,
+    controller: &dyn Controller,
+    exit_code: Option<i32>,
+) {
     let mut container = controller.container_status().await;
     if let Some(code) = exit_code {
         container
@@ -304,12 +309,12 @@ async fn add_details(status: &mut TaskStatus, controller: &dyn Controller, exit_
 }
 
 /// Waits until a stop is requested or the handle is dropped.
-async fn stop_requested(end: &mut watch::Receiver<Option<StopMode>>) {
-    let _ = end.wait_for(Option::is_some).await;
+async fn stop_requested(stop: &mut watch::Receiver<Option<StopMode>>) {
+    let _ = stop.wait_for(Option::is_some).await;
 }
 
 /// Waits for the next task update, or forever if the handle is dropped.
-async fn changed(updates: &mut watch::Receiver<Arc<Task>>) {
+async fn next_update(updates: &mut watch::Receiver<Arc<Task>>) {
     if updates.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
@@ -317,10 +322,10 @@ async fn changed(updates: &mut watch::Receiver<Arc<Task>>) {
 
 /// Returns the delay for the zero-based `attempt`: exponential, with 25% jitter.
 fn retry_delay(attempt: u32) -> Duration {
-    let exact = RETRY_DELAY_MIN
+    let base = RETRY_DELAY_MIN
         .saturating_mul(1u32.checked_shl(attempt).unwrap_or(u32::MAX))
         .min(RETRY_DELAY_MAX);
-    exact.mul_f64(rand::rng().random_range(0.75..1.25))
+    base.mul_f64(rand::rng().random_range(0.75..1.25))
 }
 
 #[cfg(test)]
@@ -345,26 +350,33 @@ mod tests {
     /// A controller and executor that follow a script and count calls.
     #[derive(Default)]
     struct Script {
-        acts: Mutex<BTreeMap<&'static str, VecDeque<Behavior>>>,
+        behaviors: Mutex<BTreeMap<&'static str, VecDeque<Behavior>>>,
         calls: Mutex<Vec<&'static str>>,
-        unresolvable: Option<TaskError>,
+        creation_error: Option<TaskError>,
         warning: Option<String>,
     }
 
     impl Script {
-        fn new(acts: &[(&'static str, Behavior)]) -> Script {
+        fn new(behaviors: &[(&'static str, Behavior)]) -> Script {
             let script = Script::default();
-            for (call, act) in acts {
-                let mut scripted = script.acts.lock();
-                scripted.entry(call).or_default().push_back(act.clone());
+            for (call, behavior) in behaviors {
+                let mut scripted = script.behaviors.lock();
+                scripted
+                    .entry(call)
+                    .or_default()
+                    .push_back(behavior.clone());
             }
             script
         }
 
         async fn call(&self, name: &'static str) -> Result<(), TaskError> {
             self.calls.lock().push(name);
-            let act = self.acts.lock().get_mut(name).and_then(VecDeque::pop_front);
-            match act {
+            let behavior = self
+                .behaviors
+                .lock()
+                .get_mut(name)
+                .and_then(VecDeque::pop_front);
+            match behavior {
                 None => Ok(()),
                 Some(Behavior::Return(result)) => result,
                 Some(Behavior::Hang) => std::future::pending().await,
@@ -376,9 +388,9 @@ mod tests {
         }
     }
 
-    struct Scripted(Arc<Script>);
+    struct ScriptedController(Arc<Script>);
 
-    impl Controller for Scripted {
+    impl Controller for ScriptedController {
         fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
             Box::pin(self.0.call("update"))
         }
@@ -427,16 +439,16 @@ mod tests {
             &self,
             _task: Arc<Task>,
         ) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-            Box::pin(std::future::ready(match &self.0.unresolvable {
+            Box::pin(std::future::ready(match &self.0.creation_error {
                 Some(error) => Err(error.clone()),
-                None => Ok(Arc::new(Scripted(self.0.clone())) as Arc<dyn Controller>),
+                None => Ok(Arc::new(ScriptedController(self.0.clone())) as Arc<dyn Controller>),
             }))
         }
     }
 
-    struct Sent(mpsc::UnboundedSender<TaskStatus>);
+    struct ChannelSink(mpsc::UnboundedSender<TaskStatus>);
 
-    impl StatusSink for Sent {
+    impl StatusSink for ChannelSink {
         fn put(&self, _task_id: &str, status: TaskStatus) {
             let _ = self.0.send(status);
         }
@@ -446,7 +458,7 @@ mod tests {
     struct Fixture {
         script: Arc<Script>,
         handle: TaskHandle,
-        join: JoinHandle<()>,
+        driver: JoinHandle<()>,
         statuses: mpsc::UnboundedReceiver<TaskStatus>,
     }
 
@@ -467,15 +479,15 @@ mod tests {
         fn new(script: Script, task: Task) -> Fixture {
             let script = Arc::new(script);
             let (sender, statuses) = mpsc::unbounded_channel();
-            let (handle, join) = TaskHandle::spawn(
+            let (handle, driver) = TaskHandle::spawn(
                 Arc::new(task),
                 Arc::new(ScriptedExecutor(script.clone())),
-                Arc::new(Sent(sender)),
+                Arc::new(ChannelSink(sender)),
             );
             Fixture {
                 script,
                 handle,
-                join,
+                driver,
                 statuses,
             }
         }
@@ -504,7 +516,8 @@ mod tests {
         }
     }
 
-    const TO_RUNNING: [(TaskState, &str); 6] = [
+    /// The state and message of each status of a task that runs to completion.
+    const LIFECYCLE: [(TaskState, &str); 6] = [
         (TaskState::Accepted, "accepted"),
         (TaskState::Preparing, "preparing"),
         (TaskState::Ready, "prepared"),
@@ -519,11 +532,11 @@ mod tests {
             Script::default(),
             task(TaskState::Running, TaskState::Assigned),
         );
-        fixture.expect(&TO_RUNNING).await;
+        fixture.expect(&LIFECYCLE).await;
         fixture.expect_idle().await;
         assert_eq!(fixture.script.calls(), ["prepare", "start", "wait"]);
         fixture.handle.close();
-        fixture.join.await.unwrap();
+        fixture.driver.await.unwrap();
         assert_eq!(fixture.script.calls().last(), Some(&"close"));
     }
 
@@ -531,14 +544,14 @@ mod tests {
     async fn ready_task_waits_for_desired_running() {
         let script = Script::new(&[("wait", Behavior::Hang)]);
         let mut fixture = Fixture::new(script, task(TaskState::Ready, TaskState::Assigned));
-        fixture.expect(&TO_RUNNING[..3]).await;
+        fixture.expect(&LIFECYCLE[..3]).await;
         fixture.expect_idle().await;
         assert!(
             fixture
                 .handle
                 .update(Arc::new(task(TaskState::Running, TaskState::Assigned)))
         );
-        fixture.expect(&TO_RUNNING[3..5]).await;
+        fixture.expect(&LIFECYCLE[3..5]).await;
         fixture.expect_idle().await;
         assert_eq!(
             fixture.script.calls(),
@@ -553,7 +566,7 @@ mod tests {
             Script::new(&[("prepare", fatal)]),
             task(TaskState::Running, TaskState::Assigned),
         );
-        fixture.expect(&TO_RUNNING[..2]).await;
+        fixture.expect(&LIFECYCLE[..2]).await;
         let status = fixture.statuses.recv().await.unwrap();
         assert_eq!(status.state, TaskState::Rejected as i32);
         assert_eq!(status.message, "preparing");
@@ -569,7 +582,7 @@ mod tests {
             Script::new(&[("wait", exit)]),
             task(TaskState::Running, TaskState::Assigned),
         );
-        fixture.expect(&TO_RUNNING[..5]).await;
+        fixture.expect(&LIFECYCLE[..5]).await;
         let status = fixture.statuses.recv().await.unwrap();
         assert_eq!(status.state, TaskState::Failed as i32);
         assert_eq!(status.message, "started");
@@ -602,7 +615,7 @@ mod tests {
             ("wait", Behavior::Return(Err(TaskError::Cancelled))),
         ]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
-        fixture.expect(&TO_RUNNING[..2]).await;
+        fixture.expect(&LIFECYCLE[..2]).await;
         let started_at = tokio::time::Instant::now();
         fixture
             .expect(&[
@@ -613,7 +626,7 @@ mod tests {
             .await;
         let waited = started_at.elapsed().as_secs_f64();
         assert!((2.25..3.75).contains(&waited), "1 s, then 2 s: {waited}");
-        fixture.expect(&TO_RUNNING[3..]).await;
+        fixture.expect(&LIFECYCLE[3..]).await;
         assert_eq!(
             fixture.script.calls(),
             ["prepare", "prepare", "prepare", "start", "wait", "wait"]
@@ -624,7 +637,7 @@ mod tests {
     async fn desired_remove_shuts_down_once() {
         let script = Script::new(&[("wait", Behavior::Hang)]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
-        fixture.expect(&TO_RUNNING[..5]).await;
+        fixture.expect(&LIFECYCLE[..5]).await;
         fixture
             .handle
             .update(Arc::new(task(TaskState::Remove, TaskState::Running)));
@@ -657,14 +670,14 @@ mod tests {
     async fn driver_resumes_from_stored_state() {
         let script = Script::new(&[("start", Behavior::Return(Err(TaskError::AlreadyStarted)))]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Starting));
-        fixture.expect(&TO_RUNNING[4..]).await;
+        fixture.expect(&LIFECYCLE[4..]).await;
         assert_eq!(fixture.script.calls(), ["start", "wait"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn task_without_controller_is_rejected_and_removable() {
         let script = Script {
-            unresolvable: Some(TaskError::fatal("not on this node")),
+            creation_error: Some(TaskError::fatal("not on this node")),
             ..Default::default()
         };
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
@@ -674,7 +687,7 @@ mod tests {
         assert_eq!(status.err, "not on this node");
         fixture.expect_idle().await;
         fixture.handle.remove();
-        fixture.join.await.unwrap();
+        fixture.driver.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -684,9 +697,9 @@ mod tests {
             ("remove", Behavior::Return(Err(TaskError::fatal("busy")))),
         ]);
         let mut fixture = Fixture::new(script, task(TaskState::Running, TaskState::Assigned));
-        fixture.expect(&TO_RUNNING[..4]).await;
+        fixture.expect(&LIFECYCLE[..4]).await;
         fixture.handle.remove();
-        fixture.join.await.unwrap();
+        fixture.driver.await.unwrap();
         assert_eq!(
             fixture.script.calls(),
             ["prepare", "start", "remove", "remove", "close"]

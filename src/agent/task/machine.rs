@@ -1,7 +1,7 @@
 //! The task state machine, as pure functions.
 //!
-//! [`next`] chooses a step from the desired and the observed state, and [`after`] computes the
-//! status from its result. The state never moves backwards.
+//! [`next_step`] chooses a step from the desired and the observed state, and [`apply_result`]
+//! computes the status from its result. The state never moves backwards.
 
 use prost_types::Timestamp;
 
@@ -22,7 +22,7 @@ pub enum Step {
 }
 
 /// Returns the next step. States are raw enum values, so that unknown ones are ordered correctly.
-pub fn next(desired: i32, state: i32) -> Step {
+pub fn next_step(desired: i32, state: i32) -> Step {
     if desired >= TaskState::Shutdown as i32 {
         return if state < TaskState::Complete as i32 {
             Step::Shutdown
@@ -69,12 +69,12 @@ pub enum Retry {
     Temporary,
 }
 
-/// Returns the outcome of a step. `attempt` counts its preceding temporary failures.
-pub fn after(
+/// Returns the outcome of a step. `prior_failures` counts its preceding temporary failures.
+pub fn apply_result(
     step: Step,
     before: &TaskStatus,
     result: Result<(), TaskError>,
-    attempt: u32,
+    prior_failures: u32,
 ) -> Outcome {
     let done = |status| Outcome {
         status,
@@ -98,7 +98,7 @@ pub fn after(
         },
         TaskError::Temporary(reason) => {
             let message = base_message(&before.message).to_owned();
-            status.message = format!("{message}{ATTEMPT_PREFIX}{})", attempt + 1);
+            status.message = format!("{message}{ATTEMPT_PREFIX}{})", prior_failures + 1);
             status.err = reason;
             Outcome {
                 status,
@@ -152,7 +152,7 @@ pub fn accepted(before: &TaskStatus) -> Option<TaskStatus> {
 }
 
 /// Returns the status after failing to create a controller, or `None` if the task is terminal.
-pub fn unresolvable(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
+pub fn controller_failed(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
     let state = if before.state < TaskState::Starting as i32 {
         TaskState::Rejected
     } else if before.state <= TaskState::Running as i32 {
@@ -179,20 +179,20 @@ pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Opti
 }
 
 /// Compares two tasks, ignoring metadata and status.
-pub fn same(one: &Task, other: &Task) -> bool {
-    let bare = |task: &Task| Task {
+pub fn same_task(one: &Task, other: &Task) -> bool {
+    let without_status = |task: &Task| Task {
         meta: None,
         status: None,
         ..task.clone()
     };
-    bare(one) == bare(other)
+    without_status(one) == without_status(other)
 }
 
 /// Returns whether `update` is a relevant change that does not lower the desired state.
 pub fn is_update(current: &Task, update: &Task) -> bool {
     current.id == update.id
         && update.desired_state >= current.desired_state
-        && !same(current, update)
+        && !same_task(current, update)
 }
 
 #[cfg(test)]
@@ -238,18 +238,18 @@ mod tests {
         for (state, steps) in table {
             for (desired, step) in DESIRED.into_iter().zip(steps) {
                 assert_eq!(
-                    next(desired as i32, state as i32),
+                    next_step(desired as i32, state as i32),
                     step,
                     "{state:?}, wanted {desired:?}"
                 );
             }
         }
         // When desired equals observed, only in-progress states continue.
-        assert_eq!(next(Accepted as i32, Accepted as i32), pause);
-        assert_eq!(next(Assigned as i32, Assigned as i32), pause);
-        assert_eq!(next(Preparing as i32, Preparing as i32), Step::Prepare);
+        assert_eq!(next_step(Accepted as i32, Accepted as i32), pause);
+        assert_eq!(next_step(Assigned as i32, Assigned as i32), pause);
+        assert_eq!(next_step(Preparing as i32, Preparing as i32), Step::Prepare);
         // An unknown state from a future release.
-        assert_eq!(next(Running as i32, 300), pause);
+        assert_eq!(next_step(Running as i32, 300), pause);
     }
 
     #[test]
@@ -257,34 +257,34 @@ mod tests {
         let mut before = status(Preparing, "preparing (attempt 3)");
         before.err = "registry is away".to_owned();
         for result in [Ok(()), Err(TaskError::AlreadyPrepared)] {
-            let outcome = after(Step::Prepare, &before, result, 3);
+            let outcome = apply_result(Step::Prepare, &before, result, 3);
             assert_eq!(outcome.status, status(Ready, "prepared"));
             assert_eq!(outcome.retry, None);
         }
-        let outcome = after(
+        let outcome = apply_result(
             Step::Start,
             &status(Starting, "starting"),
             Err(TaskError::AlreadyStarted),
             0,
         );
         assert_eq!(outcome.status, status(Running, "started"));
-        let outcome = after(Step::Wait, &status(Running, "started"), Ok(()), 0);
+        let outcome = apply_result(Step::Wait, &status(Running, "started"), Ok(()), 0);
         assert_eq!(outcome.status, status(Complete, "finished"));
-        let outcome = after(Step::Shutdown, &status(Running, "started"), Ok(()), 0);
+        let outcome = apply_result(Step::Shutdown, &status(Running, "started"), Ok(()), 0);
         assert_eq!(outcome.status, status(Shutdown, "shutdown"));
     }
 
     #[test]
     fn failures_reject_before_the_start_and_fail_after_it() {
         let fatal = || Err(TaskError::fatal("no such thing"));
-        let outcome = after(Step::Prepare, &status(Preparing, "preparing"), fatal(), 0);
+        let outcome = apply_result(Step::Prepare, &status(Preparing, "preparing"), fatal(), 0);
         assert_eq!(
             (outcome.status.state, outcome.status.message.as_str()),
             (Rejected as i32, "preparing")
         );
         assert_eq!(outcome.status.err, "no such thing");
 
-        let outcome = after(Step::Start, &status(Starting, "starting"), fatal(), 0);
+        let outcome = apply_result(Step::Start, &status(Starting, "starting"), fatal(), 0);
         assert_eq!(outcome.status.state, Failed as i32);
         assert_eq!(outcome.status.message, "starting");
 
@@ -292,13 +292,13 @@ mod tests {
             code: 1,
             cause: None,
         };
-        let outcome = after(Step::Wait, &status(Running, "started"), Err(exit), 0);
+        let outcome = apply_result(Step::Wait, &status(Running, "started"), Err(exit), 0);
         assert_eq!(outcome.status.state, Failed as i32);
         assert_eq!(outcome.status.message, "started");
         assert_eq!(outcome.status.err, "task: non-zero exit (1)");
 
         // An "already" error counts as success only for its own step.
-        let outcome = after(
+        let outcome = apply_result(
             Step::Wait,
             &status(Running, "started"),
             Err(TaskError::AlreadyStarted),
@@ -310,14 +310,14 @@ mod tests {
     #[test]
     fn temporary_errors_count_their_attempts() {
         let before = status(Preparing, "preparing");
-        let away = || Err(TaskError::temporary("away"));
-        let first = after(Step::Prepare, &before, away(), 0);
+        let temporary = || Err(TaskError::temporary("away"));
+        let first = apply_result(Step::Prepare, &before, temporary(), 0);
         assert_eq!(first.retry, Some(Retry::Temporary));
         assert_eq!(first.status.message, "preparing (attempt 1)");
         assert_eq!(first.status.err, "away");
-        let second = after(Step::Prepare, &first.status, away(), 1);
+        let second = apply_result(Step::Prepare, &first.status, temporary(), 1);
         assert_eq!(second.status.message, "preparing (attempt 2)");
-        let end = after(
+        let end = apply_result(
             Step::Prepare,
             &second.status,
             Err(TaskError::fatal("gone")),
@@ -326,13 +326,13 @@ mod tests {
         assert_eq!(end.status.state, Rejected as i32);
         assert_eq!(end.status.message, "preparing");
 
-        let cancelled = after(Step::Prepare, &before, Err(TaskError::Cancelled), 0);
+        let cancelled = apply_result(Step::Prepare, &before, Err(TaskError::Cancelled), 0);
         assert_eq!(cancelled.retry, Some(Retry::Cancelled));
         assert_eq!(cancelled.status, before);
     }
 
     #[test]
-    fn unresolvable_tasks() {
+    fn controller_failure_rejects_or_fails_task() {
         for (state, expected) in [
             (Assigned, Some(Rejected)),
             (Ready, Some(Rejected)),
@@ -341,7 +341,7 @@ mod tests {
             (Complete, None),
             (Failed, None),
         ] {
-            let after = unresolvable(&status(state, "x"), "no driver");
+            let after = controller_failed(&status(state, "x"), "no driver");
             assert_eq!(
                 after.as_ref().map(|after| after.state),
                 expected.map(|state| state as i32),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::response::{JSON, json, line, streamed};
 use super::{Context, with_deadline};
-use crate::agent::machine;
+use crate::agent::host;
 use crate::api::time;
 use crate::api::types::{Cluster, Node, Peer};
 use crate::docker_api::error::{Error, Result};
@@ -88,7 +88,7 @@ pub async fn info(cx: &Context) -> Result<Response> {
 
 /// Returns the members of `/info` that describe the host.
 fn host_info() -> Result<Value> {
-    let host = machine::describe()
+    let host = host::describe()
         .map_err(|error| Error::internal(format!("cannot describe this host: {error}")))?;
     let (platform, resources) = (
         host.platform.unwrap_or_default(),

@@ -28,7 +28,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn any_set(&self) -> bool {
         *self != Limits::default()
     }
 
@@ -143,8 +143,9 @@ fn create_v1(
 }
 
 /// Returns the existing cgroups of a task.
-pub(crate) fn of_task(task_id: &str) -> Vec<PathBuf> {
+pub(crate) fn task_cgroups(task_id: &str) -> Vec<PathBuf> {
     let root = Path::new(ROOT);
+    // The v2 hierarchy has no controller directory.
     ["", "memory", "cpu", "pids"]
         .iter()
         .map(|controller| root.join(controller).join(PARENT).join(task_id))
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2() {
+    fn v2_limits_share_one_cgroup() {
         let root = tempfile::tempdir().unwrap();
         for file in [
             "cgroup.controllers",
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1() {
+    fn v1_limits_get_one_cgroup_per_controller() {
         let root = tempfile::tempdir().unwrap();
         for file in [
             "memory/cgroup.procs",
@@ -289,6 +290,6 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(limits.cpu_quota_us(), CPU_QUOTA_MIN_US);
-        assert!(limits.any() && !Limits::default().any());
+        assert!(limits.any_set() && !Limits::default().any_set());
     }
 }

@@ -19,18 +19,18 @@ pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
 }
 
 async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
-    let mut running = Running(spawn.start()?);
-    match tokio::time::timeout(timeout, running.exited()).await {
+    let mut process = CheckProcess(spawn.start()?);
+    match tokio::time::timeout(timeout, process.exited()).await {
         Ok(exited) => exited?,
         Err(_) => return Ok(false),
     }
-    Ok(running.0.wait()?.success())
+    Ok(process.0.wait()?.success())
 }
 
 /// A check process that is killed on drop.
-struct Running(Child);
+struct CheckProcess(Child);
 
-impl Running {
+impl CheckProcess {
     async fn exited(&mut self) -> io::Result<()> {
         let pid = Pid::from_child(&self.0);
         ProcessHandle(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
@@ -39,7 +39,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for CheckProcess {
     fn drop(&mut self) {
         if matches!(self.0.try_wait(), Ok(Some(_))) {
             return;
@@ -114,11 +114,11 @@ mod tests {
             stdin: Stdio::from(OwnedFd::from(theirs)),
             ..Spawn::new("/proc/self/exe")
         };
-        let running = Running(spawn.start().unwrap());
+        let process = CheckProcess(spawn.start().unwrap());
         ours.read_exact(&mut [0]).unwrap();
         let (done, dropped) = mpsc::channel();
         std::thread::spawn(move || {
-            drop(running);
+            drop(process);
             let _ = done.send(());
         });
         let result = dropped.recv_timeout(Duration::from_secs(30));

@@ -13,15 +13,15 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::health::{Health, HealthState, Tracker};
-use super::launch::ids;
+use super::health::{HealthCheck, HealthState, HealthTracker};
+use super::launch::resolve_user;
 use super::payload::{self, Kind, Payload};
 use super::plan::Plan;
 use super::record::{BoundPort, ExitRecord, FailedStep};
 use super::shim::LaunchResponse;
-use super::spawn::{Ids, Spawn};
+use super::spawn::{Spawn, UserIds};
 use super::workspace::{Exit, Phase, Workspace, disk_error};
-use super::{Inner, cgroup, check, launch};
+use super::{ExecutorState, cgroup, check, launch};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::port_config::PublishMode;
 use crate::api::types::{ContainerStatus, PortConfig, PortStatus, Task};
@@ -32,7 +32,7 @@ use crate::storage::files;
 type InFlight<T> = Shared<BoxFuture<'static, Result<T, TaskError>>>;
 
 pub(crate) struct ProcessController {
-    inner: Arc<Inner>,
+    shared: Arc<ExecutorState>,
     task: Arc<Task>,
     workspace: Workspace,
     /// An error if the task cannot run here. It may still need to be stopped and removed.
@@ -40,16 +40,16 @@ pub(crate) struct ProcessController {
     /// The in-flight preparation, which yields warnings.
     preparation: Mutex<Option<InFlight<Vec<String>>>>,
     launch: Mutex<Option<InFlight<LaunchResponse>>>,
-    started: Mutex<Option<Instant>>,
+    started_at: Mutex<Option<Instant>>,
     warnings: Mutex<Vec<String>>,
     /// Set when the process was stopped for failing its health check.
-    unhealthy: Mutex<Option<String>>,
+    unhealthy_reason: Mutex<Option<String>>,
     closed: AtomicBool,
 }
 
 impl ProcessController {
     pub(crate) fn new(
-        inner: Arc<Inner>,
+        shared: Arc<ExecutorState>,
         task: Arc<Task>,
         workspace: Workspace,
         plan: Result<Plan, TaskError>,
@@ -58,15 +58,15 @@ impl ProcessController {
             .as_ref()
             .map_or(Vec::new(), |plan| plan.warnings.clone());
         ProcessController {
-            inner,
+            shared,
             task,
             workspace,
             plan,
             preparation: Mutex::new(None),
             launch: Mutex::new(None),
-            started: Mutex::new(None),
+            started_at: Mutex::new(None),
             warnings: Mutex::new(warnings),
-            unhealthy: Mutex::new(None),
+            unhealthy_reason: Mutex::new(None),
             closed: AtomicBool::new(false),
         }
     }
@@ -85,26 +85,26 @@ impl ProcessController {
     async fn prepare(&self) -> Result<(), TaskError> {
         self.check_open()?;
         // Concurrent preparations would write the same files.
-        join(&self.preparation).await;
+        wait_for_in_flight(&self.preparation).await;
         if !matches!(self.workspace.phase()?, Phase::NotStarted) {
             return Err(TaskError::AlreadyPrepared);
         }
         let plan = self.plan()?.clone();
-        let dependencies = self.inner.dependencies.restricted(self.task.clone());
+        let dependencies = self.shared.dependencies.restricted(self.task.clone());
         let payloads = payload::payloads(&plan, &dependencies)?;
-        if payloads.iter().any(|payload| payload.sensitive) && !self.inner.roots.volatile {
+        if payloads.iter().any(|payload| payload.sensitive) && !self.shared.roots.on_tmpfs {
             return Err(TaskError::fatal(
                 "process executor: secrets require a tmpfs for task files (--task-tmpfs)",
             ));
         }
         let workspace = self.workspace.clone();
-        let strict = self.inner.config.strictness.strict_limits;
+        let strict = self.shared.config.strictness.strict_limits;
         let preparation = spawn_shared(move || prepare(&workspace, &plan, &payloads, strict));
         *self.preparation.lock() = Some(preparation.clone());
         let warnings = preparation.await?;
-        let mut all = self.plan()?.warnings.clone();
-        all.extend(warnings);
-        *self.warnings.lock() = all;
+        let mut all_warnings = self.plan()?.warnings.clone();
+        all_warnings.extend(warnings);
+        *self.warnings.lock() = all_warnings;
         Ok(())
     }
 
@@ -112,7 +112,7 @@ impl ProcessController {
         self.check_open()?;
         let started_here = match self.workspace.phase()? {
             Phase::NotStarted => {
-                join(&self.preparation).await;
+                wait_for_in_flight(&self.preparation).await;
                 if !is_prepared(&self.workspace, self.plan()?) {
                     self.prepare().await?;
                 }
@@ -121,12 +121,12 @@ impl ProcessController {
             Phase::Running(..) => false,
             Phase::Exited(_) | Phase::Lost(_) => return Err(TaskError::AlreadyStarted),
         };
-        self.started.lock().get_or_insert_with(Instant::now);
+        self.started_at.lock().get_or_insert_with(Instant::now);
         if let Some(health) = self.plan()?.health.clone() {
             tokio::select! {
                 biased;
-                end = self.workspace.exited() => return self.exit_result(end?),
-                result = self.until_healthy(&health) => result?,
+                exit_state = self.workspace.exited() => return self.exit_result(exit_state?),
+                result = self.wait_until_healthy(&health) => result?,
             }
         }
         if started_here {
@@ -141,7 +141,7 @@ impl ProcessController {
         let launch = {
             let mut launch = self.launch.lock();
             match &*launch {
-                Some(running) => running.clone(),
+                Some(in_flight) => in_flight.clone(),
                 None => launch.insert(self.new_launch()?).clone(),
             }
         };
@@ -149,7 +149,7 @@ impl ProcessController {
         *self.launch.lock() = None;
         match response? {
             LaunchResponse::Started => Ok(true),
-            // For example, a previous agent exited during a start whose outcome is still open.
+            // For example, a previous agent exited during a start that has not finished yet.
             LaunchResponse::AlreadyClaimed
                 if matches!(self.workspace.phase()?, Phase::NotStarted) =>
             {
@@ -161,7 +161,7 @@ impl ProcessController {
             LaunchResponse::Cancelled => Err(TaskError::fatal(
                 "process executor: the task was stopped before it was started",
             )),
-            LaunchResponse::Failed(step, errno) => Err(self.not_started(step, errno)),
+            LaunchResponse::Failed(step, errno) => Err(self.start_error(step, errno)),
             LaunchResponse::SetupFailed(reason) => Err(TaskError::Temporary(format!(
                 "process executor: shim failed: {reason}"
             ))),
@@ -170,34 +170,35 @@ impl ProcessController {
 
     fn new_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
         let plan = self.plan()?.clone();
-        let (inner, workspace, task) = (
-            self.inner.clone(),
+        let (shared, workspace, task) = (
+            self.shared.clone(),
             self.workspace.clone(),
             self.task.clone(),
         );
         Ok(spawn_shared(move || {
-            launch::launch(&inner, &workspace, &task, &plan)
+            launch::launch(&shared, &workspace, &task, &plan)
         }))
     }
 
     async fn wait(&self) -> Result<(), TaskError> {
         self.check_open()?;
         let health = self.plan.as_ref().ok().and_then(|plan| plan.health.clone());
-        let end = match health {
+        let exit_state = match health {
             None => self.workspace.exited().await?,
             Some(health) => tokio::select! {
                 biased;
-                end = self.workspace.exited() => end?,
-                result = self.while_healthy(&health) => return result,
+                exit_state = self.workspace.exited() => exit_state?,
+                result = self.monitor_health(&health) => return result,
             },
         };
-        self.exit_result(end)
+        self.exit_result(exit_state)
     }
 
+    /// Signals the shim and waits for the exit. `SIGTERM` stops gracefully and `SIGUSR1` kills.
     async fn stop(&self, signal: Signal) -> Result<(), TaskError> {
         self.check_open()?;
-        join(&self.preparation).await;
-        join(&self.launch).await;
+        wait_for_in_flight(&self.preparation).await;
+        wait_for_in_flight(&self.launch).await;
         self.workspace.stop(signal).await.map(|_| ())
     }
 
@@ -208,15 +209,15 @@ impl ProcessController {
     }
 
     /// Maps the exit of the process to the task's result.
-    fn exit_result(&self, end: Exit) -> Result<(), TaskError> {
-        if let Some(reason) = self.unhealthy.lock().clone() {
+    fn exit_result(&self, exit_state: Exit) -> Result<(), TaskError> {
+        if let Some(reason) = self.unhealthy_reason.lock().clone() {
             return Err(TaskError::Fatal(reason));
         }
-        match end {
+        match exit_state {
             Exit::Recorded(ExitRecord {
                 failed: Some((step, errno)),
                 ..
-            }) => Err(self.not_started(step, errno)),
+            }) => Err(self.start_error(step, errno)),
             Exit::Recorded(ExitRecord { code: 0, .. }) => Ok(()),
             Exit::Recorded(exit) => Err(TaskError::Exit {
                 code: exit.code,
@@ -233,9 +234,9 @@ impl ProcessController {
         }
     }
 
-    fn not_started(&self, step: FailedStep, errno: i32) -> TaskError {
+    fn start_error(&self, step: FailedStep, errno: i32) -> TaskError {
         let error = io::Error::from_raw_os_error(errno);
-        let what = match step {
+        let action = match step {
             FailedStep::Log => "open the task log".to_owned(),
             FailedStep::Cgroup => "join the task's cgroups".to_owned(),
             FailedStep::Program => {
@@ -243,34 +244,41 @@ impl ProcessController {
                 format!("run {:?}", program.map_or("", String::as_str))
             }
         };
-        TaskError::Fatal(format!("process executor: cannot {what}: {error}"))
+        TaskError::Fatal(format!("process executor: cannot {action}: {error}"))
     }
 
     /// Runs health checks until the task is healthy. Fails if it becomes unhealthy.
-    async fn until_healthy(&self, health: &Health) -> Result<(), TaskError> {
-        let mut tracker = Tracker::new(health);
+    async fn wait_until_healthy(&self, health: &HealthCheck) -> Result<(), TaskError> {
+        let mut tracker = HealthTracker::new(health);
         self.check_until(health, &mut tracker, Some(HealthState::Healthy))
             .await
     }
 
     /// Runs health checks until the task becomes unhealthy.
-    async fn while_healthy(&self, health: &Health) -> Result<(), TaskError> {
-        let mut tracker = Tracker::new(health);
+    async fn monitor_health(&self, health: &HealthCheck) -> Result<(), TaskError> {
+        let mut tracker = HealthTracker::new(health);
         tracker.observe(true, Duration::ZERO);
         self.check_until(health, &mut tracker, None).await
     }
 
+    /// Runs health checks until the task reaches `goal`. Stops the task and fails if it becomes
+    /// unhealthy.
     async fn check_until(
         &self,
-        health: &Health,
-        tracker: &mut Tracker,
+        health: &HealthCheck,
+        tracker: &mut HealthTracker,
         goal: Option<HealthState>,
     ) -> Result<(), TaskError> {
         loop {
-            let age = || self.started.lock().map_or(Duration::MAX, |at| at.elapsed());
+            let age = || {
+                self.started_at
+                    .lock()
+                    .map_or(Duration::MAX, |at| at.elapsed())
+            };
             tokio::time::sleep(tracker.next_delay(health, age())).await;
             let check_age = age();
-            let success = match check::run(self.check_spawn(health)?, health.timeout).await {
+            let success = match check::run(self.health_check_command(health)?, health.timeout).await
+            {
                 Ok(success) => success,
                 Err(error) => {
                     tracing::warn!(task = %self.workspace.id, %error, "failed to run health check");
@@ -286,7 +294,7 @@ impl ProcessController {
                     "unhealthy: {} health checks failed in a row",
                     tracker.failures()
                 );
-                *self.unhealthy.lock() = Some(reason.clone());
+                *self.unhealthy_reason.lock() = Some(reason.clone());
                 self.workspace.stop(Signal::TERM).await?;
                 return Err(TaskError::Fatal(reason));
             }
@@ -294,29 +302,29 @@ impl ProcessController {
     }
 
     /// Builds the health check command, with the task's environment, user and cgroups.
-    fn check_spawn(&self, health: &Health) -> Result<Spawn, TaskError> {
+    fn health_check_command(&self, health: &HealthCheck) -> Result<Spawn, TaskError> {
         let plan = self.plan()?;
         let (program, args) = health
             .test
             .split_first()
             .ok_or_else(|| TaskError::fatal("process executor: empty health check"))?;
         let env = launch::environment(
-            &self.inner,
+            &self.shared,
             &self.workspace,
             &self.task,
             plan,
             &self.ports(),
         );
-        let ids = ids(plan)?;
+        let ids = resolve_user(plan)?;
         Ok(Spawn {
             args: args.iter().map(Into::into).collect(),
             env: env
                 .into_iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
-            dir: Some(launch::directory(&self.workspace, plan)),
+            dir: Some(launch::working_dir(&self.workspace, plan)),
             ids,
-            cgroups: cgroup::of_task(&self.workspace.id)
+            cgroups: cgroup::task_cgroups(&self.workspace.id)
                 .iter()
                 .filter_map(|group| cgroup::open_procs(group).ok())
                 .collect(),
@@ -332,8 +340,8 @@ impl ProcessController {
     }
 
     fn container_status(&self) -> Option<ContainerStatus> {
-        let shim = self.workspace.control.shim().ok()??;
-        let exit = self.workspace.control.exit().ok().flatten();
+        let shim = self.workspace.control.read_shim().ok()??;
+        let exit = self.workspace.control.read_exit().ok().flatten();
         Some(ContainerStatus {
             container_id: self.workspace.id.clone(),
             pid: match &exit {
@@ -368,8 +376,8 @@ fn prepare(
     payloads: &[Payload],
     strict_limits: bool,
 ) -> Result<Vec<String>, TaskError> {
-    let ids = ids(plan)?;
-    let context = |what: &'static str| move |error: io::Error| disk_error(what, &error);
+    let ids = resolve_user(plan)?;
+    let context = |action: &'static str| move |error: io::Error| disk_error(action, &error);
     workspace
         .control
         .create()
@@ -383,7 +391,7 @@ fn prepare(
             )
         })?;
     }
-    if !plan.limits.any() {
+    if !plan.limits.any_set() {
         return Ok(Vec::new());
     }
     match cgroup::create(&workspace.id, &plan.limits) {
@@ -399,7 +407,7 @@ fn prepare(
 fn is_prepared(workspace: &Workspace, plan: &Plan) -> bool {
     workspace.dir.exists()
         && payload::files(plan)
-            .all(|(kind, file)| files_dir(workspace, kind).join(&file.path).exists())
+            .all_warnings(|(kind, file)| files_dir(workspace, kind).join(&file.path).exists())
 }
 
 fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {
@@ -407,7 +415,7 @@ fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {
 }
 
 /// Creates the task directory, accessible only to the task's user.
-fn make_task_dir(dir: &std::path::Path, ids: Option<&Ids>) -> io::Result<()> {
+fn make_task_dir(dir: &std::path::Path, ids: Option<&UserIds>) -> io::Result<()> {
     files::create_directory(dir, 0o700)?;
     for kind in [Kind::Secret, Kind::Config] {
         let files = dir.join(format!("{}s", kind.name()));
@@ -442,17 +450,17 @@ fn write_payload(workspace: &Workspace, payload: &Payload) -> io::Result<()> {
 fn spawn_shared<T: Clone + Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, TaskError> + Send + 'static,
 ) -> InFlight<T> {
-    let running = tokio::spawn(blocking(work));
-    let result = async move { running.await.unwrap_or(Err(TaskError::Cancelled)) };
+    let in_flight = tokio::spawn(blocking(work));
+    let result = async move { in_flight.await.unwrap_or(Err(TaskError::Cancelled)) };
     result.boxed().shared()
 }
 
 /// Waits for any in-flight work.
-async fn join<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
-    let running = work.lock().clone();
-    if let Some(running) = running {
+async fn wait_for_in_flight<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
+    let in_flight = work.lock().clone();
+    if let Some(in_flight) = in_flight {
         // The outcome is visible on disk.
-        let _ = running.await;
+        let _ = in_flight.await;
         *work.lock() = None;
     }
 }

@@ -9,13 +9,13 @@ use crate::api::time;
 use crate::api::types::HealthConfig;
 
 /// Docker's defaults.
-const INTERVAL: Duration = Duration::from_secs(30);
-const TIMEOUT: Duration = Duration::from_secs(30);
-const RETRIES: u32 = 3;
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_RETRIES: u32 = 3;
 
 /// A health check with defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Health {
+pub(crate) struct HealthCheck {
     /// Program and arguments.
     pub(crate) test: Vec<String>,
     pub(crate) interval: Duration,
@@ -26,9 +26,9 @@ pub(crate) struct Health {
     pub(crate) start_interval: Duration,
 }
 
-impl Health {
+impl HealthCheck {
     /// Parses a health config. Returns `None` if it is absent or disabled.
-    pub(crate) fn of(config: Option<&HealthConfig>) -> Result<Option<Health>, String> {
+    pub(crate) fn of(config: Option<&HealthConfig>) -> Result<Option<HealthCheck>, String> {
         let Some(config) = config else {
             return Ok(None);
         };
@@ -48,23 +48,23 @@ impl Health {
                 ));
             }
         };
-        let or = |duration: Option<&prost_types::Duration>, default| match time::to_std_or_zero(
-            duration,
-        ) {
-            Duration::ZERO => default,
-            duration => duration,
+        let nonzero_or = |duration: Option<&prost_types::Duration>, default| {
+            match time::to_std_or_zero(duration) {
+                Duration::ZERO => default,
+                duration => duration,
+            }
         };
-        let interval = or(config.interval.as_ref(), INTERVAL);
-        Ok(Some(Health {
+        let interval = nonzero_or(config.interval.as_ref(), DEFAULT_INTERVAL);
+        Ok(Some(HealthCheck {
             test,
             interval,
-            timeout: or(config.timeout.as_ref(), TIMEOUT),
+            timeout: nonzero_or(config.timeout.as_ref(), DEFAULT_TIMEOUT),
             retries: u32::try_from(config.retries)
                 .ok()
                 .filter(|retries| *retries > 0)
-                .unwrap_or(RETRIES),
+                .unwrap_or(DEFAULT_RETRIES),
             start_period: time::to_std_or_zero(config.start_period.as_ref()),
-            start_interval: or(config.start_interval.as_ref(), interval),
+            start_interval: nonzero_or(config.start_interval.as_ref(), interval),
         }))
     }
 }
@@ -78,16 +78,16 @@ pub(crate) enum HealthState {
 
 /// The health state machine of a task.
 #[derive(Debug)]
-pub(crate) struct Tracker {
+pub(crate) struct HealthTracker {
     retries: u32,
     start_period: Duration,
     failures: u32,
     state: HealthState,
 }
 
-impl Tracker {
-    pub(crate) fn new(health: &Health) -> Tracker {
-        Tracker {
+impl HealthTracker {
+    pub(crate) fn new(health: &HealthCheck) -> HealthTracker {
+        HealthTracker {
             retries: health.retries,
             start_period: health.start_period,
             failures: 0,
@@ -115,7 +115,7 @@ impl Tracker {
     }
 
     /// Returns the delay before the next check.
-    pub(crate) fn next_delay(&self, health: &Health, age: Duration) -> Duration {
+    pub(crate) fn next_delay(&self, health: &HealthCheck, age: Duration) -> Duration {
         if self.state == HealthState::Starting && age < self.start_period {
             health.start_interval
         } else {
@@ -141,18 +141,18 @@ mod tests {
 
     #[test]
     fn parses_test_forms() {
-        assert_eq!(Health::of(None), Ok(None));
-        assert_eq!(Health::of(Some(&config(&[]))), Ok(None));
-        assert_eq!(Health::of(Some(&config(&["NONE"]))), Ok(None));
-        let shell = Health::of(Some(&config(&["CMD-SHELL", "true && false"]))).unwrap();
+        assert_eq!(HealthCheck::of(None), Ok(None));
+        assert_eq!(HealthCheck::of(Some(&config(&[]))), Ok(None));
+        assert_eq!(HealthCheck::of(Some(&config(&["NONE"]))), Ok(None));
+        let shell = HealthCheck::of(Some(&config(&["CMD-SHELL", "true && false"]))).unwrap();
         assert_eq!(shell.unwrap().test, ["/bin/sh", "-c", "true && false"]);
-        let health = Health::of(Some(&config(&["CMD", "curl", "-f"])))
+        let health = HealthCheck::of(Some(&config(&["CMD", "curl", "-f"])))
             .unwrap()
             .unwrap();
         assert_eq!(health.test, ["curl", "-f"]);
         assert_eq!(
             (health.interval, health.timeout, health.retries),
-            (INTERVAL, TIMEOUT, RETRIES)
+            (DEFAULT_INTERVAL, DEFAULT_TIMEOUT, DEFAULT_RETRIES)
         );
         for bad in [
             &["CMD"][..],
@@ -160,13 +160,13 @@ mod tests {
             &["CMD-SHELL"],
             &["CMD-SHELL", "a", "b"],
         ] {
-            assert!(Health::of(Some(&config(bad))).is_err(), "{bad:?}");
+            assert!(HealthCheck::of(Some(&config(bad))).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn start_period_ignores_failures_until_first_success() {
-        let health = Health::of(Some(&HealthConfig {
+        let health = HealthCheck::of(Some(&HealthConfig {
             interval: seconds(10),
             retries: 2,
             start_period: seconds(60),
@@ -176,7 +176,7 @@ mod tests {
         .unwrap()
         .unwrap();
         let age = Duration::from_secs;
-        let mut tracker = Tracker::new(&health);
+        let mut tracker = HealthTracker::new(&health);
         for n in 0..5 {
             assert_eq!(tracker.observe(false, age(n)), HealthState::Starting);
             assert_eq!(tracker.next_delay(&health, age(n)), age(1));
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(tracker.observe(false, age(10)), HealthState::Unhealthy);
         assert_eq!(tracker.failures(), 2);
 
-        let mut late = Tracker::new(&health);
+        let mut late = HealthTracker::new(&health);
         assert_eq!(late.observe(false, age(60)), HealthState::Starting);
         assert_eq!(late.observe(false, age(61)), HealthState::Unhealthy);
     }

@@ -13,27 +13,27 @@ use rustix::process::{Pid, PidfdFlags};
 use super::plan::{Plan, PortPlan};
 use super::record::{BoundPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
-use super::spawn::{Detach, Ids, Spawn};
+use super::spawn::{Detach, Spawn, UserIds};
 use super::users::Users;
 use super::workspace::{Workspace, disk_error};
-use super::{Inner, cgroup};
+use super::{ExecutorState, cgroup};
 use crate::agent::exec::TaskError;
 use crate::api::types::Task;
 
 /// Timeout for the shim's response, which includes synced disk writes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fallback when the agent has no `PATH`.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts a shim for the task and returns its response.
 pub(crate) fn launch(
-    inner: &Inner,
+    shared: &ExecutorState,
     workspace: &Workspace,
     task: &Task,
     plan: &Plan,
 ) -> Result<LaunchResponse, TaskError> {
-    let ports = bind_ports(&plan.ports)?;
-    let key = inner
+    let ports = choose_ports(&plan.ports)?;
+    let key = shared
         .key
         .log_key(&workspace.id)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
@@ -41,21 +41,21 @@ pub(crate) fn launch(
         task_id: workspace.id.clone(),
         control: workspace.control.0.clone(),
         argv: plan.argv.clone(),
-        env: environment(inner, workspace, task, plan, &ports),
-        dir: directory(workspace, plan),
-        ids: ids(plan)?,
+        env: environment(shared, workspace, task, plan, &ports),
+        dir: working_dir(workspace, plan),
+        ids: resolve_user(plan)?,
         limits: plan.resource_limits.clone(),
-        cgroups: cgroup::of_task(&workspace.id),
+        cgroups: cgroup::task_cgroups(&workspace.id),
         stop_signal: plan.stop_signal,
         grace: plan.grace,
         ports,
         log_key: key.expose().to_vec(),
-        log_file_bytes_max: inner.config.log_file_bytes_max,
-        log_files_max: inner.config.log_files_max,
+        log_file_bytes_max: shared.config.log_file_bytes_max,
+        log_files_max: shared.config.log_files_max,
     };
     let request = encode_request(&request)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
-    spawn_shim(inner, &request).map_err(|error| match error.kind() {
+    spawn_shim(shared, &request).map_err(|error| match error.kind() {
         // The shim may have started the task anyway. The retry will find out.
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => TaskError::Temporary(format!(
             "process executor: no response from the shim: {error}"
@@ -64,9 +64,9 @@ pub(crate) fn launch(
     })
 }
 
-fn spawn_shim(inner: &Inner, request: &[u8]) -> io::Result<LaunchResponse> {
+fn spawn_shim(shared: &ExecutorState, request: &[u8]) -> io::Result<LaunchResponse> {
     let (mut ours, theirs) = UnixStream::pair()?;
-    let shim = &inner.config.shim;
+    let shim = &shared.config.shim;
     let child = Spawn {
         name: Some("swarmd-shim".into()),
         args: shim.args.iter().map(Into::into).collect(),
@@ -102,45 +102,45 @@ fn reap_later(mut child: Child) {
 
 /// Returns the complete environment of a task's process.
 pub(crate) fn environment(
-    inner: &Inner,
+    shared: &ExecutorState,
     workspace: &Workspace,
     task: &Task,
     plan: &Plan,
     ports: &[BoundPort],
 ) -> Vec<(String, String)> {
-    let path = std::env::var("PATH").unwrap_or_else(|_| PATH.to_owned());
-    let mut all = std::collections::BTreeMap::from([("PATH".to_owned(), path)]);
-    all.extend(plan.env.iter().cloned());
+    let path = std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.to_owned());
+    let mut env = std::collections::BTreeMap::from([("PATH".to_owned(), path)]);
+    env.extend(plan.env.iter().cloned());
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
-    let own = [
+    let swarm_vars = [
         ("SWARM_TASK_ID", task.id.clone()),
         ("SWARM_TASK_NAME", plan.context.task_name.clone()),
         ("SWARM_SERVICE_NAME", plan.context.service_name.clone()),
-        ("SWARM_NODE_ID", inner.config.node_id.clone()),
+        ("SWARM_NODE_ID", shared.config.node_id.clone()),
         ("SWARM_TASK_DIR", text(workspace.dir.clone())),
         ("SWARM_SECRETS_DIR", text(workspace.dir.join("secrets"))),
     ];
-    all.extend(own.map(|(name, value)| (name.to_owned(), value)));
+    env.extend(swarm_vars.map(|(name, value)| (name.to_owned(), value)));
     for port in ports {
         let name = format!("SWARM_PORT_{}", port.target);
-        all.entry(name)
+        env.entry(name)
             .or_insert_with(|| port.published.to_string());
     }
-    all.into_iter().collect()
+    env.into_iter().collect()
 }
 
 /// Returns the working directory.
-pub(crate) fn directory(workspace: &Workspace, plan: &Plan) -> PathBuf {
+pub(crate) fn working_dir(workspace: &Workspace, plan: &Plan) -> PathBuf {
     plan.dir.clone().unwrap_or_else(|| workspace.dir.clone())
 }
 
 /// Chooses the task's host ports, asking the kernel for free ones. The task binds them itself.
-fn bind_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
-    let mut held: Vec<Box<dyn std::any::Any>> = Vec::new();
+fn choose_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
+    let mut sockets: Vec<Box<dyn std::any::Any>> = Vec::new();
     let mut ports = Vec::with_capacity(plans.len());
     for plan in plans {
         let published = match plan.published {
-            0 => free_port(plan.is_udp(), &mut held)
+            0 => free_port(plan.is_udp(), &mut sockets)
                 .map_err(|error| disk_error("find a free port", &error))?,
             published => published,
         };
@@ -153,39 +153,40 @@ fn bind_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
     Ok(ports)
 }
 
-/// Finds a free port. Its socket is kept in `held`, so that no port is chosen twice.
-fn free_port(udp: bool, held: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
-    let any = ("0.0.0.0", 0);
+/// Finds a free port. Its socket is kept in `sockets`, so that no port is chosen twice.
+fn free_port(udp: bool, sockets: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
+    let any_port = ("0.0.0.0", 0);
     let port = if udp {
-        let socket = UdpSocket::bind(any)?;
+        let socket = UdpSocket::bind(any_port)?;
         let port = socket.local_addr()?.port();
-        held.push(Box::new(socket));
+        sockets.push(Box::new(socket));
         port
     } else {
-        let listener = TcpListener::bind(any)?;
+        let listener = TcpListener::bind(any_port)?;
         let port = listener.local_addr()?.port();
-        held.push(Box::new(listener));
+        sockets.push(Box::new(listener));
         port
     };
     Ok(u32::from(port))
 }
 
 /// Resolves the task's user and groups. Returns `None` to keep the agent's.
-pub(crate) fn ids(plan: &Plan) -> Result<Option<Ids>, TaskError> {
+pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
     if plan.user.is_empty() && plan.groups.is_empty() {
         return Ok(None);
     }
     let reject = |reason: String| TaskError::Fatal(format!("process executor: {reason}"));
-    let own = rustix::process::geteuid().as_raw();
+    let agent_uid = rustix::process::geteuid().as_raw();
     let user = match plan.user.as_str() {
-        "" => own.to_string(),
+        "" => agent_uid.to_string(),
         user => user.to_owned(),
     };
     let users = Users::read().map_err(|error| disk_error("read the user database", &error))?;
     let ids = users.ids(&user, &plan.groups).map_err(reject)?;
-    if own != 0 {
+    if agent_uid != 0 {
         let gid = rustix::process::getegid().as_raw();
-        if ids.uid == own && (ids.gid == gid || !user.contains(':')) && plan.groups.is_empty() {
+        if ids.uid == agent_uid && (ids.gid == gid || !user.contains(':')) && plan.groups.is_empty()
+        {
             return Ok(None);
         }
         return Err(reject(format!(

@@ -29,7 +29,7 @@ const ENTRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum sealed frame size: well above one pipe read plus its entry headers.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// Time, stream, partial flag, length.
-const ENTRY_HEAD_BYTES: usize = 8 + 1 + 1 + 4;
+const ENTRY_HEADER_BYTES: usize = 8 + 1 + 1 + 4;
 /// File bytes after which a cursor returns its batch.
 const BATCH_BYTES: u64 = 64 << 10;
 
@@ -40,7 +40,7 @@ pub struct LogConfig {
     pub task_id: String,
     /// Size at which the log rotates.
     pub file_bytes_max: u64,
-    /// Files kept.
+    /// Number of files kept.
     pub files_max: u64,
 }
 
@@ -48,29 +48,29 @@ pub struct LogConfig {
 pub(crate) struct LogWriter {
     config: LogConfig,
     sealer: Sealer,
-    number: u64,
-    frames: u64,
+    file_number: u64,
+    frame_index: u64,
     bytes: u64,
     file: File,
     /// The unterminated line of each stream.
-    open_lines: [Vec<u8>; 2],
+    partial_lines: [Vec<u8>; 2],
     /// Entries dropped since the last successful write.
-    lost: u64,
+    dropped_entries: u64,
 }
 
 impl LogWriter {
     /// Starts a new file after the existing ones.
     pub(crate) fn open(config: LogConfig, key: Dek) -> io::Result<LogWriter> {
         files::create_directory(&config.dir, 0o700)?;
-        let number = numbers(&config.dir)?.last().copied().unwrap_or(0) + 1;
+        let file_number = file_numbers(&config.dir)?.last().copied().unwrap_or(0) + 1;
         Ok(LogWriter {
             sealer: sealer(&config.task_id, key).map_err(io::Error::other)?,
-            file: create(&config.dir, number)?,
-            number,
-            frames: 0,
+            file: create(&config.dir, file_number)?,
+            file_number,
+            frame_index: 0,
             bytes: 0,
-            open_lines: Default::default(),
-            lost: 0,
+            partial_lines: Default::default(),
+            dropped_entries: 0,
             config,
         })
     }
@@ -78,12 +78,12 @@ impl LogWriter {
     /// Appends raw output from a stream.
     pub(crate) fn write(&mut self, stream: LogStream, data: &[u8]) {
         let index = usize::from(stream == LogStream::Stderr);
-        let mut line = std::mem::take(&mut self.open_lines[index]);
+        let mut line = std::mem::take(&mut self.partial_lines[index]);
         let mut frame = Frame::new(stream);
         for piece in data.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(piece);
-            let exited = line.last() == Some(&b'\n');
-            if exited {
+            let line_complete = line.last() == Some(&b'\n');
+            if line_complete {
                 line.pop();
             }
             while line.len() > ENTRY_BYTES_MAX {
@@ -91,19 +91,19 @@ impl LogWriter {
                 frame.push(&line, true);
                 line = rest;
             }
-            if exited {
+            if line_complete {
                 frame.push(&line, false);
                 line.clear();
             }
         }
-        self.open_lines[index] = line;
+        self.partial_lines[index] = line;
         self.write_frame(frame);
     }
 
     /// Flushes the unterminated line of a stream that has closed.
-    pub(crate) fn end(&mut self, stream: LogStream) {
+    pub(crate) fn close_stream(&mut self, stream: LogStream) {
         let index = usize::from(stream == LogStream::Stderr);
-        let line = std::mem::take(&mut self.open_lines[index]);
+        let line = std::mem::take(&mut self.partial_lines[index]);
         if !line.is_empty() {
             let mut frame = Frame::new(stream);
             frame.push(&line, false);
@@ -116,13 +116,13 @@ impl LogWriter {
             return;
         }
         let entries = frame.entries;
-        if self.lost > 0 {
-            let note = format!("({} lines could not be stored)", self.lost);
+        if self.dropped_entries > 0 {
+            let note = format!("({} lines could not be stored)", self.dropped_entries);
             frame.push(note.as_bytes(), false);
         }
         match self.append(&frame.bytes) {
-            Ok(()) => self.lost = 0,
-            Err(_) => self.lost += entries,
+            Ok(()) => self.dropped_entries = 0,
+            Err(_) => self.dropped_entries += entries,
         }
     }
 
@@ -132,7 +132,7 @@ impl LogWriter {
         }
         let sealed = self
             .sealer
-            .seal(&[&name(self.number, self.frames)], &[], body)
+            .seal(&[&frame_aad(self.file_number, self.frame_index)], &[], body)
             .map_err(io::Error::other)?;
         let length = u32::try_from(sealed.len()).map_err(io::Error::other)?;
         let mut record = length.to_le_bytes().to_vec();
@@ -143,18 +143,18 @@ impl LogWriter {
             return Err(error);
         }
         self.bytes += record.len() as u64;
-        self.frames += 1;
+        self.frame_index += 1;
         Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        self.file = create(&self.config.dir, self.number + 1)?;
-        self.number += 1;
-        self.frames = 0;
+        self.file = create(&self.config.dir, self.file_number + 1)?;
+        self.file_number += 1;
+        self.frame_index = 0;
         self.bytes = 0;
-        for number in numbers(&self.config.dir)? {
-            if number + self.config.files_max <= self.number {
-                std::fs::remove_file(file_path(&self.config.dir, number))?;
+        for file_number in file_numbers(&self.config.dir)? {
+            if file_number + self.config.files_max <= self.file_number {
+                std::fs::remove_file(file_path(&self.config.dir, file_number))?;
             }
         }
         Ok(())
@@ -185,7 +185,7 @@ impl Frame {
         self.bytes.extend_from_slice(&self.time_ns.to_le_bytes());
         self.bytes.push(self.stream as i32 as u8);
         self.bytes.push(u8::from(partial));
-        // At most ENTRY_BYTES_MAX.
+        // The length is at most ENTRY_BYTES_MAX, so the cast is lossless.
         self.bytes
             .extend_from_slice(&(text.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(text);
@@ -196,8 +196,8 @@ impl Frame {
 pub(crate) struct FileCursor {
     dir: PathBuf,
     sealer: Sealer,
-    number: u64,
-    frames: u64,
+    file_number: u64,
+    frame_index: u64,
     offset: u64,
     last_time_ns: i64,
 }
@@ -207,25 +207,27 @@ impl FileCursor {
         Ok(FileCursor {
             dir,
             sealer: sealer(task_id, key)?,
-            number: 0,
-            frames: 0,
+            file_number: 0,
+            frame_index: 0,
             offset: 0,
             last_time_ns: 0,
         })
     }
 
     fn read_file(&mut self) -> io::Result<Vec<LogEntry>> {
-        let mut file = File::open(file_path(&self.dir, self.number))?;
+        let mut file = File::open(file_path(&self.dir, self.file_number))?;
         let end = file.seek(io::SeekFrom::Start(self.offset))? + BATCH_BYTES;
         let mut entries = Vec::new();
         while self.offset < end
             && let Some(sealed) = next_frame(&mut file)?
         {
-            let opened = self
-                .sealer
-                .open(&[&name(self.number, self.frames)], 0, &sealed);
+            let opened = self.sealer.open(
+                &[&frame_aad(self.file_number, self.frame_index)],
+                0,
+                &sealed,
+            );
             entries.extend(parse(&opened.map_err(io::Error::other)?.body)?);
-            self.frames += 1;
+            self.frame_index += 1;
             self.offset += 4 + sealed.len() as u64;
         }
         // The entries of a frame share one time, but clients resume by timestamp.
@@ -239,12 +241,13 @@ impl FileCursor {
 
 impl LogCursor for FileCursor {
     fn read(&mut self) -> io::Result<Vec<LogEntry>> {
-        // Listed first: a file that already has a successor cannot grow after it was read.
-        let mut numbers = empty_if_missing(numbers(&self.dir))?;
-        numbers.retain(|number| *number >= self.number);
-        for number in numbers {
-            if number > self.number {
-                (self.number, self.frames, self.offset) = (number, 0, 0);
+        // List the files before reading: a file that already has a successor cannot grow after it
+        // was read.
+        let mut numbers = empty_if_missing(file_numbers(&self.dir))?;
+        numbers.retain(|file_number| *file_number >= self.file_number);
+        for file_number in numbers {
+            if file_number > self.file_number {
+                (self.file_number, self.frame_index, self.offset) = (file_number, 0, 0);
             }
             let entries = empty_if_missing(self.read_file())?;
             if !entries.is_empty() {
@@ -266,7 +269,7 @@ fn empty_if_missing<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
 fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     let mut length = [0; 4];
     if let Err(error) = file.read_exact(&mut length) {
-        return end_or(error);
+        return none_if_eof(error);
     }
     let length = u32::from_le_bytes(length);
     if length > FRAME_BYTES_MAX {
@@ -275,11 +278,11 @@ fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     let mut sealed = vec![0; length as usize];
     match file.read_exact(&mut sealed) {
         Ok(()) => Ok(Some(sealed)),
-        Err(error) => end_or(error),
+        Err(error) => none_if_eof(error),
     }
 }
 
-fn end_or(error: io::Error) -> io::Result<Option<Vec<u8>>> {
+fn none_if_eof(error: io::Error) -> io::Result<Option<Vec<u8>>> {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         Ok(None)
     } else {
@@ -290,16 +293,18 @@ fn end_or(error: io::Error) -> io::Result<Option<Vec<u8>>> {
 fn parse(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::new();
     while !body.is_empty() {
-        let short = || corrupt("truncated entry");
-        let (head, rest) = body.split_at_checked(ENTRY_HEAD_BYTES).ok_or_else(short)?;
-        let (time, head) = head.split_first_chunk().ok_or_else(short)?;
-        let (length, _) = head[2..].split_first_chunk().ok_or_else(short)?;
+        let truncated = || corrupt("truncated entry");
+        let (header, rest) = body
+            .split_at_checked(ENTRY_HEADER_BYTES)
+            .ok_or_else(truncated)?;
+        let (time, header) = header.split_first_chunk().ok_or_else(truncated)?;
+        let (length, _) = header[2..].split_first_chunk().ok_or_else(truncated)?;
         let length = u32::from_le_bytes(*length) as usize;
-        let (text, rest) = rest.split_at_checked(length).ok_or_else(short)?;
+        let (text, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
         entries.push(LogEntry {
             time_ns: i64::from_le_bytes(*time),
-            stream: LogStream::try_from(i32::from(head[0])).unwrap_or(LogStream::Unknown),
-            partial: head[1] != 0,
+            stream: LogStream::try_from(i32::from(header[0])).unwrap_or(LogStream::Unknown),
+            partial: header[1] != 0,
             text: text.to_vec(),
         });
         body = rest;
@@ -319,36 +324,36 @@ fn sealer(task_id: &str, key: Dek) -> Result<Sealer, SealError> {
 }
 
 /// Returns the associated data that binds a frame to its file and position.
-fn name(number: u64, position: u64) -> [u8; 16] {
-    let mut name = [0; 16];
-    name[..8].copy_from_slice(&number.to_be_bytes());
-    name[8..].copy_from_slice(&position.to_be_bytes());
-    name
+fn frame_aad(file_number: u64, position: u64) -> [u8; 16] {
+    let mut aad = [0; 16];
+    aad[..8].copy_from_slice(&file_number.to_be_bytes());
+    aad[8..].copy_from_slice(&position.to_be_bytes());
+    aad
 }
 
 /// Returns the numbers of the existing files in ascending order.
-fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
+fn file_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
-        let number = name.to_str().and_then(|name| name.strip_suffix(".log"));
-        numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        let file_number = name.to_str().and_then(|name| name.strip_suffix(".log"));
+        numbers.extend(file_number.and_then(|file_number| file_number.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-fn file_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number}.log"))
+fn file_path(dir: &Path, file_number: u64) -> PathBuf {
+    dir.join(format!("{file_number}.log"))
 }
 
-fn create(dir: &Path, number: u64) -> io::Result<File> {
+fn create(dir: &Path, file_number: u64) -> io::Result<File> {
     // Append mode, so that writes continue at the new end after a truncation.
     OpenOptions::new()
         .append(true)
         .create_new(true)
         .mode(0o600)
-        .open(file_path(dir, number))
+        .open(file_path(dir, file_number))
 }
 
 #[cfg(test)]
@@ -368,6 +373,7 @@ mod tests {
         }
     }
 
+    /// Formats entries as `out text` or `err text`, with `+` appended to partial lines.
     fn texts(entries: &[LogEntry]) -> Vec<String> {
         entries
             .iter()
@@ -425,8 +431,8 @@ mod tests {
             read_all(&config),
             ["out one", "err oops", "err ", "out two"]
         );
-        log.end(LogStream::Stdout);
-        log.end(LogStream::Stderr);
+        log.close_stream(LogStream::Stdout);
+        log.close_stream(LogStream::Stderr);
         assert_eq!(read_all(&config)[4..], ["out three"]);
         let raw = std::fs::read(config.dir.join("1.log")).unwrap();
         assert!(!raw.windows(5).any(|window| window == b"three"));
@@ -462,9 +468,9 @@ mod tests {
         for n in 0..1000 {
             log.write(LogStream::Stdout, format!("line {n}\n").as_bytes());
         }
-        assert_eq!(numbers(&config.dir).unwrap().len(), 3);
-        for number in numbers(&config.dir).unwrap() {
-            let length = std::fs::metadata(file_path(&config.dir, number))
+        assert_eq!(file_numbers(&config.dir).unwrap().len(), 3);
+        for file_number in file_numbers(&config.dir).unwrap() {
+            let length = std::fs::metadata(file_path(&config.dir, file_number))
                 .unwrap()
                 .len();
             assert!(length < 2200, "{length}");

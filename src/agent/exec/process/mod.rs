@@ -1,6 +1,6 @@
 //! The `process` executor, which runs tasks as host processes without a container engine.
 //!
-//! It accepts only tasks whose image is `host`. Each task has a [`shim`], a small supervisor
+//! It accepts only tasks whose image is `host`. Each task has a [`read_shim`], a small supervisor
 //! process that outlives the agent. Stopping, upgrading or killing `swarmd` therefore does not
 //! affect tasks, and the next agent reattaches to them.
 //!
@@ -39,15 +39,15 @@ use futures::future::BoxFuture;
 
 use super::{Controller, Executor, ExecutorError, LogCursor, TaskError};
 use crate::agent::exec::dependencies::Dependencies;
+use crate::agent::host;
 use crate::agent::key::WorkerKey;
-use crate::agent::machine;
 use crate::api::types::{
     EngineDescription, GenericResource, NodeDescription, PluginDescription, Task,
 };
 use crate::runtime::blocking;
 use crate::storage::files;
 use controller::ProcessController;
-use workspace::Roots;
+use workspace::RootDirs;
 
 #[cfg(test)]
 pub(crate) use plan::HOST_IMAGE;
@@ -120,16 +120,16 @@ impl ProcessConfig {
 }
 
 /// The state shared by all controllers.
-pub(crate) struct Inner {
+pub(crate) struct ExecutorState {
     config: ProcessConfig,
-    roots: Roots,
+    roots: RootDirs,
     key: WorkerKey,
     dependencies: Arc<Dependencies>,
 }
 
 /// An executor that runs tasks as host processes.
 pub struct ProcessExecutor {
-    inner: Arc<Inner>,
+    shared: Arc<ExecutorState>,
 }
 
 impl ProcessExecutor {
@@ -139,16 +139,16 @@ impl ProcessExecutor {
         key: WorkerKey,
         dependencies: Arc<Dependencies>,
     ) -> Result<ProcessExecutor, ExecutorError> {
-        let roots =
-            roots(&config).map_err(|error| failure("create the task directories", &error))?;
-        if !roots.volatile {
+        let roots = create_root_dirs(&config)
+            .map_err(|error| executor_error("create the task directories", &error))?;
+        if !roots.on_tmpfs {
             tracing::warn!(
                 directory = %roots.tasks.display(),
                 "no tmpfs for tasks: tasks with secrets will be rejected (see --task-tmpfs)"
             );
         }
         Ok(ProcessExecutor {
-            inner: Arc::new(Inner {
+            shared: Arc::new(ExecutorState {
                 config,
                 roots,
                 key,
@@ -159,23 +159,23 @@ impl ProcessExecutor {
 }
 
 /// Chooses and creates the root directories. An explicit `task_tmpfs` must be a tmpfs.
-fn roots(config: &ProcessConfig) -> io::Result<Roots> {
+fn create_root_dirs(config: &ProcessConfig) -> io::Result<RootDirs> {
     let control = config.worker_dir.join("run");
     files::create_directory(&control, 0o700)?;
-    let volatile = |root: &Path| -> io::Result<Roots> {
+    let create_on_tmpfs = |root: &Path| -> io::Result<RootDirs> {
         // Other users' tasks may traverse these directories but not list them.
         files::create_directory(root, 0o711)?;
         let tasks = root.join(&config.node_id);
         files::create_directory(&tasks, 0o711)?;
-        Ok(Roots {
+        Ok(RootDirs {
             control: control.clone(),
             tasks,
-            volatile: true,
+            on_tmpfs: true,
         })
     };
     if let Some(root) = &config.task_tmpfs {
-        let roots = volatile(root)?;
-        if !in_memory(&roots.tasks)? {
+        let roots = create_on_tmpfs(root)?;
+        if !is_tmpfs(&roots.tasks)? {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("{} is not on a tmpfs", root.display()),
@@ -184,31 +184,31 @@ fn roots(config: &ProcessConfig) -> io::Result<Roots> {
         return Ok(roots);
     }
     let run = Path::new(RUN_DIR);
-    let usable = |dir: &Path| {
+    let parent_is_tmpfs = |dir: &Path| {
         dir.parent()
-            .is_some_and(|run| in_memory(run).unwrap_or(false))
+            .is_some_and(|run| is_tmpfs(run).unwrap_or(false))
     };
-    if rustix::process::geteuid().is_root() && usable(run) {
-        return volatile(run);
+    if rustix::process::geteuid().is_root() && parent_is_tmpfs(run) {
+        return create_on_tmpfs(run);
     }
     let tasks = config.worker_dir.join("files");
     files::create_directory(&tasks, 0o700)?;
-    Ok(Roots {
+    Ok(RootDirs {
         control,
         tasks,
-        volatile: false,
+        on_tmpfs: false,
     })
 }
 
-fn in_memory(path: &Path) -> io::Result<bool> {
+fn is_tmpfs(path: &Path) -> io::Result<bool> {
     let kind = rustix::fs::statfs(path)?.f_type as u64;
     Ok(kind == TMPFS_MAGIC || kind == RAMFS_MAGIC)
 }
 
-fn failure(attempt: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
+fn executor_error(action: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
     ExecutorError {
         executor: "process",
-        attempt: attempt.to_owned(),
+        action: action.to_owned(),
         reason: reason.to_string(),
     }
 }
@@ -216,7 +216,7 @@ fn failure(attempt: &str, reason: &dyn std::fmt::Display) -> ExecutorError {
 /// Describes the host and this executor's plugins.
 fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     let mut description =
-        machine::describe().map_err(|error| failure("describe this machine", &error))?;
+        host::describe().map_err(|error| executor_error("describe this machine", &error))?;
     if let Some(hostname) = &config.hostname {
         description.hostname.clone_from(hostname);
     }
@@ -228,7 +228,7 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
         name: name.to_owned(),
     };
     description.engine = Some(EngineDescription {
-        engine_version: machine::engine_version(),
+        engine_version: host::engine_version(),
         labels: config.engine_labels.clone(),
         // Sorted by type and name. The scheduler treats an empty list as having every plugin.
         plugins: vec![
@@ -242,39 +242,39 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
 
 impl Executor for ProcessExecutor {
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        Box::pin(std::future::ready(describe(&self.inner.config)))
+        Box::pin(std::future::ready(describe(&self.shared.config)))
     }
 
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
         let create = || {
-            let workspace = self.inner.roots.workspace(&task.id).ok_or_else(|| {
+            let workspace = self.shared.roots.workspace(&task.id).ok_or_else(|| {
                 TaskError::Fatal(format!("process executor: invalid task ID {:?}", task.id))
             })?;
-            let node = describe(&self.inner.config)
+            let node = describe(&self.shared.config)
                 .map_err(|error| TaskError::Temporary(error.to_string()))?;
-            let plan = plan::plan(&task, &node, self.inner.config.strictness);
+            let plan = plan::plan(&task, &node, self.shared.config.strictness);
             // A task started under another configuration must still be stopped and removed.
             if let Err(error) = &plan
                 && !workspace.control.0.exists()
             {
                 return Err(error.clone());
             }
-            let controller = ProcessController::new(self.inner.clone(), task, workspace, plan);
+            let controller = ProcessController::new(self.shared.clone(), task, workspace, plan);
             Ok(Arc::new(controller) as Arc<dyn Controller>)
         };
         Box::pin(std::future::ready(create()))
     }
 
     fn log(&self, task_id: &str) -> Option<Box<dyn LogCursor>> {
-        let dir = self.inner.roots.workspace(task_id)?.control.log_dir();
-        let key = self.inner.key.log_key(task_id).ok()?;
+        let dir = self.shared.roots.workspace(task_id)?.control.log_dir();
+        let key = self.shared.key.log_key(task_id).ok()?;
         Some(Box::new(log::FileCursor::new(dir, task_id, key).ok()?))
     }
 
     fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
-        let inner = self.inner.clone();
+        let shared = self.shared.clone();
         Box::pin(async move {
-            for workspace in inner.roots.all() {
+            for workspace in shared.roots.all() {
                 if task_ids.contains(&workspace.id) {
                     continue;
                 }

@@ -63,7 +63,7 @@ fn payload(
     plan: &Plan,
     dependencies: &TaskDependencies,
 ) -> Result<Payload, TaskError> {
-    let (data, templating) = raw(kind, &file.id, dependencies)?;
+    let (data, templating) = unexpanded(kind, &file.id, dependencies)?;
     let mut payload = Payload {
         kind,
         file: file.clone(),
@@ -76,7 +76,7 @@ fn payload(
     if templating.name != GOLANG {
         return Err(TaskError::fatal("unrecognized template type"));
     }
-    let failed = |reason: String| {
+    let expansion_error = |reason: String| {
         let kind = kind.name();
         TaskError::Fatal(format!(
             "failed to expand templated {kind} {}: {reason}",
@@ -84,15 +84,15 @@ fn payload(
         ))
     };
     let text = std::str::from_utf8(&payload.data)
-        .map_err(|_| failed("template: the payload is not text".to_owned()))?;
-    let (expanded, with_secret) = expand(text, plan, dependencies).map_err(failed)?;
+        .map_err(|_| expansion_error("template: the payload is not text".to_owned()))?;
+    let (expanded, used_secret) = expand(text, plan, dependencies).map_err(expansion_error)?;
     payload.data = expanded.into_bytes();
-    payload.sensitive |= with_secret;
+    payload.sensitive |= used_secret;
     Ok(payload)
 }
 
 /// Returns the unexpanded data and its template driver.
-fn raw(
+fn unexpanded(
     kind: Kind,
     id: &str,
     dependencies: &TaskDependencies,
@@ -142,23 +142,23 @@ fn expand(
 }
 
 /// A failed template function call.
-struct Failure {
+struct FailedCall {
     function: String,
     argument: String,
     reason: String,
 }
 
-impl Failure {
+impl FailedCall {
     /// Formats the error as Go does, with its line and byte column.
     fn describe(&self, template: &str) -> String {
         let call = format!("{} {:?}", self.function, self.argument);
-        let at = template
+        let offset = template
             .find(&call)
             .or_else(|| template.find(&self.function))
             .unwrap_or(0);
-        let before = &template[..at];
+        let before = &template[..offset];
         let line = before.matches('\n').count() + 1;
-        let column = at - before.rfind('\n').map_or(0, |end| end + 1);
+        let column = offset - before.rfind('\n').map_or(0, |end| end + 1);
         format!(
             "template: expansion:{line}:{column}: executing \"expansion\" at <{call}>: error calling {}: {}",
             self.function, self.reason
@@ -166,16 +166,17 @@ impl Failure {
     }
 }
 
+/// The template functions `secret`, `config` and `env`.
 struct PayloadFunctions<'a> {
     plan: &'a Plan,
     dependencies: &'a TaskDependencies,
     used_secret: Cell<bool>,
-    failure: RefCell<Option<Failure>>,
+    failure: RefCell<Option<FailedCall>>,
 }
 
 impl PayloadFunctions<'_> {
     /// Returns the unexpanded data of the task's secret or config with this target name.
-    fn insert(&self, kind: Kind, target: &str) -> Result<String, String> {
+    fn target_data(&self, kind: Kind, target: &str) -> Result<String, String> {
         let files = match kind {
             Kind::Secret => &self.plan.secrets,
             Kind::Config => &self.plan.configs,
@@ -185,7 +186,7 @@ impl PayloadFunctions<'_> {
             .find(|file| file.target == target)
             .ok_or_else(|| format!("{} target {target} not found", kind.name()))?;
         let (data, _) =
-            raw(kind, &file.id, self.dependencies).map_err(|error| error.to_string())?;
+            unexpanded(kind, &file.id, self.dependencies).map_err(|error| error.to_string())?;
         if kind == Kind::Secret {
             self.used_secret.set(true);
         }
@@ -196,7 +197,7 @@ impl PayloadFunctions<'_> {
         let entries = self.plan.spec_env.iter();
         entries
             .filter_map(|entry| entry.split_once('='))
-            .find(|(known, _)| *known == name)
+            .find(|(key, _)| *key == name)
             .map(|(_, value)| value.to_owned())
             .unwrap_or_default()
     }
@@ -212,12 +213,12 @@ impl Functions for PayloadFunctions<'_> {
             return Err(format!("expected one argument, got {}", arguments.len()));
         };
         let result = match name {
-            "secret" => self.insert(Kind::Secret, argument),
-            "config" => self.insert(Kind::Config, argument),
+            "secret" => self.target_data(Kind::Secret, argument),
+            "config" => self.target_data(Kind::Config, argument),
             _ => return Ok(self.env(argument)),
         };
         if let Err(reason) = &result {
-            self.failure.replace(Some(Failure {
+            self.failure.replace(Some(FailedCall {
                 function: name.to_owned(),
                 argument: (*argument).to_owned(),
                 reason: reason.clone(),
@@ -239,7 +240,7 @@ mod tests {
     use crate::api::types::{
         Annotations, Assignment, AssignmentChange, Config, ConfigReference, ConfigSpec,
         ContainerSpec, FileTarget, NodeDescription, Secret, SecretReference, SecretSpec, Task,
-        TaskSpec, config_reference, secret_reference,
+        TaskSpec, assignment_change, config_reference, secret_reference,
     };
 
     fn file(name: &str) -> FileTarget {
@@ -259,7 +260,7 @@ mod tests {
 
     /// Expands a config in a task that also has the secrets `word` and `bytes` and the config
     /// `raw`.
-    fn expanded(template: &str, language: &str) -> Result<Payload, TaskError> {
+    fn expand_config(template: &str, language: &str) -> Result<Payload, TaskError> {
         let secrets = [
             ("s", "word", &b"{{not expanded}}"[..]),
             ("b", "bytes", b"\xff"),
@@ -295,7 +296,7 @@ mod tests {
             .into_iter()
             .map(|item| AssignmentChange {
                 assignment: Some(Assignment { item: Some(item) }),
-                action: 0,
+                action: assignment_change::AssignmentAction::Update as i32,
             })
             .collect();
         dependencies.replace(&changes);
@@ -360,19 +361,20 @@ mod tests {
             ("x={{secret \"word\"}}", "x={{not expanded}}", true),
             ("{{if secret \"word\"}}yes{{end}}", "yes", true),
         ] {
-            let payload = expanded(template, "golang").unwrap();
+            let payload = expand_config(template, "golang").unwrap();
             assert_eq!(String::from_utf8(payload.data).unwrap(), text, "{template}");
             assert_eq!(payload.sensitive, sensitive, "{template}");
         }
-        let raw = expanded("{{secret \"word\"}}", "").unwrap();
+        let raw = expand_config("{{secret \"word\"}}", "").unwrap();
         assert_eq!(raw.data, b"{{secret \"word\"}}");
         assert!(!raw.sensitive);
     }
 
     #[test]
     fn template_errors() {
-        let error =
-            |template: &str, language: &str| expanded(template, language).unwrap_err().to_string();
+        let error = |template: &str, language: &str| {
+            expand_config(template, language).unwrap_err().to_string()
+        };
         assert_eq!(error("x", "jinja"), "unrecognized template type");
         assert_eq!(
             error("SECRET_VAL={{secret \"x\"}}", "golang"),

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use super::cgroup::Limits;
-use super::health::Health;
+use super::health::HealthCheck;
 use super::spawn::ResourceLimit;
 use crate::agent::exec::TaskError;
 use crate::api::template::{self, Context, Expander};
@@ -22,7 +22,7 @@ use crate::api::{naming, time};
 /// The image name that selects a host process.
 pub const HOST_IMAGE: &str = "host";
 /// Default time between the stop signal and `SIGKILL`.
-const GRACE: Duration = Duration::from_secs(10);
+const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// The handling of features that the executor cannot provide.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,11 +67,13 @@ pub(crate) struct Plan {
     /// User and groups as in the spec. Names are resolved when the task starts.
     pub(crate) user: String,
     pub(crate) groups: Vec<String>,
+    /// The ulimits.
     pub(crate) resource_limits: Vec<ResourceLimit>,
+    /// The cgroup limits.
     pub(crate) limits: Limits,
     pub(crate) stop_signal: i32,
     pub(crate) grace: Duration,
-    pub(crate) health: Option<Health>,
+    pub(crate) health: Option<HealthCheck>,
     pub(crate) secrets: Vec<FilePlan>,
     pub(crate) configs: Vec<FilePlan>,
     pub(crate) ports: Vec<PortPlan>,
@@ -100,9 +102,9 @@ pub(crate) fn plan(
             container.image
         )));
     }
-    let context = context(task, node);
+    let context = template_context(task, node);
     let spec_env = container.env.clone();
-    let container = expanded(container, &context)?;
+    let container = expand_templates(container, &context)?;
     let argv: Vec<String> = [&container.command[..], &container.args[..]].concat();
     if argv.is_empty() {
         return Err(TaskError::fatal("process: no command"));
@@ -123,7 +125,7 @@ pub(crate) fn plan(
         argv,
         env: environment(&container),
         spec_env,
-        dir: directory(&container)?,
+        dir: working_dir(&container)?,
         user: container.user.clone(),
         groups: container.groups.clone(),
         resource_limits: resource_limits(&container)?,
@@ -136,8 +138,10 @@ pub(crate) fn plan(
         grace: container
             .stop_grace_period
             .as_ref()
-            .map_or(GRACE, |grace| time::to_std_or_zero(Some(grace))),
-        health: Health::of(container.healthcheck.as_ref()).map_err(rejected)?,
+            .map_or(DEFAULT_STOP_GRACE, |grace| {
+                time::to_std_or_zero(Some(grace))
+            }),
+        health: HealthCheck::of(container.healthcheck.as_ref()).map_err(rejected)?,
         secrets: secret_files(&container.secrets)?,
         configs: config_files(&container.configs)?,
         ports: ports(task)?,
@@ -146,7 +150,7 @@ pub(crate) fn plan(
     })
 }
 
-fn context(task: &Task, node: &NodeDescription) -> Context {
+fn template_context(task: &Task, node: &NodeDescription) -> Context {
     let service = task.service_annotations.clone().unwrap_or_default();
     let platform = node.platform.clone().unwrap_or_default();
     Context {
@@ -166,7 +170,10 @@ fn context(task: &Task, node: &NodeDescription) -> Context {
     }
 }
 
-fn expanded(container: &ContainerSpec, context: &Context) -> Result<ContainerSpec, TaskError> {
+fn expand_templates(
+    container: &ContainerSpec,
+    context: &Context,
+) -> Result<ContainerSpec, TaskError> {
     let mut container = container.clone();
     let mut expander = Expander::new(context);
     template::visit(&mut container, |_, text| match expander.expand(text) {
@@ -201,8 +208,8 @@ fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
         ("an OOM score", container.oom_score_adj != 0),
         ("cluster volumes", !task.volumes.is_empty()),
     ];
-    if let Some((what, _)) = unsupported.iter().find(|(_, requested)| *requested) {
-        return Err(rejected(format!("host processes do not support {what}")));
+    if let Some((field, _)) = unsupported.iter().find(|(_, requested)| *requested) {
+        return Err(rejected(format!("host processes do not support {field}")));
     }
     let overlay = task.networks.iter().find(|attachment| {
         let name = attachment.network().spec().annotations.as_ref();
@@ -241,7 +248,7 @@ fn environment(container: &ContainerSpec) -> Vec<(String, String)> {
         .collect()
 }
 
-fn directory(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> {
+fn working_dir(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> {
     match container.dir.as_str() {
         "" => Ok(None),
         dir if dir.starts_with('/') => Ok(Some(PathBuf::from(dir))),
@@ -294,7 +301,7 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
     }
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let by_name = SIGNALS.iter().find(|(known, _)| *known == name);
+    let by_name = SIGNALS.iter().find(|(candidate, _)| *candidate == name);
     let by_number = || {
         SIGNALS
             .iter()
@@ -330,11 +337,11 @@ fn config_files(references: &[ConfigReference]) -> Result<Vec<FilePlan>, TaskErr
 }
 
 fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePlan, TaskError> {
-    let number = |what: &str, text: &str| match text {
+    let number = |field: &str, text: &str| match text {
         "" => Ok(None),
         text => text.parse::<u32>().map(Some).map_err(|_| {
             rejected(format!(
-                "{what} {text:?} of file {:?} is not a number",
+                "{field} {text:?} of file {:?} is not a number",
                 target.name
             ))
         }),
@@ -404,6 +411,7 @@ impl PortPlan {
 mod tests {
     use super::*;
     use crate::api::types::container_spec::Ulimit;
+    use crate::api::types::mount::Type as MountType;
     use crate::api::types::{
         Annotations, Endpoint, FileTarget, Mount, Network, NetworkAttachment,
         NetworkAttachmentSpec, NetworkSpec, Platform, PortConfig, TaskSpec,
@@ -484,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn commands() {
+    fn argv_is_command_plus_args() {
         let mut spec = container();
         spec.args = vec!["a".to_owned(), "b".to_owned()];
         assert_eq!(plan_of(spec.clone()).unwrap().argv, ["/bin/true", "a", "b"]);
@@ -571,7 +579,7 @@ mod tests {
     fn tmpfs_mounts_may_be_ignored() {
         let mut spec = container();
         spec.mounts = vec![Mount {
-            r#type: 2,
+            r#type: MountType::Tmpfs as i32,
             target: "/cache".to_owned(),
             ..Default::default()
         }];
@@ -582,7 +590,7 @@ mod tests {
         };
         let plan = plan(&task(spec.clone()), &node(), lenient).unwrap();
         assert_eq!(plan.warnings, ["a tmpfs mount is ignored"]);
-        spec.mounts[0].r#type = 0;
+        spec.mounts[0].r#type = MountType::Bind as i32;
         assert!(super::plan(&task(spec), &node(), lenient).is_err());
     }
 
@@ -624,10 +632,12 @@ mod tests {
         let port = PortPlan {
             target: 80,
             published: 8080,
-            protocol: 0,
+            protocol: Protocol::Tcp as i32,
         };
-        assert_eq!(with_mode(1).unwrap().ports, [port]);
-        let text = with_mode(0).unwrap_err().to_string();
+        assert_eq!(with_mode(PublishMode::Host as i32).unwrap().ports, [port]);
+        let text = with_mode(PublishMode::Ingress as i32)
+            .unwrap_err()
+            .to_string();
         assert!(text.contains("ingress"), "{text}");
     }
 
@@ -646,7 +656,7 @@ mod tests {
             assert!(stop_signal(text).is_err(), "{text}");
         }
         let mut spec = container();
-        assert_eq!(plan_of(spec.clone()).unwrap().grace, GRACE);
+        assert_eq!(plan_of(spec.clone()).unwrap().grace, DEFAULT_STOP_GRACE);
         spec.stop_grace_period = Some(prost_types::Duration {
             seconds: 0,
             nanos: 0,

@@ -50,13 +50,13 @@ impl ProcessId {
 
     /// Opens a pidfd if the process is still running. An error means that this is unknown.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
-        match self.find() {
+        match self.try_open() {
             Err(error) if is_resource_exhaustion(&error) => Err(error),
             found => Ok(found.ok()),
         }
     }
 
-    fn find(&self) -> io::Result<ProcessHandle> {
+    fn try_open(&self) -> io::Result<ProcessHandle> {
         let exited = || io::Error::from(io::ErrorKind::NotFound);
         let pid = Pid::from_raw(self.pid).ok_or_else(exited)?;
         let descriptor = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
@@ -146,7 +146,7 @@ pub(crate) struct BoundPort {
     pub(crate) protocol: i32,
 }
 
-/// `shim.json`.
+/// The contents of `shim.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShimRecord {
     pub(crate) shim: ProcessId,
@@ -189,7 +189,7 @@ pub(crate) enum FailedStep {
     Program,
 }
 
-/// `exit.json`.
+/// The contents of `exit.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExitRecord {
     /// Exit code: `128 + n` for signal `n`, and 0 if the process never started.
@@ -224,7 +224,7 @@ impl ControlDir {
         }
     }
 
-    pub(crate) fn shim(&self) -> io::Result<Option<ShimRecord>> {
+    pub(crate) fn read_shim(&self) -> io::Result<Option<ShimRecord>> {
         read(&self.0.join("shim.json"))
     }
 
@@ -236,13 +236,13 @@ impl ControlDir {
         )
     }
 
-    pub(crate) fn exit(&self) -> io::Result<Option<ExitRecord>> {
+    pub(crate) fn read_exit(&self) -> io::Result<Option<ExitRecord>> {
         read(&self.0.join("exit.json"))
     }
 
     /// Preallocates `exit.json`.
-    pub(crate) fn prepare_exit(&self) -> io::Result<()> {
-        files::write_new(&self.prepared_exit(), &[b' '; EXIT_BYTES], 0o600)
+    pub(crate) fn preallocate_exit(&self) -> io::Result<()> {
+        files::write_new(&self.preallocated_exit_path(), &[b' '; EXIT_BYTES], 0o600)
     }
 
     /// Overwrites the preallocated file and renames it to `exit.json`.
@@ -253,14 +253,14 @@ impl ControlDir {
             .create(true)
             .truncate(false)
             .write(true)
-            .open(self.prepared_exit())?;
+            .open(self.preallocated_exit_path())?;
         file.write_all(&text)?;
         file.sync_all()?;
-        std::fs::rename(self.prepared_exit(), self.0.join("exit.json"))?;
+        std::fs::rename(self.preallocated_exit_path(), self.0.join("exit.json"))?;
         files::sync_directory(&self.0)
     }
 
-    fn prepared_exit(&self) -> PathBuf {
+    fn preallocated_exit_path(&self) -> PathBuf {
         self.0.join("exit.json.new")
     }
 
@@ -304,8 +304,8 @@ mod tests {
 
     #[test]
     fn reused_pid_is_not_mistaken_for_process() {
-        let own = std::process::id() as i32;
-        let id = ProcessId::of(own).unwrap();
+        let own_pid = std::process::id() as i32;
+        let id = ProcessId::of(own_pid).unwrap();
         assert!(id.open().unwrap().is_some());
         let earlier = ProcessId {
             start: id.start - 1,
@@ -323,9 +323,9 @@ mod tests {
     fn exit_record_fits_preallocated_file() {
         let dir = tempfile::tempdir().unwrap();
         let control = ControlDir(dir.path().to_owned());
-        assert_eq!(control.exit().unwrap(), None);
-        control.prepare_exit().unwrap();
-        assert_eq!(control.exit().unwrap(), None, "prepared, not written");
+        assert_eq!(control.read_exit().unwrap(), None);
+        control.preallocate_exit().unwrap();
+        assert_eq!(control.read_exit().unwrap(), None, "prepared, not written");
         let record = ExitRecord {
             code: i32::MIN,
             signal: Some(i32::MAX),
@@ -334,7 +334,7 @@ mod tests {
         };
         assert!(serde_json::to_vec(&record).unwrap().len() <= EXIT_BYTES);
         control.write_exit(&record).unwrap();
-        assert_eq!(control.exit().unwrap(), Some(record));
+        assert_eq!(control.read_exit().unwrap(), Some(record));
         assert!(!dir.path().join("exit.json.new").exists());
     }
 
@@ -342,10 +342,10 @@ mod tests {
     fn lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let control = ControlDir(dir.path().to_owned());
-        let held = control.lock().unwrap();
-        assert!(held.is_some());
+        let guard = control.lock().unwrap();
+        assert!(guard.is_some());
         assert!(control.lock().unwrap().is_none());
-        drop(held);
+        drop(guard);
         assert!(control.lock().unwrap().is_some());
     }
 }

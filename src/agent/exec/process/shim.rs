@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::cgroup;
 use super::log::{LogConfig, LogWriter};
 use super::record::{BoundPort, ControlDir, ExitRecord, FailedStep, ProcessId, ShimRecord};
-use super::spawn::{Detach, Ids, ResourceLimit, Spawn};
+use super::spawn::{Detach, ResourceLimit, Spawn, UserIds};
 use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::Dek;
@@ -46,11 +46,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for draining output after exit. An escaped descendant may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for killing leftover descendants.
-const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between kill rounds.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(2);
+const KILL_INTERVAL: Duration = Duration::from_millis(2);
 /// Delay between attempts to write the exit record.
-const EXIT_RETRY: Duration = Duration::from_secs(1);
+const EXIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 64 << 10;
 
@@ -62,7 +62,7 @@ pub(crate) struct LaunchRequest {
     pub(crate) argv: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) dir: PathBuf,
-    pub(crate) ids: Option<Ids>,
+    pub(crate) ids: Option<UserIds>,
     pub(crate) limits: Vec<ResourceLimit>,
     /// Directories of the control groups to join.
     pub(crate) cgroups: Vec<PathBuf>,
@@ -168,7 +168,7 @@ struct Shim {
     _lock: File,
     child: Child,
     program: Pid,
-    pumps: mpsc::Receiver<()>,
+    output_done: mpsc::Receiver<()>,
     cgroups: Vec<PathBuf>,
     stop_signal: Signal,
     grace: Duration,
@@ -214,7 +214,7 @@ impl Shim {
             return Err(LaunchResponse::Cancelled);
         }
         if control
-            .shim()
+            .read_shim()
             .map_err(setup_error("read the shim record"))?
             .is_some()
         {
@@ -227,13 +227,13 @@ impl Shim {
             ports: request.ports.clone(),
         };
         control
-            .prepare_exit()
+            .preallocate_exit()
             .map_err(setup_error("preallocate the exit record"))?;
         control
             .write_shim(&record)
             .map_err(setup_error("write the shim record"))?;
         // The task now counts as started, so an exit record must be written.
-        let (child, pumps) = match start_program(&request) {
+        let (child, output_done) = match start_program(&request) {
             Ok(started) => started,
             Err((step, error)) => {
                 let errno = error.raw_os_error().unwrap_or(libc::EIO);
@@ -254,7 +254,7 @@ impl Shim {
             _lock: lock,
             child,
             program,
-            pumps,
+            output_done,
             cgroups: request.cgroups,
             stop_signal: stop_signal(request.stop_signal),
             grace: request.grace,
@@ -272,7 +272,6 @@ impl Shim {
         tokio::pin!(exited);
         let mut kill_at: Option<Instant> = None;
         loop {
-            let deadline = kill_at.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
             tokio::select! {
                 biased;
                 result = &mut exited => { result?; break }
@@ -282,7 +281,7 @@ impl Shim {
                     self.signal(self.stop_signal);
                     kill_at.get_or_insert(Instant::now() + self.grace);
                 }
-                () = tokio::time::sleep_until(deadline), if kill_at.is_some() => {
+                () = crate::runtime::sleep_until(kill_at) => {
                     self.signal(Signal::KILL);
                     kill_at = None;
                 }
@@ -291,12 +290,12 @@ impl Shim {
         // The process is not reaped yet, so its group ID cannot have been reused.
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
-        self.sweep();
-        let drained = std::time::Instant::now() + DRAIN_TIMEOUT;
-        for _ in 0..2 {
-            let remaining = drained.saturating_duration_since(std::time::Instant::now());
+        self.kill_descendants();
+        let drain_deadline = std::time::Instant::now() + DRAIN_TIMEOUT;
+        for _ in [LogStream::Stdout, LogStream::Stderr] {
+            let remaining = drain_deadline.saturating_duration_since(std::time::Instant::now());
             // On timeout, give up on the output: the exit record matters more.
-            let _ = self.pumps.recv_timeout(remaining);
+            let _ = self.output_done.recv_timeout(remaining);
         }
         record_exit(&self.control, &ExitRecord::of(status));
         Ok(())
@@ -318,14 +317,14 @@ impl Shim {
     }
 
     /// Kills all remaining descendants.
-    fn sweep(&self) {
-        let end = std::time::Instant::now() + SWEEP_TIMEOUT;
+    fn kill_descendants(&self) {
+        let deadline = std::time::Instant::now() + KILL_TIMEOUT;
         for cgroup in &self.cgroups {
             cgroup::kill_all(cgroup);
         }
         loop {
             let remaining = children();
-            if remaining.is_empty() || std::time::Instant::now() > end {
+            if remaining.is_empty() || std::time::Instant::now() > deadline {
                 return;
             }
             for pid in remaining {
@@ -333,7 +332,7 @@ impl Shim {
                 // Its children are reparented to the shim and killed in the next round.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
             }
-            std::thread::sleep(SWEEP_INTERVAL);
+            std::thread::sleep(KILL_INTERVAL);
         }
     }
 }
@@ -358,6 +357,7 @@ fn children() -> Vec<Pid> {
         .collect()
 }
 
+/// A process, and a channel with one message for each output stream that has been fully logged.
 type Started = (Child, mpsc::Receiver<()>);
 
 fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Error)> {
@@ -368,14 +368,14 @@ fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Er
         .map(|dir| cgroup::open_procs(dir))
         .collect::<io::Result<Vec<OwnedFd>>>()
         .map_err(|error| (FailedStep::Cgroup, error))?;
-    let program = |error| (FailedStep::Program, error);
+    let program_error = |error| (FailedStep::Program, error);
     // Adopt orphaned descendants, so that they can be killed later.
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-        .map_err(|error| program(error.into()))?;
+        .map_err(|error| program_error(error.into()))?;
     let (name, args) = request
         .argv
         .split_first()
-        .ok_or_else(|| program(io::Error::from_raw_os_error(libc::ENOENT)))?;
+        .ok_or_else(|| program_error(io::Error::from_raw_os_error(libc::ENOENT)))?;
     let mut child = Spawn {
         args: args.iter().map(Into::into).collect(),
         env: request
@@ -394,15 +394,15 @@ fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Er
         ..Spawn::new(name)
     }
     .start()
-    .map_err(program)?;
-    let (done, pumps) = mpsc::channel();
+    .map_err(program_error)?;
+    let (done, output_done) = mpsc::channel();
     if let Some(stdout) = child.stdout.take() {
-        pump(stdout, LogStream::Stdout, log.clone(), done.clone());
+        copy_to_log(stdout, LogStream::Stdout, log.clone(), done.clone());
     }
     if let Some(stderr) = child.stderr.take() {
-        pump(stderr, LogStream::Stderr, log, done);
+        copy_to_log(stderr, LogStream::Stderr, log, done);
     }
-    Ok((child, pumps))
+    Ok((child, output_done))
 }
 
 fn open_log(request: &LaunchRequest) -> io::Result<Arc<Mutex<LogWriter>>> {
@@ -417,7 +417,7 @@ fn open_log(request: &LaunchRequest) -> io::Result<Arc<Mutex<LogWriter>>> {
 }
 
 /// Copies one output stream to the log on its own thread, regardless of disk errors.
-fn pump(
+fn copy_to_log(
     mut source: impl Read + Send + 'static,
     stream: LogStream,
     log: Arc<Mutex<LogWriter>>,
@@ -433,7 +433,7 @@ fn pump(
                 Err(_) => break,
             }
         }
-        log.lock().end(stream);
+        log.lock().close_stream(stream);
         // The shim may have stopped waiting.
         let _ = done.send(());
     });
@@ -446,7 +446,7 @@ fn record_exit(control: &ControlDir, record: &ExitRecord) {
             // The task has been removed.
             return;
         }
-        std::thread::sleep(EXIT_RETRY);
+        std::thread::sleep(EXIT_RETRY_DELAY);
     }
 }
 

@@ -45,7 +45,7 @@ pub enum Detach {
 
 /// The user and groups of a child.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Ids {
+pub struct UserIds {
     pub uid: u32,
     pub gid: u32,
     /// The complete list of supplementary groups.
@@ -87,9 +87,9 @@ impl ResourceLimit {
     }
 
     /// Converts the limit for `setrlimit`.
-    fn raw(&self) -> io::Result<(Resource, Rlimit)> {
-        let known = RESOURCES.iter().find(|(name, _)| *name == self.resource);
-        let (_, resource) = known.ok_or_else(|| {
+    fn to_rlimit(&self) -> io::Result<(Resource, Rlimit)> {
+        let entry = RESOURCES.iter().find(|(name, _)| *name == self.resource);
+        let (_, resource) = entry.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("unknown resource {:?}", self.resource),
@@ -119,7 +119,7 @@ pub struct Spawn {
     pub stderr: Stdio,
     pub detach: Detach,
     /// `None` keeps the current user and groups.
-    pub ids: Option<Ids>,
+    pub ids: Option<UserIds>,
     pub limits: Vec<ResourceLimit>,
     /// `cgroup.procs` files, open for writing, of the control groups to join.
     pub cgroups: Vec<OwnedFd>,
@@ -164,17 +164,17 @@ impl Spawn {
         let limits = open_files.map(|limit| Ok((Resource::Nofile, Rlimit { ..*limit })));
         let limits = limits
             .into_iter()
-            .chain(self.limits.iter().map(ResourceLimit::raw));
+            .chain(self.limits.iter().map(ResourceLimit::to_rlimit));
         let setup = ChildSetup {
             detach: self.detach,
-            ids: self.ids.map(RawIds::from),
+            ids: self.ids.map(RawUserIds::from),
             limits: limits.collect::<io::Result<_>>()?,
             cgroups: self.cgroups,
             parent: self.die_with_parent.then(rustix::process::getpid),
         };
         // SAFETY: the closure runs in the child between fork and exec, where only async-signal-safe
-        // calls are allowed. `ChildSetup::apply` only makes system calls on data prepared before the
-        // fork; it neither allocates nor takes a lock.
+        // calls are allowed. `ChildSetup::apply` only makes system calls on data prepared before
+        // the fork; it neither allocates nor takes a lock.
         unsafe {
             command.pre_exec(move || setup.apply());
         }
@@ -182,16 +182,16 @@ impl Spawn {
     }
 }
 
-/// [`Ids`] converted before the fork, because the child must not allocate.
-struct RawIds {
+/// [`UserIds`] converted before the fork, because the child must not allocate.
+struct RawUserIds {
     uid: rustix::process::Uid,
     gid: rustix::process::Gid,
     groups: Vec<rustix::process::Gid>,
 }
 
-impl From<Ids> for RawIds {
-    fn from(ids: Ids) -> RawIds {
-        RawIds {
+impl From<UserIds> for RawUserIds {
+    fn from(ids: UserIds) -> RawUserIds {
+        RawUserIds {
             uid: rustix::process::Uid::from_raw(ids.uid),
             gid: rustix::process::Gid::from_raw(ids.gid),
             groups: ids
@@ -206,7 +206,7 @@ impl From<Ids> for RawIds {
 /// The setup that a child performs between fork and exec.
 struct ChildSetup {
     detach: Detach,
-    ids: Option<RawIds>,
+    ids: Option<RawUserIds>,
     limits: Vec<(Resource, Rlimit)>,
     cgroups: Vec<OwnedFd>,
     /// The parent's PID, if the child should die with it.
@@ -226,7 +226,7 @@ impl ChildSetup {
             // "0" stands for the process that writes it.
             rustix::io::write(cgroup, b"0")?;
         }
-        close_on_exec_from_3()?;
+        close_on_exec_above_stdio()?;
         for (resource, limit) in &self.limits {
             rustix::process::setrlimit(*resource, *limit)?;
         }
@@ -250,7 +250,7 @@ impl ChildSetup {
 }
 
 /// Marks every descriptor above 2 as close-on-exec.
-fn close_on_exec_from_3() -> io::Result<()> {
+fn close_on_exec_above_stdio() -> io::Result<()> {
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
     let result = unsafe {
         libc::close_range(
@@ -266,17 +266,17 @@ fn close_on_exec_from_3() -> io::Result<()> {
     match error.raw_os_error() {
         // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
         Some(libc::ENOSYS | libc::EINVAL) => {
-            mark_one_by_one();
+            close_on_exec_fallback();
             Ok(())
         }
         _ => Err(error),
     }
 }
 
-fn mark_one_by_one() {
+fn close_on_exec_fallback() {
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
-    let end = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
-    for descriptor in 3..end {
+    let fd_limit = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
+    for descriptor in 3..fd_limit {
         // SAFETY: the call takes no pointers. Unused descriptors fail harmlessly with EBADF.
         unsafe {
             libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
@@ -339,8 +339,8 @@ mod tests {
         )
         .unwrap();
         assert!(survives_exec(&file));
-        let listed = output(shell("ls -l /proc/self/fd/"));
-        assert!(!listed.contains("log"), "{listed}");
+        let listing = output(shell("ls -l /proc/self/fd/"));
+        assert!(!listing.contains("log"), "{listing}");
         assert!(survives_exec(&file), "our own flag is left alone");
     }
 

@@ -2,13 +2,15 @@
 
 use std::{fs, io};
 
-use super::spawn::Ids;
+use super::spawn::UserIds;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The contents of both files.
 pub(crate) struct Users {
+    /// Lines of `name:password:uid:gid:...`.
     passwd: String,
+    /// Lines of `name:password:gid:member,member`.
     group: String,
 }
 
@@ -21,7 +23,7 @@ impl Users {
     }
 
     /// Resolves `user` (`name|uid[:group|gid]`) and the additional `groups`.
-    pub(crate) fn ids(&self, user: &str, groups: &[String]) -> Result<Ids, String> {
+    pub(crate) fn ids(&self, user: &str, groups: &[String]) -> Result<UserIds, String> {
         let (user, group) = match user.split_once(':') {
             Some((user, group)) => (user, Some(group)),
             None => (user, None),
@@ -32,33 +34,33 @@ impl Users {
             .map(|line| line.split(':').collect::<Vec<&str>>())
             .find(|fields| fields.len() >= 4 && (fields[0] == user || fields[2] == user));
         let number = |text: &str| text.parse::<u32>().ok();
-        let (uid, own_gid, name) = match &entry {
+        let (uid, primary_gid, name) = match &entry {
             Some(fields) => (number(fields[2]), number(fields[3]), fields[0]),
             None => (number(user), Some(0), ""),
         };
         let uid = uid.ok_or_else(|| format!("unknown user {user}"))?;
         let gid = match group {
             Some(group) => self.gid(group)?,
-            None => own_gid.unwrap_or(0),
+            None => primary_gid.unwrap_or(0),
         };
-        let mut all = vec![gid];
+        let mut gids = vec![gid];
         // An explicit group replaces the user's group memberships.
         if group.is_none() {
-            all.extend(self.groups_of(name));
+            gids.extend(self.groups_of(name));
         }
         for group in groups {
-            all.push(self.gid(group)?);
+            gids.push(self.gid(group)?);
         }
         // The kernel reads this ID as "leave unchanged", which would keep root.
-        if uid == u32::MAX || all.contains(&u32::MAX) {
+        if uid == u32::MAX || gids.contains(&u32::MAX) {
             return Err(format!("invalid user or group ID {}", u32::MAX));
         }
-        all.sort_unstable();
-        all.dedup();
-        Ok(Ids {
+        gids.sort_unstable();
+        gids.dedup();
+        Ok(UserIds {
             uid,
             gid,
-            groups: all,
+            groups: gids,
         })
     }
 
@@ -77,7 +79,9 @@ impl Users {
             .lines()
             .map(|line| line.split(':').collect::<Vec<&str>>())
             .filter(|fields| {
-                fields.len() >= 4 && !user.is_empty() && fields[3].split(',').any(|one| one == user)
+                fields.len() >= 4
+                    && !user.is_empty()
+                    && fields[3].split(',').any(|member| member == user)
             })
             .filter_map(|fields| fields[2].parse().ok())
             .collect()
@@ -104,8 +108,8 @@ mod tests {
         }
     }
 
-    fn ids(uid: u32, gid: u32, groups: &[u32]) -> Ids {
-        Ids {
+    fn ids(uid: u32, gid: u32, groups: &[u32]) -> UserIds {
+        UserIds {
             uid,
             gid,
             groups: groups.to_vec(),

@@ -22,13 +22,13 @@ const CLAIM_POLLS_MAX: u32 = 500;
 
 /// The parent directories of all tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Roots {
+pub(crate) struct RootDirs {
     /// Control directories, on disk.
     pub(crate) control: PathBuf,
     /// Task working directories.
     pub(crate) tasks: PathBuf,
     /// Whether `tasks` is in memory, and may therefore hold secrets.
-    pub(crate) volatile: bool,
+    pub(crate) on_tmpfs: bool,
 }
 
 /// The directories of one task.
@@ -58,16 +58,16 @@ pub(crate) enum Exit {
     Lost,
 }
 
-impl Roots {
+impl RootDirs {
     /// Returns the directories of a task, or `None` if `id` is not a safe file name.
     pub(crate) fn workspace(&self, id: &str) -> Option<Workspace> {
-        let plain = !id.is_empty()
+        let is_safe = !id.is_empty()
             && !id.starts_with('.')
             && id.len() <= 128
             && id
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        plain.then(|| Workspace {
+        is_safe.then(|| Workspace {
             id: id.to_owned(),
             control: ControlDir(self.control.join(id)),
             dir: self.tasks.join(id),
@@ -90,13 +90,13 @@ impl Roots {
     }
 }
 
-fn io_error(attempt: &'static str) -> impl Fn(io::Error) -> TaskError {
-    move |error| disk_error(attempt, &error)
+fn io_error(action: &'static str) -> impl Fn(io::Error) -> TaskError {
+    move |error| disk_error(action, &error)
 }
 
 /// Classifies an I/O error. Resource exhaustion and interruptions are temporary.
-pub(crate) fn disk_error(attempt: &str, error: &io::Error) -> TaskError {
-    let text = format!("process executor: cannot {attempt}: {error}");
+pub(crate) fn disk_error(action: &str, error: &io::Error) -> TaskError {
+    let text = format!("process executor: cannot {action}: {error}");
     match error.kind() {
         _ if is_resource_exhaustion(error) => TaskError::Temporary(text),
         io::ErrorKind::StorageFull
@@ -113,18 +113,18 @@ pub(crate) fn disk_error(attempt: &str, error: &io::Error) -> TaskError {
 impl Workspace {
     /// Reads the current state of the process.
     pub(crate) fn phase(&self) -> Result<Phase, TaskError> {
-        let read = io_error("read the task's records");
-        if let Some(exit) = self.control.exit().map_err(&read)? {
+        let read_error = io_error("read the task's records");
+        if let Some(exit) = self.control.read_exit().map_err(&read_error)? {
             return Ok(Phase::Exited(exit));
         }
-        let Some(shim) = self.control.shim().map_err(&read)? else {
+        let Some(shim) = self.control.read_shim().map_err(&read_error)? else {
             return Ok(Phase::NotStarted);
         };
-        if let Some(handle) = shim.shim.open().map_err(&read)? {
+        if let Some(handle) = shim.shim.open().map_err(&read_error)? {
             return Ok(Phase::Running(shim, handle));
         }
         // The shim may have written the record and exited since the first read.
-        match self.control.exit().map_err(&read)? {
+        match self.control.read_exit().map_err(&read_error)? {
             Some(exit) => Ok(Phase::Exited(exit)),
             None => Ok(Phase::Lost(shim)),
         }
@@ -179,25 +179,25 @@ impl Workspace {
 
     /// Prevents any future start. Returns false if a shim is already starting the task.
     fn cancel_start(&self) -> Result<bool, TaskError> {
-        let attempt = io_error("mark the task as stopped");
+        let cancel_error = io_error("mark the task as stopped");
         let lock = match self.control.lock() {
             Ok(lock) => lock,
             // The task was never prepared, and shims do not create the directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-            Err(error) => return Err(attempt(error)),
+            Err(error) => return Err(cancel_error(error)),
         };
         let Some(_lock) = lock else { return Ok(false) };
-        if self.control.shim().map_err(&attempt)?.is_some() {
+        if self.control.read_shim().map_err(&cancel_error)?.is_some() {
             return Ok(false);
         }
-        self.control.cancel_start().map_err(&attempt)?;
+        self.control.cancel_start().map_err(&cancel_error)?;
         Ok(true)
     }
 
     /// Frees the resources of an exited task. The control directory is removed last, so that a
     /// restarted agent can finish an interrupted removal.
     pub(crate) fn delete(&self) -> Result<(), TaskError> {
-        for group in cgroup::of_task(&self.id) {
+        for group in cgroup::task_cgroups(&self.id) {
             cgroup::kill_all(&group);
             cgroup::remove(&group);
         }
@@ -230,20 +230,20 @@ mod tests {
     /// Marks the child process that runs with no file descriptors available.
     const NO_FDS_VARIABLE: &str = "SWARM_TEST_NO_FDS";
 
-    fn roots_in(dir: &Path) -> Roots {
-        Roots {
+    fn roots_in(dir: &Path) -> RootDirs {
+        RootDirs {
             control: dir.join("run"),
             tasks: dir.join("tasks"),
-            volatile: false,
+            on_tmpfs: false,
         }
     }
 
     #[test]
     fn unsafe_task_ids_are_rejected() {
-        let roots = Roots {
+        let roots = RootDirs {
             control: PathBuf::from("/c"),
             tasks: PathBuf::from("/t"),
-            volatile: false,
+            on_tmpfs: false,
         };
         assert_eq!(
             roots.workspace("abc123").unwrap().dir,

@@ -29,16 +29,16 @@ impl SimController {
 }
 
 /// Returns the result of a completed stage.
-pub(crate) fn outcome(stage: Stage, what: &str) -> Result<(), TaskError> {
+pub(crate) fn stage_result(stage: Stage, action: &str) -> Result<(), TaskError> {
     if stage.fails {
-        Err(TaskError::fatal(format!("simulated failure to {what}")))
+        Err(TaskError::fatal(format!("simulated failure to {action}")))
     } else {
         Ok(())
     }
 }
 
 /// Maps an exit code to the task's result.
-pub(crate) fn exit(code: i32) -> Result<(), TaskError> {
+pub(crate) fn exit_result(code: i32) -> Result<(), TaskError> {
     match code {
         0 => Ok(()),
         code => Err(TaskError::Exit { code, cause: None }),
@@ -53,14 +53,14 @@ impl Controller for SimController {
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
             tokio::time::sleep(self.timeline.prepare.duration).await;
-            outcome(self.timeline.prepare, "prepare")
+            stage_result(self.timeline.prepare, "prepare")
         })
     }
 
     fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
         Box::pin(async {
             tokio::time::sleep(self.timeline.start.duration).await;
-            outcome(self.timeline.start, "start")
+            stage_result(self.timeline.start, "start")
         })
     }
 
@@ -71,7 +71,7 @@ impl Controller for SimController {
                 Some(run) => tokio::time::sleep_until(started + run).await,
                 None => std::future::pending().await,
             }
-            exit(self.timeline.exit)
+            exit_result(self.timeline.exit)
         })
     }
 

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::future::BoxFuture;
 
 use super::{Controller, Executor, ExecutorError, TaskError};
-use crate::agent::machine;
+use crate::agent::host;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
@@ -97,7 +97,7 @@ impl SimExecutor {
                 generic: Vec::new(),
             }),
             engine: Some(EngineDescription {
-                engine_version: machine::engine_version(),
+                engine_version: host::engine_version(),
                 labels: (round > 0)
                     .then(|| (ROUND_LABEL.to_owned(), round.to_string()))
                     .into_iter()

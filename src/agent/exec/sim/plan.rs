@@ -8,7 +8,7 @@ use rand::{Rng as _, SeedableRng as _};
 use twox_hash::XxHash3_64;
 
 /// Upper bound of a sampled duration.
-const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// An invalid simulation setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum PlanError {
 
 /// A distribution of durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Time {
+pub enum DurationDistribution {
     Fixed(Duration),
     /// Uniformly distributed between two inclusive bounds.
     Uniform(Duration, Duration),
@@ -38,51 +38,53 @@ pub enum Time {
     Exponential(Duration),
 }
 
-impl FromStr for Time {
+impl FromStr for DurationDistribution {
     type Err = ();
 
     /// Parses `2s`, `uniform(1s,3s)` or `exp(10s)`.
-    fn from_str(text: &str) -> Result<Time, ()> {
+    fn from_str(text: &str) -> Result<DurationDistribution, ()> {
         let duration = |text: &str| humantime::parse_duration(text.trim()).map_err(drop);
-        let inner = |name: &str| {
+        let arguments_of = |name: &str| {
             text.strip_prefix(name)?
                 .strip_prefix('(')?
                 .strip_suffix(')')
         };
-        if let Some(mean) = inner("exp") {
-            return Ok(Time::Exponential(duration(mean)?));
+        if let Some(mean) = arguments_of("exp") {
+            return Ok(DurationDistribution::Exponential(duration(mean)?));
         }
-        if let Some(bounds) = inner("uniform") {
+        if let Some(bounds) = arguments_of("uniform") {
             let (from, to) = bounds.split_once(',').ok_or(())?;
             let (from, to) = (duration(from)?, duration(to)?);
-            return (from <= to).then_some(Time::Uniform(from, to)).ok_or(());
+            return (from <= to)
+                .then_some(DurationDistribution::Uniform(from, to))
+                .ok_or(());
         }
-        Ok(Time::Fixed(duration(text)?))
+        Ok(DurationDistribution::Fixed(duration(text)?))
     }
 }
 
-impl Time {
+impl DurationDistribution {
     fn sample(self, rng: &mut StdRng) -> Duration {
         let time = match self {
-            Time::Fixed(time) => time,
-            Time::Uniform(from, to) => rng.random_range(from..=to),
-            Time::Exponential(mean) => {
+            DurationDistribution::Fixed(time) => time,
+            DurationDistribution::Uniform(from, to) => rng.random_range(from..=to),
+            DurationDistribution::Exponential(mean) => {
                 let factor = -rng.random_range(f64::MIN_POSITIVE..1.0).ln();
-                Duration::try_from_secs_f64(mean.as_secs_f64() * factor).unwrap_or(TIME_MAX)
+                Duration::try_from_secs_f64(mean.as_secs_f64() * factor).unwrap_or(DURATION_MAX)
             }
         };
-        time.min(TIME_MAX)
+        time.min(DURATION_MAX)
     }
 }
 
 /// The behavior of simulated tasks. By default they start instantly and run until stopped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    pub prepare: Time,
-    pub start: Time,
+    pub prepare: DurationDistribution,
+    pub start: DurationDistribution,
     /// `None`: until stopped.
-    pub run: Option<Time>,
-    pub stop: Time,
+    pub run: Option<DurationDistribution>,
+    pub stop: DurationDistribution,
     /// Exit code at the end of `run`.
     pub exit: i32,
     /// Probability that preparing fails; the task is rejected.
@@ -97,7 +99,7 @@ pub struct Plan {
 
 impl Default for Plan {
     fn default() -> Plan {
-        let instant = Time::Fixed(Duration::ZERO);
+        let instant = DurationDistribution::Fixed(Duration::ZERO);
         Plan {
             prepare: instant,
             start: instant,
@@ -127,15 +129,15 @@ impl Plan {
     /// Changes one setting.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), PlanError> {
         match key {
-            "prepare" => self.prepare = time(key, value)?,
-            "start" => self.start = time(key, value)?,
+            "prepare" => self.prepare = parse_distribution(key, value)?,
+            "start" => self.start = parse_distribution(key, value)?,
             "run" if value == "infinite" => self.run = None,
-            "run" => self.run = Some(time(key, value)?),
-            "stop" => self.stop = time(key, value)?,
+            "run" => self.run = Some(parse_distribution(key, value)?),
+            "stop" => self.stop = parse_distribution(key, value)?,
             "exit" => self.exit = parse(key, value, "an exit code", |_| true)?,
-            "fail.prepare" => self.fail_prepare = probability(key, value)?,
-            "fail.start" => self.fail_start = probability(key, value)?,
-            "fail.run" => self.fail_run = probability(key, value)?,
+            "fail.prepare" => self.fail_prepare = parse_probability(key, value)?,
+            "fail.start" => self.fail_start = parse_probability(key, value)?,
+            "fail.run" => self.fail_run = parse_probability(key, value)?,
             "seed" => self.seed = parse(key, value, "a number", |_| true)?,
             _ => return Err(PlanError::UnknownKey(key.to_owned())),
         }
@@ -204,12 +206,12 @@ fn parse<T: FromStr>(
     })
 }
 
-fn time(key: &str, value: &str) -> Result<Time, PlanError> {
+fn parse_distribution(key: &str, value: &str) -> Result<DurationDistribution, PlanError> {
     let expected = "a time such as 2s, uniform(1s,3s) or exp(10s)";
     parse(key, value, expected, |_| true)
 }
 
-fn probability(key: &str, value: &str) -> Result<f64, PlanError> {
+fn parse_probability(key: &str, value: &str) -> Result<f64, PlanError> {
     parse(key, value, "a probability from 0 to 1", |value| {
         (0.0..=1.0).contains(value)
     })
@@ -230,9 +232,12 @@ mod tests {
             "fail.run=0.5",
         ];
         let plan = Plan::with_settings(&settings).unwrap();
-        assert_eq!(plan.prepare, Time::Fixed(2 * SECOND));
-        assert_eq!(plan.run, Some(Time::Uniform(SECOND, 3 * SECOND)));
-        assert_eq!(plan.start, Time::Exponential(SECOND));
+        assert_eq!(plan.prepare, DurationDistribution::Fixed(2 * SECOND));
+        assert_eq!(
+            plan.run,
+            Some(DurationDistribution::Uniform(SECOND, 3 * SECOND))
+        );
+        assert_eq!(plan.start, DurationDistribution::Exponential(SECOND));
         for (setting, part) in [
             ("prepare", "KEY=VALUE"),
             ("color=red", "unknown simulation setting \"color\""),

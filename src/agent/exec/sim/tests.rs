@@ -1,3 +1,5 @@
+//! Tests of the simulated executor.
+
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -36,8 +38,8 @@ async fn container_labels_override_plan() {
     // A cancelled wait does not restart the run.
     let wait = tokio::time::timeout(Duration::from_secs(20), controller.wait()).await;
     assert!(wait.is_err());
-    let ended = controller.wait().await.unwrap_err();
-    assert_eq!(ended, exit_error(3));
+    let error = controller.wait().await.unwrap_err();
+    assert_eq!(error, exit_error(3));
     assert_eq!(started_at.elapsed(), Duration::from_secs(62));
 
     let result = executor.controller(task(&[("sim.run", "soon")])).await;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::api::types::{
     Assignment, AssignmentChange, Config, ConfigReference, ConfigSpec, Driver, FileTarget, Secret,
-    SecretReference, SecretSpec, assignment, config_reference, secret_reference,
+    SecretReference, SecretSpec, assignment, assignment_change, config_reference, secret_reference,
 };
 
 fn file(name: &str, mode: u32) -> FileTarget {
@@ -16,7 +16,7 @@ fn file(name: &str, mode: u32) -> FileTarget {
 }
 
 /// Returns a task with a secret and a templated config, and their assignments.
-fn with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
+fn task_with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
     let mut spec = shell(script);
     spec.secrets = vec![SecretReference {
         secret_id: "s1".to_owned(),
@@ -53,7 +53,7 @@ fn with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
     let changes = items
         .map(|item| AssignmentChange {
             assignment: Some(Assignment { item: Some(item) }),
-            action: 0,
+            action: assignment_change::AssignmentAction::Update as i32,
         })
         .to_vec();
     (task(spec), changes)
@@ -63,7 +63,7 @@ fn with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
 async fn secrets_and_configs_are_files() {
     let host = Host::new();
     let (task, changes) =
-        with_files("cat secrets/db/password; echo; cat configs/etc/app.conf; exit 0");
+        task_with_files("cat secrets/db/password; echo; cat configs/etc/app.conf; exit 0");
     let controller = host.controller(task.clone()).await;
     assert!(
         matches!(controller.prepare().await, Err(TaskError::Temporary(_))),
@@ -87,7 +87,7 @@ async fn secrets_and_configs_are_files() {
 
     // Without a tmpfs, nothing is written.
     let mut executor = host.executor();
-    Arc::get_mut(&mut executor.inner).unwrap().roots.volatile = false;
+    Arc::get_mut(&mut executor.shared).unwrap().roots.on_tmpfs = false;
     let controller = executor.controller(Arc::new(task)).await.unwrap();
     let error = controller.prepare().await.unwrap_err().to_string();
     assert!(error.contains("--task-tmpfs"), "{error}");
@@ -98,7 +98,7 @@ async fn secrets_and_configs_are_files() {
 async fn subdirectories_are_traversable_under_strict_umask() {
     use std::os::unix::fs::PermissionsExt as _;
     let host = Host::new();
-    let (task, changes) = with_files("exit 0");
+    let (task, changes) = task_with_files("exit 0");
     host.dependencies.replace(&changes);
     let controller = host.controller(task).await;
     // The umask of `swarmd`.
@@ -117,7 +117,7 @@ async fn subdirectories_are_traversable_under_strict_umask() {
 #[tokio::test]
 async fn prepare_is_idempotent() {
     let host = Host::new();
-    let (task, changes) = with_files("cat secrets/db/password; exit 0");
+    let (task, changes) = task_with_files("cat secrets/db/password; exit 0");
     host.dependencies.replace(&changes);
     let controller = host.controller(task).await;
     controller.prepare().await.unwrap();
@@ -129,7 +129,7 @@ async fn prepare_is_idempotent() {
 #[tokio::test]
 async fn files_are_recreated_after_reboot() {
     let host = Host::new();
-    let (mut task, changes) = with_files("cat \"$SWARM_SECRETS_DIR/db/password\"; exit 0");
+    let (mut task, changes) = task_with_files("cat \"$SWARM_SECRETS_DIR/db/password\"; exit 0");
     // The files are needed even with another working directory.
     if let Some(Runtime::Container(spec)) =
         task.spec.as_mut().and_then(|spec| spec.runtime.as_mut())
@@ -151,7 +151,7 @@ async fn files_are_recreated_after_reboot() {
 #[tokio::test]
 async fn no_user_data_is_stored_in_plaintext() {
     let host = Host::new();
-    let (mut task, changes) = with_files("echo canary-in-output; echo $WORD; exec sleep 300");
+    let (mut task, changes) = task_with_files("echo canary-in-output; echo $WORD; exec sleep 300");
     if let Some(TaskSpec {
         runtime: Some(Runtime::Container(spec)),
         ..
@@ -169,19 +169,19 @@ async fn no_user_data_is_stored_in_plaintext() {
     })
     .await;
     let mut files = vec![host.dir.path().join("worker")];
-    let mut seen = 0;
+    let mut file_count = 0;
     while let Some(path) = files.pop() {
         if path.is_dir() {
             files.extend(std::fs::read_dir(&path).unwrap().map(|e| e.unwrap().path()));
             continue;
         }
-        seen += 1;
+        file_count += 1;
         let content = std::fs::read(&path).unwrap();
         for word in ["canary", "web", "hunter2"] {
             let found = content.windows(word.len()).any(|w| w == word.as_bytes());
             assert!(!found, "{word} in {}", path.display());
         }
     }
-    assert!(seen >= 3, "lock, shim.json, log");
+    assert!(file_count >= 3, "lock, shim.json, log");
     controller.remove().await.unwrap();
 }

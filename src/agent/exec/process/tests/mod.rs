@@ -68,9 +68,9 @@ impl Host {
         let key =
             WorkerKey::open_or_create(&self.dir.path().join("key"), &Default::default()).unwrap();
         let mut executor = ProcessExecutor::new(config, key, self.dependencies.clone()).unwrap();
-        let inner = Arc::get_mut(&mut executor.inner).unwrap();
-        inner.roots.tasks = self.dir.path().join("tasks");
-        inner.roots.volatile = true;
+        let shared = Arc::get_mut(&mut executor.shared).unwrap();
+        shared.roots.tasks = self.dir.path().join("tasks");
+        shared.roots.on_tmpfs = true;
         executor
     }
 
@@ -101,9 +101,9 @@ impl Host {
 }
 
 /// Polls until the condition holds.
-async fn eventually(what: &str, mut happened: impl FnMut() -> bool) {
+async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
-    while !happened() {
+    while !condition() {
         assert!(std::time::Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -134,7 +134,7 @@ fn task(spec: ContainerSpec) -> Task {
     }
 }
 
-fn exit(code: i32, signal: Option<i32>) -> TaskError {
+fn exit_error(code: i32, signal: Option<i32>) -> TaskError {
     TaskError::Exit {
         code,
         cause: signal.map(|signal| format!("killed by signal {signal}")),
@@ -153,7 +153,7 @@ async fn exit_codes_and_output() {
     let controller = host
         .controller(task(shell("echo out; echo err >&2; exit 3")))
         .await;
-    assert_eq!(run(&*controller).await, Err(exit(3, None)));
+    assert_eq!(run(&*controller).await, Err(exit_error(3, None)));
     assert_eq!(host.lines(LogStream::Stdout), ["out"]);
     assert_eq!(host.lines(LogStream::Stderr), ["err"]);
     let status = controller.container_status().await.unwrap();
@@ -172,7 +172,7 @@ async fn exit_codes_and_output() {
     controller.remove().await.unwrap();
 
     let controller = host.controller(task(shell("kill -9 $$"))).await;
-    assert_eq!(run(&*controller).await, Err(exit(137, Some(9))));
+    assert_eq!(run(&*controller).await, Err(exit_error(137, Some(9))));
 }
 
 #[tokio::test]
@@ -205,6 +205,7 @@ async fn shutdown_is_graceful_then_forced() {
     assert_eq!(controller.shutdown().await, Ok(()), "again");
     controller.remove().await.unwrap();
 
+    // A task that ignores the stop signal is killed after the grace period.
     let mut ignores_signals = shell("trap '' TERM USR1; echo up; while :; do sleep 0.01; done");
     ignores_signals.stop_grace_period = Some(prost_types::Duration {
         seconds: 0,
@@ -215,16 +216,17 @@ async fn shutdown_is_graceful_then_forced() {
     controller.start().await.unwrap();
     eventually("it is up", || host.lines(LogStream::Stdout) == ["up"]).await;
     controller.shutdown().await.unwrap();
-    assert_eq!(controller.wait().await, Err(exit(137, Some(9))));
+    assert_eq!(controller.wait().await, Err(exit_error(137, Some(9))));
     controller.remove().await.unwrap();
 
+    // `terminate` kills without a grace period.
     ignores_signals.stop_grace_period = None;
     ignores_signals.stop_signal = "SIGUSR1".to_owned();
     let controller = host.controller(task(ignores_signals)).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     controller.terminate().await.unwrap();
-    assert_eq!(controller.wait().await, Err(exit(137, Some(9))));
+    assert_eq!(controller.wait().await, Err(exit_error(137, Some(9))));
     controller.remove().await.unwrap();
 }
 
@@ -259,13 +261,13 @@ async fn restarted_agent_reattaches_to_task() {
     assert_eq!(second.start().await, Err(TaskError::AlreadyStarted));
     assert_eq!(second.container_status().await.unwrap().pid, pid);
     std::fs::write(host.task_dir().join("go"), "").unwrap();
-    assert_eq!(second.wait().await, Err(exit(7, None)));
+    assert_eq!(second.wait().await, Err(exit_error(7, None)));
     drop(second);
 
     // The exit status is available to later agents too.
     let third = host.controller(task(shell(script))).await;
     assert_eq!(third.start().await, Err(TaskError::AlreadyStarted));
-    assert_eq!(third.wait().await, Err(exit(7, None)));
+    assert_eq!(third.wait().await, Err(exit_error(7, None)));
     assert_eq!(host.lines(LogStream::Stdout), ["started"], "started once");
 }
 
@@ -283,8 +285,8 @@ async fn concurrent_starts_launch_task_once() {
     controllers[0].prepare().await.unwrap();
     let starts = controllers.iter().map(|controller| controller.start());
     let results = futures::future::join_all(starts).await;
-    let ours = results.iter().filter(|result| result.is_ok()).count();
-    assert_eq!(ours, 1, "{results:?}");
+    let successes = results.iter().filter(|result| result.is_ok()).count();
+    assert_eq!(successes, 1, "{results:?}");
     std::fs::write(host.task_dir().join("go"), "").unwrap();
     for controller in &controllers {
         assert_eq!(controller.wait().await, Ok(()));
@@ -298,16 +300,16 @@ async fn start_in_progress_is_temporary_error() {
     let host = Host::new();
     let controller = host.controller(task(shell("exit 5"))).await;
     controller.prepare().await.unwrap();
-    let workspace = host.executor().inner.roots.workspace("t").unwrap();
-    let starting = workspace.control.lock().unwrap().unwrap();
+    let workspace = host.executor().shared.roots.workspace("t").unwrap();
+    let shim_lock = workspace.control.lock().unwrap().unwrap();
     let early = controller.start().await;
     assert!(matches!(early, Err(TaskError::Temporary(_))), "{early:?}");
-    drop(starting);
+    drop(shim_lock);
     while let Err(error) = controller.start().await {
         // A process that another test is just starting may still hold the lock for a moment.
         assert!(matches!(error, TaskError::Temporary(_)), "{error}");
     }
-    assert_eq!(controller.wait().await, Err(exit(5, None)));
+    assert_eq!(controller.wait().await, Err(exit_error(5, None)));
 }
 
 #[tokio::test]
@@ -319,11 +321,11 @@ async fn cancelled_start_is_stopped_reliably() {
         let start = controller.start();
         let interrupted = tokio::time::timeout(Duration::from_micros(pause_us), start).await;
         controller.shutdown().await.unwrap();
-        let phase = host.executor().inner.roots.workspace("t").unwrap();
+        let workspace = host.executor().shared.roots.workspace("t").unwrap();
         // The task is cancelled or has exited, and can never run again.
-        match phase.phase().unwrap() {
+        match workspace.phase().unwrap() {
             workspace::Phase::NotStarted => {
-                assert!(phase.control.is_cancelled(), "{interrupted:?}")
+                assert!(workspace.control.is_cancelled(), "{interrupted:?}")
             }
             workspace::Phase::Exited(exit) => assert_eq!(exit.signal, Some(15)),
             other => panic!("{other:?}"),
@@ -352,10 +354,10 @@ async fn killing_shim_kills_task() {
     let controller = host.controller(task(shell("exec sleep 300"))).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    let workspace = host.executor().inner.roots.workspace("t").unwrap();
-    let shim = workspace.control.shim().unwrap().unwrap();
-    let running = shim.shim.open().unwrap().unwrap();
-    running.signal(Signal::KILL).unwrap();
+    let workspace = host.executor().shared.roots.workspace("t").unwrap();
+    let shim = workspace.control.read_shim().unwrap().unwrap();
+    let shim_handle = shim.shim.open().unwrap().unwrap();
+    shim_handle.signal(Signal::KILL).unwrap();
     let error = controller.wait().await.unwrap_err().to_string();
     assert!(error.contains("shim was killed"), "{error}");
     let program = shim.program.unwrap();
@@ -373,19 +375,19 @@ async fn orphans_of_killed_shim_are_cleaned_up() {
     controller.start().await.unwrap();
     eventually("it is up", || host.lines(LogStream::Stdout).len() == 1).await;
     let pid = host.lines(LogStream::Stdout)[0].parse().unwrap();
-    let worker = record::ProcessId::of(pid).unwrap();
-    let workspace = host.executor().inner.roots.workspace("t").unwrap();
-    let shim = workspace.control.shim().unwrap().unwrap();
-    let running = shim.shim.open().unwrap().unwrap();
-    running.signal(Signal::KILL).unwrap();
+    let orphan = record::ProcessId::of(pid).unwrap();
+    let workspace = host.executor().shared.roots.workspace("t").unwrap();
+    let shim = workspace.control.read_shim().unwrap().unwrap();
+    let shim_handle = shim.shim.open().unwrap().unwrap();
+    shim_handle.signal(Signal::KILL).unwrap();
     let program = shim.program.unwrap();
     eventually("the program dies", || program.open().unwrap().is_none()).await;
-    assert!(worker.open().unwrap().is_some());
+    assert!(orphan.open().unwrap().is_some());
 
     let controller = host.controller(task(shell(script))).await;
     let error = controller.wait().await.unwrap_err().to_string();
     assert!(error.contains("shim was killed"), "{error}");
-    eventually("its child dies", || worker.open().unwrap().is_none()).await;
+    eventually("its child dies", || orphan.open().unwrap().is_none()).await;
     controller.remove().await.unwrap();
 }
 
@@ -405,7 +407,7 @@ async fn environment_matches_spec() {
             .map(|(target_port, published_port)| PortConfig {
                 target_port,
                 published_port,
-                publish_mode: 1,
+                publish_mode: crate::api::types::port_config::PublishMode::Host as i32,
                 ..Default::default()
             })
             .to_vec(),
@@ -449,7 +451,7 @@ async fn environment_matches_spec() {
 #[tokio::test]
 async fn health_check_gates_start_and_fails_task() {
     let host = Host::new();
-    let short = |millis: i32| {
+    let from_millis = |millis: i32| {
         Some(prost_types::Duration {
             seconds: 0,
             nanos: millis * 1_000_000,
@@ -458,7 +460,7 @@ async fn health_check_gates_start_and_fails_task() {
     let mut spec = shell("exec sleep 300");
     spec.healthcheck = Some(HealthConfig {
         test: vec!["CMD-SHELL".to_owned(), "test -e healthy".to_owned()],
-        interval: short(10),
+        interval: from_millis(10),
         retries: 2,
         start_period: Some(prost_types::Duration {
             seconds: 300,
@@ -480,7 +482,7 @@ async fn health_check_gates_start_and_fails_task() {
     let reason = TaskError::fatal("unhealthy: 2 health checks failed in a row");
     assert_eq!(controller.wait().await, Err(reason));
     assert!(matches!(
-        host.executor().inner.roots.workspace("t").unwrap().phase(),
+        host.executor().shared.roots.workspace("t").unwrap().phase(),
         Ok(workspace::Phase::Exited(_))
     ));
     controller.remove().await.unwrap();
@@ -489,7 +491,7 @@ async fn health_check_gates_start_and_fails_task() {
     spec.command = ["/bin/sh", "-c", "exit 4"].map(str::to_owned).to_vec();
     let controller = host.controller(task(spec)).await;
     controller.prepare().await.unwrap();
-    assert_eq!(controller.start().await, Err(exit(4, None)));
+    assert_eq!(controller.start().await, Err(exit_error(4, None)));
 }
 
 #[tokio::test]
@@ -501,8 +503,8 @@ async fn limits_are_applied() {
         soft: 99,
         hard: 99,
     }];
-    let root = rustix::process::geteuid().is_root();
-    if root {
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root {
         spec.user = "65534:65534".to_owned();
     }
     // Cgroups are host-wide, so the task ID must be unique.
@@ -521,16 +523,16 @@ async fn limits_are_applied() {
     }
     let controller = host.controller(task).await;
     assert_eq!(run(&*controller).await, Ok(()));
-    let own = rustix::process::geteuid().as_raw().to_string();
-    let uid = if root { "65534" } else { own.as_str() };
+    let own_uid = rustix::process::geteuid().as_raw().to_string();
+    let uid = if is_root { "65534" } else { own_uid.as_str() };
     let entries = host.executor().log(&id).unwrap().read().unwrap();
     let lines: Vec<&[u8]> = entries.iter().map(|entry| entry.text.as_slice()).collect();
     assert_eq!(lines, [b"99", uid.as_bytes()]);
     // Limits are either enforced or reported in a warning.
-    let enforced = !cgroup::of_task(&id).is_empty();
+    let enforced = !cgroup::task_cgroups(&id).is_empty();
     assert_ne!(enforced, controller.warning().is_some());
     controller.remove().await.unwrap();
-    assert!(cgroup::of_task(&id).is_empty());
+    assert!(cgroup::task_cgroups(&id).is_empty());
 }
 
 #[tokio::test]
@@ -588,7 +590,7 @@ async fn task_tmpfs_must_be_a_tmpfs() {
         key,
         Dependencies::new(),
     );
-    if !in_memory(host.dir.path()).unwrap() {
+    if !is_tmpfs(host.dir.path()).unwrap() {
         assert!(
             result
                 .err()
