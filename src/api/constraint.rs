@@ -158,7 +158,7 @@ impl Constraint {
             Key::Architecture => self.equals(&description.platform().architecture),
             Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),
             Key::EngineLabel(key) => label_equals(&description.engine().labels, key),
-            Key::Address(addresses) => addresses.contain(node),
+            Key::Address(addresses) => addresses.match_node(node),
         };
         equal != self.negated
     }
@@ -170,18 +170,18 @@ impl Constraint {
 
 impl Key {
     fn parse(key: &str, value: &str) -> Key {
-        let plain = [
+        let fixed_keys = [
             ("node.id", Key::Id),
             ("node.hostname", Key::Hostname),
             ("node.role", Key::Role),
             ("node.platform.os", Key::Os),
             ("node.platform.arch", Key::Architecture),
         ];
-        if let Some((_, known)) = plain
+        if let Some((_, parsed)) = fixed_keys
             .into_iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(key))
         {
-            return known;
+            return parsed;
         }
         if key.eq_ignore_ascii_case("node.ip") {
             return Key::Address(Addresses::parse(value));
@@ -208,7 +208,7 @@ impl Addresses {
     }
 
     /// Returns true if the node's observed address is known and matches.
-    fn contain(self, node: &Node) -> bool {
+    fn match_node(self, node: &Node) -> bool {
         let Ok(actual) = node.status().addr.parse::<IpAddr>() else {
             return false;
         };
@@ -274,11 +274,11 @@ fn fold(c: char) -> char {
     if c.is_ascii() {
         return c.to_ascii_lowercase();
     }
-    let upper = single(c, c.to_uppercase());
-    single(upper, upper.to_lowercase())
+    let upper = single_char_or(c, c.to_uppercase());
+    single_char_or(upper, upper.to_lowercase())
 }
 
-fn single(original: char, mut mapped: impl Iterator<Item = char>) -> char {
+fn single_char_or(original: char, mut mapped: impl Iterator<Item = char>) -> char {
     match (mapped.next(), mapped.next()) {
         (Some(only), None) => only,
         _ => original,

@@ -82,8 +82,8 @@ pub(crate) fn has_enough(
     reservation: &GenericResource,
 ) -> Result<bool, GenericError> {
     let requested = as_discrete(reservation).ok_or(GenericError::NotDiscrete)?;
-    let have = amount(available, &requested.kind);
-    Ok(have.is_some_and(|have| requested.value <= have))
+    let supply = amount(available, &requested.kind);
+    Ok(supply.is_some_and(|supply| requested.value <= supply))
 }
 
 /// Returns the amount or member count of a kind, or `None` if it is absent.
@@ -94,7 +94,7 @@ pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
             let members = of_kind(available, kind).filter(|entry| as_named(entry).is_some());
             i64::try_from(members.count()).unwrap_or(i64::MAX)
         },
-        |have| have.value,
+        |supply| supply.value,
     ))
 }
 
@@ -106,13 +106,13 @@ pub(crate) fn has_resource(advertised: &[GenericResource], assigned: &GenericRes
         Some(Resource::DiscreteResourceSpec(assigned)) => candidates
             .next()
             .and_then(as_discrete)
-            .is_some_and(|have| assigned.value <= have.value),
+            .is_some_and(|supply| assigned.value <= supply.value),
         Some(Resource::NamedResourceSpec(_)) => {
             let mut candidates = candidates.peekable();
             candidates
                 .peek()
                 .is_some_and(|first| as_named(first).is_some())
-                && candidates.any(|have| have == assigned)
+                && candidates.any(|supply| supply == assigned)
         }
         None => false,
     }
@@ -153,7 +153,7 @@ fn choose(
 ) -> Vec<GenericResource> {
     let mut candidates = of_kind(available, &requested.kind).peekable();
     match candidates.peek().and_then(|first| as_discrete(first)) {
-        Some(have) if have.value >= requested.value && requested.value != 0 => {
+        Some(supply) if supply.value >= requested.value && requested.value != 0 => {
             vec![discrete(requested.kind.clone(), requested.value)]
         }
         Some(_) => Vec::new(),
@@ -170,16 +170,17 @@ pub(crate) fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericRe
     for entry in claimed {
         match &entry.resource {
             Some(Resource::DiscreteResourceSpec(claimed)) => {
-                for have in available.iter_mut().filter_map(as_discrete_mut) {
-                    if have.kind == claimed.kind {
-                        have.value = have.value.saturating_sub(claimed.value);
+                for supply in available.iter_mut().filter_map(as_discrete_mut) {
+                    if supply.kind == claimed.kind {
+                        supply.value = supply.value.saturating_sub(claimed.value);
                     }
                 }
-                available.retain(|have| {
-                    as_discrete(have).is_none_or(|have| have.kind != claimed.kind || have.value > 0)
+                available.retain(|supply| {
+                    as_discrete(supply)
+                        .is_none_or(|supply| supply.kind != claimed.kind || supply.value > 0)
                 });
             }
-            Some(Resource::NamedResourceSpec(_)) => available.retain(|have| have != entry),
+            Some(Resource::NamedResourceSpec(_)) => available.retain(|supply| supply != entry),
             None => {}
         }
     }
@@ -231,7 +232,7 @@ pub(crate) fn environment(entries: &[GenericResource], prefix: &str) -> Vec<Stri
         };
         match variables
             .iter_mut()
-            .find(|(known, _)| *known == kind(entry))
+            .find(|(existing, _)| *existing == kind(entry))
         {
             Some((_, values)) => values.push(value),
             None => variables.push((kind(entry), vec![value])),
@@ -248,9 +249,9 @@ pub(crate) fn environment(entries: &[GenericResource], prefix: &str) -> Vec<Stri
 
 fn of_kind<'a>(
     entries: &'a [GenericResource],
-    requested: &'a str,
+    name: &'a str,
 ) -> impl Iterator<Item = &'a GenericResource> {
-    entries.iter().filter(move |entry| kind(entry) == requested)
+    entries.iter().filter(move |entry| kind(entry) == name)
 }
 
 fn as_discrete(entry: &GenericResource) -> Option<&DiscreteGenericResource> {

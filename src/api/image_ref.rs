@@ -67,8 +67,8 @@ impl ImageRef {
         if repository.chars().any(char::is_uppercase) {
             return Err(ImageRefError::UpperCase);
         }
-        let (name, digest) = split_optional(rest.split_once('@'), rest);
-        let (path, tag) = split_optional(name.split_once(':'), name);
+        let (name, digest) = split_optional(rest, '@');
+        let (path, tag) = split_optional(name, ':');
         let path = if domain.is_none() && !path.contains('/') {
             format!("{OFFICIAL_PREFIX}{path}")
         } else {
@@ -133,28 +133,24 @@ fn split_domain(text: &str) -> (Option<&str>, &str) {
     }
 }
 
-fn split_optional<'a>(
-    split: Option<(&'a str, &'a str)>,
-    text: &'a str,
-) -> (&'a str, Option<&'a str>) {
-    match split {
+fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
         Some((left, right)) => (left, Some(right)),
         None => (text, None),
     }
 }
 
-/// `host`, `host:port` or `[ipv6]:port`.
+/// Matches `host`, `host:port` or `[ipv6]:port`.
 fn is_domain(domain: &str) -> bool {
-    let (host, port) = if let Some(bracketed) = domain.strip_prefix('[') {
+    if let Some(bracketed) = domain.strip_prefix('[') {
         let Some((address, rest)) = bracketed.split_once(']') else {
             return false;
         };
         let is_address =
             !address.is_empty() && address.bytes().all(|b| b.is_ascii_hexdigit() || b == b':');
         return is_address && (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port));
-    } else {
-        split_optional(domain.split_once(':'), domain)
-    };
+    }
+    let (host, port) = split_optional(domain, ':');
     host.split('.').all(is_host_label) && port.is_none_or(is_port)
 }
 
@@ -162,7 +158,7 @@ fn is_port(port: &str) -> bool {
     !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Letters, digits and inner dashes.
+/// Matches letters, digits and inner dashes.
 fn is_host_label(label: &str) -> bool {
     !label.is_empty()
         && !label.starts_with('-')
@@ -172,7 +168,7 @@ fn is_host_label(label: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
-/// Runs of lower-case letters and digits, joined by `.`, `_`, `__` or any count of dashes.
+/// Matches runs of lower-case letters and digits, joined by `.`, `_`, `__` or any count of dashes.
 fn is_path_component(component: &str) -> bool {
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     component.starts_with(is_word)

@@ -1,14 +1,15 @@
 //! Wire types for every gRPC message and service, and the pure functions that interpret them.
 //!
-//! The build script generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and [`raftpb`],
-//! [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written modules hold
-//! rules that managers, agents and tools must agree on:
+//! The build script generates [`types`] (SwarmKit's API), [`admin`] (our extensions) and
+//! [`raftpb`], [`walpb`] and [`snappb`] (etcd's raft formats) from `proto/`. The hand-written
+//! modules hold rules that managers, agents and tools must agree on:
 //!
 //! * [`roles`]: per-method authorization and leader forwarding.
 //! * [`ids`], [`naming`], [`time`]: object IDs, names and timestamps.
 //! * [`constraint`], [`generic`], [`image_ref`], [`template`]: the expression languages used in
 //!   specs.
 //! * [`failures`]: the causes of task exits.
+//! * [`network`], [`pair`]: network objects, and the link between `swarmd` and its host's Engine.
 //! * [`validate`], [`defaults`]: field validation and default values.
 //!
 //! Field numbers, types and presence match SwarmKit exactly; the `wire` tests check them against

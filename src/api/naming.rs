@@ -13,8 +13,8 @@ pub fn is_host_image(image: &str) -> bool {
 /// Returns the task's explicit name, or else `<service>.<slot>.<task id>`. Tasks of global services
 /// use the node ID in place of the slot.
 pub(crate) fn task_name(task: &Task) -> String {
-    if let Some(own) = task.annotations.as_ref().filter(|own| !own.name.is_empty()) {
-        return own.name.clone();
+    if !task.annotations().name.is_empty() {
+        return task.annotations().name.clone();
     }
     let service = task.service_annotations().name.as_str();
     if task.slot == 0 {
@@ -35,11 +35,11 @@ pub fn short_task_name(task: &Task) -> String {
 
 /// Returns the node's user-assigned name, or else its hostname.
 pub fn node_name(node: &Node) -> String {
-    let given = node.spec().annotations().name.as_str();
-    if given.is_empty() {
+    let name = node.spec().annotations().name.as_str();
+    if name.is_empty() {
         node.description().hostname.clone()
     } else {
-        given.to_string()
+        name.to_string()
     }
 }
 
@@ -79,10 +79,10 @@ mod tests {
         })
     }
 
-    fn task(own: Option<Annotations>, slot: u64, node_id: &str) -> Task {
+    fn task(annotations: Option<Annotations>, slot: u64, node_id: &str) -> Task {
         Task {
             id: "taskID".to_owned(),
-            annotations: own,
+            annotations,
             service_annotations: named("theservice"),
             slot,
             node_id: node_id.to_owned(),

@@ -8,7 +8,7 @@ use prost_types::Any;
 
 use super::admin::NetworkStatus;
 use super::types::port_config::PublishMode;
-use super::types::{Annotations, EndpointSpec, Network, PortConfig};
+use super::types::{EndpointSpec, Network, PortConfig};
 use super::validate::Invalid;
 
 /// Name of the ingress network of a new cluster.
@@ -111,17 +111,14 @@ pub(crate) fn check_assignable(block: IpNet) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn annotations(network: &Network) -> Option<&Annotations> {
-    network.spec.as_ref()?.annotations.as_ref()
-}
-
 fn label<'a>(network: &'a Network, key: &str) -> Option<&'a str> {
-    annotations(network)?.labels.get(key).map(String::as_str)
+    let labels = &network.spec().annotations().labels;
+    labels.get(key).map(String::as_str)
 }
 
 /// Returns the network's name.
 pub fn name(network: &Network) -> &str {
-    annotations(network).map_or("", |annotations| &annotations.name)
+    &network.spec().annotations().name
 }
 
 /// Returns the name of the network's driver.
@@ -177,7 +174,7 @@ pub fn status(network: &Network) -> Option<NetworkStatus> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::NetworkSpec;
+    use crate::api::types::{Annotations, NetworkSpec};
 
     #[test]
     fn ingress_is_identified_by_flag_or_legacy_label() {

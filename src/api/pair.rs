@@ -13,32 +13,33 @@ use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 pub(crate) const METADATA_MERGE: &str = "swarm-merge-pairs";
 
 /// Request metadata, with any value, with which a member calls `IssueNodeCertificate` to exchange a
-/// join token for one that pairs it with its Engine. The response has that token under the same key.
+/// join token for one that pairs it with its Engine. The response has that token under the same
+/// key.
 pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 
 /// The port on which a promoted Engine listens by default.
 pub const ENGINE_PORT: u16 = 2377;
 
-const PREFIX: &str = "swarmmanager.pair.";
-const ENGINE: &str = "swarmmanager.pair.engine";
-const SWARMD: &str = "swarmmanager.pair.swarmd";
-const ROLE: &str = "swarmmanager.pair.role";
-const JOIN_ADDR: &str = "swarmmanager.pair.join-addr";
+const KEY_PREFIX: &str = "swarmmanager.pair.";
+const ENGINE_KEY: &str = "swarmmanager.pair.engine";
+const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";
+const ROLE_KEY: &str = "swarmmanager.pair.role";
+const JOIN_ADDR_KEY: &str = "swarmmanager.pair.join-addr";
 
 /// Returns the ID of the Engine that a `swarmd` node is paired with.
 pub fn engine_id(node: &Node) -> Option<&str> {
-    get(node, ENGINE)
+    entry_value(node, ENGINE_KEY)
 }
 
 /// Returns the ID of the `swarmd` node that an Engine is paired with.
 pub fn swarmd_id(node: &Node) -> Option<&str> {
-    get(node, SWARMD)
+    entry_value(node, SWARMD_KEY)
 }
 
 /// Returns the [`NodeRole`] used for placement: a paired worker has the role of its `swarmd`.
 /// Certificates and authorization use `node.role` instead.
 pub fn role(node: &Node) -> i32 {
-    let inherited = get(node, ROLE).and_then(NodeRole::from_str_name);
+    let inherited = entry_value(node, ROLE_KEY).and_then(NodeRole::from_str_name);
     inherited
         .filter(|_| node.role() == NodeRole::Worker)
         .map_or(node.role, i32::from)
@@ -46,16 +47,16 @@ pub fn role(node: &Node) -> i32 {
 
 /// Records the pair in both nodes, replacing any previous record.
 pub fn link(swarmd: &mut Node, engine: &mut Node) {
-    set(
+    set_record(
         swarmd.spec.get_or_insert_default(),
-        [entry(ENGINE, &engine.id)],
+        [entry(ENGINE_KEY, &engine.id)],
     );
     let entries = [
-        entry(SWARMD, &swarmd.id),
-        entry(ROLE, swarmd.role().as_str_name()),
+        entry(SWARMD_KEY, &swarmd.id),
+        entry(ROLE_KEY, swarmd.role().as_str_name()),
     ];
-    let join_addr = join_addr(engine).map(|addr| entry(JOIN_ADDR, addr));
-    set(
+    let join_addr = join_addr(engine).map(|addr| entry(JOIN_ADDR_KEY, addr));
+    set_record(
         engine.spec.get_or_insert_default(),
         entries.into_iter().chain(join_addr),
     );
@@ -64,33 +65,33 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
 /// Returns the only address that a paired Engine would dial if it were promoted. Until `dockerd`
 /// restarts, that is the address that it joined through; afterwards it dials any known manager.
 pub fn join_addr(engine: &Node) -> Option<&str> {
-    get(engine, JOIN_ADDR)
+    entry_value(engine, JOIN_ADDR_KEY)
 }
 
 /// Sets or removes the [`join_addr`] of a paired Engine.
 pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
     let others =
-        entries(engine).filter(|entry| entry.key.starts_with(PREFIX) && entry.key != JOIN_ADDR);
+        entries(engine).filter(|entry| entry.key.starts_with(KEY_PREFIX) && entry.key != JOIN_ADDR_KEY);
     let record: Vec<_> = others
         .cloned()
-        .chain(addr.map(|addr| entry(JOIN_ADDR, addr)))
+        .chain(addr.map(|addr| entry(JOIN_ADDR_KEY, addr)))
         .collect();
-    set(engine.spec.get_or_insert_default(), record);
+    set_record(engine.spec.get_or_insert_default(), record);
 }
 
 /// Removes the pair record from one node.
 pub fn unlink(node: &mut Node) {
     if let Some(spec) = &mut node.spec {
-        set(spec, []);
+        set_record(spec, []);
     }
 }
 
 /// Replaces the pair record in a client-supplied spec with the stored one.
 pub(crate) fn preserve(stored: &Node, spec: &mut NodeSpec) {
-    set(
+    set_record(
         spec,
         entries(stored)
-            .filter(|entry| entry.key.starts_with(PREFIX))
+            .filter(|entry| entry.key.starts_with(KEY_PREFIX))
             .cloned(),
     );
 }
@@ -100,17 +101,17 @@ fn entries(node: &Node) -> impl Iterator<Item = &IndexEntry> {
     annotations.flat_map(|annotations| &annotations.indices)
 }
 
-fn get<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+fn entry_value<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
     entries(node)
         .find(|entry| entry.key == key)
         .map(|entry| entry.val.as_str())
 }
 
-fn set(spec: &mut NodeSpec, record: impl IntoIterator<Item = IndexEntry>) {
+fn set_record(spec: &mut NodeSpec, record: impl IntoIterator<Item = IndexEntry>) {
     if let Some(annotations) = &mut spec.annotations {
         annotations
             .indices
-            .retain(|entry| !entry.key.starts_with(PREFIX));
+            .retain(|entry| !entry.key.starts_with(KEY_PREFIX));
     }
     for entry in record {
         spec.annotations.get_or_insert_default().indices.push(entry);

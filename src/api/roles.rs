@@ -66,10 +66,10 @@ pub fn all() -> &'static [MethodAuth] {
 
 /// Returns the rule for a request path, or `None` if the method is unknown.
 pub fn lookup(path: &str) -> Option<&'static MethodAuth> {
-    let at = METHODS
+    let index = METHODS
         .binary_search_by(|method| method.path.cmp(path))
         .ok()?;
-    METHODS.get(at)
+    METHODS.get(index)
 }
 
 #[cfg(test)]
@@ -101,7 +101,9 @@ mod tests {
 
     #[test]
     fn leader_only_methods() {
-        let count = |of: fn(&MethodAuth) -> bool| all().iter().filter(|method| of(method)).count();
+        let count = |predicate: fn(&MethodAuth) -> bool| {
+            all().iter().filter(|method| predicate(method)).count()
+        };
         // CA 2, NodeCA 2, Dispatcher 6, ResourceAllocator 2, LogBroker 2; plus RaftMembership 2 on
         // the remote port, or Control and Logs on the control socket. Extensions: RootKey 1,
         // Orchestration 5, JoinTokens 3, Nodes 4.

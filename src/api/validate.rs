@@ -53,7 +53,7 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Validates a duration and returns its nanoseconds. It must be within 10,000 years and both parts
+/// Validates a duration and returns its nanoseconds. It must be within 292 years and both parts
 /// must have the same sign. `field` is used in the error message.
 pub fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
     let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
@@ -96,10 +96,10 @@ pub fn non_negative_duration(field: &str, duration: Option<&Duration>) -> Result
 
 /// Returns true if `text` is alphanumeric apart from inner separators.
 fn is_joined_alphanumeric(text: &str, separators: &[u8]) -> bool {
-    let is_end = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
+    let is_alphanumeric = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
-    is_end(bytes.first())
-        && is_end(bytes.last())
+    is_alphanumeric(bytes.first())
+        && is_alphanumeric(bytes.last())
         && bytes
             .iter()
             .all(|b| b.is_ascii_alphanumeric() || separators.contains(b))

@@ -1,3 +1,5 @@
+//! Tests of constraint parsing and matching.
+
 use super::*;
 use crate::api::types::{Annotations, NodeSpec, NodeStatus, Platform};
 use crate::api::types::{EngineDescription, NodeDescription};
@@ -101,7 +103,7 @@ fn valid_expressions_parse() {
 }
 
 #[test]
-fn matching() {
+fn attributes_and_labels_match() {
     let node = node();
     for (expression, expected) in [
         ("node.id==nodeone", true),
@@ -156,13 +158,13 @@ fn missing_attribute_is_empty_string() {
 }
 
 #[test]
-fn addresses() {
-    let at = |addr: &str| {
+fn ip_matches_addresses_and_networks() {
+    let node_at = |addr: &str| {
         let mut node = node();
         node.status.as_mut().unwrap().addr = addr.to_owned();
         node
     };
-    for (addr, value, equal, different) in [
+    for (addr, value, eq_matches, ne_matches) in [
         ("186.17.9.41", "186.17.9.41", true, false),
         ("186.17.9.41", "186.17.9.42", false, true),
         ("186.17.9.41", "186.17.9.4/24", true, false),
@@ -182,15 +184,15 @@ fn addresses() {
         ("186.17.9.41", "266.17.9.41", false, false),
         ("186.17.9.41", "my_network", false, false),
     ] {
-        let node = at(addr);
+        let node = node_at(addr);
         assert_eq!(
             matches(&format!("node.ip=={value}"), &node),
-            equal,
+            eq_matches,
             "{addr} == {value}"
         );
         assert_eq!(
             matches(&format!("node.ip!={value}"), &node),
-            different,
+            ne_matches,
             "{addr} != {value}"
         );
     }

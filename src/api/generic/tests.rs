@@ -1,6 +1,8 @@
+//! Tests of generic resource accounting and parsing.
+
 use super::*;
 
-fn names(kind: &str, values: &[&str]) -> Vec<GenericResource> {
+fn named_set(kind: &str, values: &[&str]) -> Vec<GenericResource> {
     values.iter().map(|value| named(kind, *value)).collect()
 }
 
@@ -25,7 +27,7 @@ fn task_resources_are_amounts() {
 #[test]
 fn has_enough_compares_amounts() {
     let mut node = vec![discrete("apple", 3)];
-    node.extend(names("orange", &["red", "green"]));
+    node.extend(named_set("orange", &["red", "green"]));
     for (kind, amount, expected) in [
         ("apple", 3, true),
         ("apple", 4, false),
@@ -45,7 +47,7 @@ fn has_enough_compares_amounts() {
 #[test]
 fn has_resource_matches_kind_and_value() {
     let mut node = vec![discrete("apple", 3)];
-    node.extend(names("orange", &["red", "green"]));
+    node.extend(named_set("orange", &["red", "green"]));
     assert!(has_resource(&node, &discrete("apple", 3)));
     assert!(!has_resource(&node, &discrete("apple", 4)));
     assert!(!has_resource(&node, &named("apple", "red")));
@@ -57,56 +59,57 @@ fn has_resource_matches_kind_and_value() {
 
 #[test]
 fn claim_moves_resources_to_task() {
-    let claimed = |node: &[GenericResource], reservations: &[GenericResource]| {
-        let (mut left, mut task) = (node.to_vec(), Vec::new());
-        let result = claim(&mut left, &mut task, reservations);
-        (result.is_ok(), show(&left), show(&task))
+    // Returns whether the claim succeeded, the node's remaining resources and the task's.
+    let try_claim = |node: &[GenericResource], reservations: &[GenericResource]| {
+        let (mut remaining, mut task) = (node.to_vec(), Vec::new());
+        let result = claim(&mut remaining, &mut task, reservations);
+        (result.is_ok(), show(&remaining), show(&task))
     };
-    let done = |left: &str, task: &str| (true, left.to_owned(), task.to_owned());
+    let success = |remaining: &str, task: &str| (true, remaining.to_owned(), task.to_owned());
     let apples = [discrete("apple", 3)];
-    let oranges = names("orange", &["red", "orange", "blue", "green"]);
+    let oranges = named_set("orange", &["red", "orange", "blue", "green"]);
     let both = [&apples[..], &oranges[..]].concat();
 
     assert_eq!(
-        claimed(&apples, &[discrete("apple", 2)]),
-        done("apple=1", "apple=2")
+        try_claim(&apples, &[discrete("apple", 2)]),
+        success("apple=1", "apple=2")
     );
     assert_eq!(
-        claimed(&apples, &[discrete("apple", 3)]),
-        done("", "apple=3")
+        try_claim(&apples, &[discrete("apple", 3)]),
+        success("", "apple=3")
     );
     assert_eq!(
-        claimed(&apples, &[discrete("apple", 0)]),
-        done("apple=3", "")
+        try_claim(&apples, &[discrete("apple", 0)]),
+        success("apple=3", "")
     );
     assert_eq!(
-        claimed(&apples, &[discrete("apple", 4)]),
-        done("apple=3", "")
+        try_claim(&apples, &[discrete("apple", 4)]),
+        success("apple=3", "")
     );
     assert_eq!(
-        claimed(&oranges, &[discrete("orange", 2)]),
-        done("orange=blue orange=green", "orange=red orange=orange")
+        try_claim(&oranges, &[discrete("orange", 2)]),
+        success("orange=blue orange=green", "orange=red orange=orange")
     );
     assert_eq!(
-        claimed(&oranges, &[discrete("orange", 9)]),
-        done("", "orange=red orange=orange orange=blue orange=green")
+        try_claim(&oranges, &[discrete("orange", 9)]),
+        success("", "orange=red orange=orange orange=blue orange=green")
     );
     assert_eq!(
-        claimed(&both, &[discrete("orange", 4), discrete("apple", 1)]),
-        done(
+        try_claim(&both, &[discrete("orange", 4), discrete("apple", 1)]),
+        success(
             "apple=2",
             "orange=red orange=orange orange=blue orange=green apple=1"
         )
     );
     // Two reservations of one kind never get the same member.
     assert_eq!(
-        claimed(&oranges, &[discrete("orange", 1), discrete("orange", 1)]),
-        done("orange=blue orange=green", "orange=red orange=orange")
+        try_claim(&oranges, &[discrete("orange", 1), discrete("orange", 1)]),
+        success("orange=blue orange=green", "orange=red orange=orange")
     );
     // Errors leave everything in place.
     for bad in [discrete("pear", 1), named("orange", "red")] {
-        let (ok, left, task) = claimed(&both, &[discrete("apple", 1), bad]);
-        assert_eq!((ok, left, task), (false, show(&both), String::new()));
+        let (ok, remaining, task) = try_claim(&both, &[discrete("apple", 1), bad]);
+        assert_eq!((ok, remaining, task), (false, show(&both), String::new()));
     }
 }
 

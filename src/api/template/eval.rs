@@ -1,4 +1,4 @@
-//! Template evaluation.
+//! Template evaluation. As in Go, `dot` is the value of `.`, which `with` and `range` rebind.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ struct Evaluation<'e, 'c> {
 impl Evaluation<'_, '_> {
     fn list(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
         for node in nodes {
-            self.step()?;
+            self.charge_step()?;
             match node {
                 Node::Text(text) => self.write(text)?,
                 Node::Action(pipeline) => {
@@ -95,16 +95,17 @@ impl Evaluation<'_, '_> {
                 Node::If(branch) => self.branch(branch, dot, false)?,
                 Node::With(branch) => self.branch(branch, dot, true)?,
                 Node::Range(branch) => self.range(branch, dot)?,
-                Node::Opaque => return Err(EvalError::Unsupported),
+                Node::Unsupported => return Err(EvalError::Unsupported),
             }
         }
         Ok(())
     }
 
-    fn step(&mut self) -> EvalResult<()> {
+    fn charge_step(&mut self) -> EvalResult<()> {
         self.charge(STEP_WORK)
     }
 
+    /// Deducts `bytes` from the expander's work budget.
     fn charge(&mut self, bytes: usize) -> EvalResult<()> {
         match self.expander.work_left.checked_sub(bytes) {
             Some(left) => {
@@ -128,10 +129,10 @@ impl Evaluation<'_, '_> {
         self.charge(text.len())
     }
 
-    fn branch(&mut self, branch: &Branch, dot: &Value, moves_dot: bool) -> EvalResult<()> {
+    fn branch(&mut self, branch: &Branch, dot: &Value, rebinds_dot: bool) -> EvalResult<()> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
-        match (is_true(&value), moves_dot) {
+        match (is_true(&value), rebinds_dot) {
             (true, true) => self.list(&branch.then, &value)?,
             (true, false) => self.list(&branch.then, dot)?,
             (false, _) => self.list(&branch.otherwise, dot)?,
@@ -157,7 +158,7 @@ impl Evaluation<'_, '_> {
                 .zip(list.iter().map(Value::from))
                 .collect(),
             Value::Json(Json::Null) => Vec::new(),
-            // Newer engines range over integers.
+            // Newer Docker Engines can range over integers.
             Value::Int(_) => return Err(EvalError::Unsupported),
             other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
         };
@@ -207,7 +208,7 @@ impl Evaluation<'_, '_> {
             .variables
             .iter_mut()
             .rev()
-            .find(|(known, _)| known == name)
+            .find(|(variable, _)| variable == name)
         {
             *slot = value;
         }
@@ -222,7 +223,7 @@ impl Evaluation<'_, '_> {
         let Some((first, arguments)) = command.split_first() else {
             return Err(EvalError::Unsupported);
         };
-        if let Term::Function(name) = &first.start {
+        if let Term::Function(name) = &first.term {
             let value = self.call(name, arguments, dot, previous)?;
             return self.fields(value, &first.fields);
         }
@@ -233,8 +234,8 @@ impl Evaluation<'_, '_> {
     }
 
     fn operand(&mut self, operand: &Operand, dot: &Value) -> EvalResult<Value> {
-        self.step()?;
-        let start = match &operand.start {
+        self.charge_step()?;
+        let term = match &operand.term {
             Term::Dot => dot.clone(),
             Term::Variable(name) => self.variable(name)?,
             Term::Function(name) => self.call(name, &[], dot, None)?,
@@ -245,20 +246,25 @@ impl Evaluation<'_, '_> {
             Term::OtherConstant => return Err(EvalError::Unsupported),
             Term::Nested(pipeline) => self.pipeline(pipeline, dot)?,
         };
-        self.fields(start, &operand.fields)
+        self.fields(term, &operand.fields)
     }
 
     fn variable(&self, name: &str) -> EvalResult<Value> {
-        match self.variables.iter().rev().find(|(known, _)| known == name) {
+        match self
+            .variables
+            .iter()
+            .rev()
+            .find(|(variable, _)| variable == name)
+        {
             Some((_, value)) => Ok(value.clone()),
             None => invalid(format!("undefined variable \"${name}\"")),
         }
     }
 
-    fn fields(&mut self, start: Value, fields: &[String]) -> EvalResult<Value> {
+    fn fields(&mut self, term: Value, fields: &[String]) -> EvalResult<Value> {
         let value = fields
             .iter()
-            .try_fold(start, |value, field| self.field(&value, field))?;
+            .try_fold(term, |value, field| self.field(&value, field))?;
         if let Value::Str(text) = &value {
             self.charge(text.len())?;
         }
@@ -349,8 +355,8 @@ impl Evaluation<'_, '_> {
     }
 }
 
-/// Calls a caller-supplied function.
-fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
+/// Returns the arguments of the function `name`, which must all be strings.
+fn string_arguments<'a>(name: &str, values: &'a [Value]) -> EvalResult<Vec<&'a str>> {
     let mut arguments = Vec::with_capacity(values.len());
     for value in values {
         match value {
@@ -363,8 +369,13 @@ fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResu
             }
         }
     }
+    Ok(arguments)
+}
+
+/// Calls a caller-supplied function.
+fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
     custom
-        .call(name, &arguments)
+        .call(name, &string_arguments(name, values)?)
         .or_else(|reason| invalid(format!("error calling {name}: {reason}")))
 }
 
@@ -381,7 +392,9 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
             Ok(Value::Str(elements(json)?.join(separator)))
         }
         ("index", [Value::Json(json), Value::Str(key)]) => Ok(Value::from(&json[key])),
-        ("index", [Value::Json(json), Value::Int(at)]) => Ok(Value::from(&json[*at as usize])),
+        ("index", [Value::Json(json), Value::Int(index)]) => {
+            Ok(Value::from(&json[*index as usize]))
+        }
         ("not", [value]) => Ok(Value::Bool(!is_true(value))),
         ("len", [Value::Str(text)]) => Ok(length(text.len())),
         ("len", [Value::Map(map)]) => Ok(length(map.len())),
@@ -390,8 +403,7 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
         ("index", [Value::Map(map), Value::Str(key)]) => {
             Ok(Value::Str(map.get(key).cloned().unwrap_or_default()))
         }
-        ("join", [_, ..]) => join(values),
-        ("join", []) => invalid("join needs a separator"),
+        ("join", _) => join(values),
         ("print" | "println", _) => print(values, name == "println"),
         ("eq", [first, others @ ..]) if !others.is_empty() => {
             let mut found = false;
@@ -429,20 +441,9 @@ fn length(len: usize) -> Value {
     Value::Int(i64::try_from(len).unwrap_or(i64::MAX))
 }
 
-/// The first argument is the separator of the others.
+/// Implements `join`, whose first argument is the separator.
 fn join(values: &[Value]) -> EvalResult<Value> {
-    let mut texts = Vec::with_capacity(values.len());
-    for value in values {
-        match value {
-            Value::Str(text) => texts.push(text.as_str()),
-            other => {
-                return invalid(format!(
-                    "join expected a string, got a {}",
-                    type_name(other)
-                ));
-            }
-        }
-    }
+    let texts = string_arguments("join", values)?;
     let Some((separator, parts)) = texts.split_first() else {
         return invalid("join needs a separator");
     };
@@ -454,12 +455,12 @@ fn join(values: &[Value]) -> EvalResult<Value> {
 }
 
 /// Implements `print` (a space between two non-strings) and `println` (between all arguments).
-fn print(values: &[Value], line: bool) -> EvalResult<Value> {
+fn print(values: &[Value], is_println: bool) -> EvalResult<Value> {
     let mut text = String::new();
-    for (at, value) in values.iter().enumerate() {
+    for (index, value) in values.iter().enumerate() {
         let is_str = |value: Option<&Value>| matches!(value, Some(Value::Str(_)));
-        let before = at.checked_sub(1).and_then(|before| values.get(before));
-        if at > 0 && (line || !(is_str(before) || is_str(Some(value)))) {
+        let before = index.checked_sub(1).and_then(|before| values.get(before));
+        if index > 0 && (is_println || !(is_str(before) || is_str(Some(value)))) {
             text.push(' ');
         }
         text.push_str(&format_value(value)?);
@@ -467,7 +468,7 @@ fn print(values: &[Value], line: bool) -> EvalResult<Value> {
             return invalid(format!("expands to more than {EXPANDED_BYTES_MAX} bytes"));
         }
     }
-    if line {
+    if is_println {
         text.push('\n');
     }
     Ok(Value::Str(text))

@@ -2,8 +2,8 @@
 
 use super::TemplateError;
 
-pub(super) const LEFT: &str = "{{";
-const RIGHT: &str = "}}";
+pub(super) const LEFT_DELIMITER: &str = "{{";
+const RIGHT_DELIMITER: &str = "}}";
 
 /// White space that trim markers remove and that separates tokens.
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
@@ -46,14 +46,14 @@ pub(super) fn split(template: &str) -> Result<Vec<Piece>, TemplateError> {
     let mut pieces = Vec::new();
     let mut rest = template;
     let mut trim_start = false;
-    while let Some((text, after)) = rest.split_once(LEFT) {
+    while let Some((text, after)) = rest.split_once(LEFT_DELIMITER) {
         let (after, trim_end) = strip_left_marker(after);
         push_text(&mut pieces, text, trim_start, trim_end);
         let (action, next, trim_next) = if after.starts_with("/*") {
             let (next, trim_next) = skip_comment(after)?;
             (None, next, trim_next)
         } else {
-            let (tokens, next, trim_next) = tokens(after)?;
+            let (tokens, next, trim_next) = lex_action(after)?;
             (Some(tokens), next, trim_next)
         };
         pieces.extend(action.map(Piece::Action));
@@ -90,11 +90,11 @@ fn strip_left_marker(action: &str) -> (&str, bool) {
 
 /// Strips a leading right delimiter. Returns the remainder and whether it had a trim marker.
 fn right_delimiter(text: &str) -> Option<(&str, bool)> {
-    if let Some(rest) = text.strip_prefix(RIGHT) {
+    if let Some(rest) = text.strip_prefix(RIGHT_DELIMITER) {
         return Some((rest, false));
     }
     let marker = text.strip_prefix(SPACE)?.strip_prefix('-')?;
-    Some((marker.strip_prefix(RIGHT)?, true))
+    Some((marker.strip_prefix(RIGHT_DELIMITER)?, true))
 }
 
 fn skip_comment(text: &str) -> Result<(&str, bool), TemplateError> {
@@ -106,20 +106,20 @@ fn skip_comment(text: &str) -> Result<(&str, bool), TemplateError> {
 }
 
 /// Lexes an action. Returns its tokens, the remaining input and whether to trim that input.
-fn tokens(action: &str) -> Result<(Vec<Token>, &str, bool), TemplateError> {
+fn lex_action(action: &str) -> Result<(Vec<Token>, &str, bool), TemplateError> {
     let mut tokens = Vec::new();
     let mut rest = action;
     loop {
         if let Some((next, trim)) = right_delimiter(rest) {
             return Ok((tokens, next, trim));
         }
-        let (token, next) = token(rest)?;
+        let (token, next) = lex_token(rest)?;
         tokens.push(token);
         rest = next;
     }
 }
 
-fn token(text: &str) -> Result<(Token, &str), TemplateError> {
+fn lex_token(text: &str) -> Result<(Token, &str), TemplateError> {
     for (mark, token) in [
         (":=", Token::Declare),
         ("=", Token::Assign),
@@ -138,29 +138,29 @@ fn token(text: &str) -> Result<(Token, &str), TemplateError> {
     let after_first = &text[first.len_utf8()..];
     match first {
         c if SPACE.contains(&c) => Ok((Token::Space, skip_spaces(text))),
-        '"' => quoted(after_first),
+        '"' => lex_string(after_first),
         '`' => match after_first.split_once('`') {
             Some((raw, rest)) => Ok((Token::Str(raw.to_owned()), rest)),
             None => Err(TemplateError("unterminated raw quoted string".into())),
         },
-        '\'' => character(after_first),
+        '\'' => lex_char(after_first),
         '.' if !after_first.starts_with(|c: char| c.is_ascii_digit()) => {
-            let (name, rest) = word(after_first);
+            let (name, rest) = split_word(after_first);
             let token = if name.is_empty() {
                 Token::Dot
             } else {
                 Token::Field(name.to_owned())
             };
-            terminated(token, rest)
+            check_terminated(token, rest)
         }
         '$' => {
-            let (name, rest) = word(after_first);
-            terminated(Token::Variable(name.to_owned()), rest)
+            let (name, rest) = split_word(after_first);
+            check_terminated(Token::Variable(name.to_owned()), rest)
         }
-        '+' | '-' | '.' | '0'..='9' => number(text),
+        '+' | '-' | '.' | '0'..='9' => lex_number(text),
         c if is_word_char(c) => {
-            let (name, rest) = word(text);
-            terminated(Token::Word(name.to_owned()), rest)
+            let (name, rest) = split_word(text);
+            check_terminated(Token::Word(name.to_owned()), rest)
         }
         c => Err(unexpected(c)),
     }
@@ -180,16 +180,18 @@ fn is_word_char(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
-fn word(text: &str) -> (&str, &str) {
+fn split_word(text: &str) -> (&str, &str) {
     let end = text.find(|c| !is_word_char(c)).unwrap_or(text.len());
     text.split_at(end)
 }
 
 /// Checks that an identifier is followed by a valid terminator.
-fn terminated(token: Token, rest: &str) -> Result<(Token, &str), TemplateError> {
+fn check_terminated(token: Token, rest: &str) -> Result<(Token, &str), TemplateError> {
     match rest.chars().next() {
         None => Err(TemplateError("unclosed action".into())),
-        Some(c) if SPACE.contains(&c) || ".,|:)(=".contains(c) || rest.starts_with(RIGHT) => {
+        Some(c)
+            if SPACE.contains(&c) || ".,|:)(=".contains(c) || rest.starts_with(RIGHT_DELIMITER) =>
+        {
             Ok((token, rest))
         }
         Some(c) => Err(unexpected(c)),
@@ -200,29 +202,29 @@ fn unexpected(c: char) -> TemplateError {
     TemplateError(format!("unexpected character {c:?} in an action"))
 }
 
-fn number(text: &str) -> Result<(Token, &str), TemplateError> {
+fn lex_number(text: &str) -> Result<(Token, &str), TemplateError> {
     let body = text.trim_start_matches(['+', '-']);
     let sign_len = text.len() - body.len();
     let end = body
         .find(|c| !is_word_char(c) && c != '.')
         .unwrap_or(body.len());
     let (number, rest) = text.split_at(sign_len + end);
-    let bad = || TemplateError(format!("bad number syntax: {number:?}"));
+    let syntax_error = || TemplateError(format!("bad number syntax: {number:?}"));
     if sign_len > 1 {
-        return Err(bad());
+        return Err(syntax_error());
     }
     let plain = number.replace('_', "").to_ascii_lowercase();
-    if let Some(value) = integer(&plain) {
+    if let Some(value) = parse_integer(&plain) {
         return Ok((Token::Int(value), rest));
     }
     let real = plain.strip_suffix('i').unwrap_or(&plain);
     if real.parse::<f64>().is_ok_and(f64::is_finite) || real.contains("0x") {
         return Ok((Token::OtherConstant, rest));
     }
-    Err(bad())
+    Err(syntax_error())
 }
 
-fn integer(text: &str) -> Option<i64> {
+fn parse_integer(text: &str) -> Option<i64> {
     let (negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
         None => (false, text.trim_start_matches('+')),
@@ -242,7 +244,7 @@ fn integer(text: &str) -> Option<i64> {
 }
 
 /// Lexes a character constant, starting after the opening quote.
-fn character(text: &str) -> Result<(Token, &str), TemplateError> {
+fn lex_char(text: &str) -> Result<(Token, &str), TemplateError> {
     let mut escaped = false;
     for (at, c) in text.char_indices() {
         match c {
@@ -255,7 +257,7 @@ fn character(text: &str) -> Result<(Token, &str), TemplateError> {
 }
 
 /// Lexes a quoted string, starting after the opening quote.
-fn quoted(text: &str) -> Result<(Token, &str), TemplateError> {
+fn lex_string(text: &str) -> Result<(Token, &str), TemplateError> {
     let unterminated = || TemplateError("unterminated quoted string".into());
     let mut value = String::new();
     let mut rest = text;
@@ -277,8 +279,8 @@ fn quoted(text: &str) -> Result<(Token, &str), TemplateError> {
 
 /// Decodes an escape sequence, starting after the backslash.
 fn escape(text: &str) -> Result<(char, &str), TemplateError> {
-    let bad = || TemplateError("invalid escape sequence in a quoted string".into());
-    let kind = text.chars().next().ok_or_else(bad)?;
+    let syntax_error = || TemplateError("invalid escape sequence in a quoted string".into());
+    let kind = text.chars().next().ok_or_else(syntax_error)?;
     let rest = &text[kind.len_utf8()..];
     let simple = |c| Ok((c, rest));
     let digits = match kind {
@@ -293,9 +295,9 @@ fn escape(text: &str) -> Result<(char, &str), TemplateError> {
         'x' => 2,
         'u' => 4,
         'U' => 8,
-        _ => return Err(bad()),
+        _ => return Err(syntax_error()),
     };
-    let hex = rest.get(..digits).ok_or_else(bad)?;
+    let hex = rest.get(..digits).ok_or_else(syntax_error)?;
     let c = u32::from_str_radix(hex, 16).ok().and_then(char::from_u32);
-    c.map(|c| (c, &rest[digits..])).ok_or_else(bad)
+    c.map(|c| (c, &rest[digits..])).ok_or_else(syntax_error)
 }

@@ -117,7 +117,7 @@ impl<'a> Expander<'a> {
 
     /// Expands a template. Returns `None` if it is well-formed but uses an unsupported construct.
     pub(crate) fn expand(&mut self, text: &str) -> Result<Option<String>, TemplateError> {
-        if !text.contains(lex::LEFT) {
+        if !text.contains(lex::LEFT_DELIMITER) {
             return Ok(Some(text.to_owned()));
         }
         let custom = self.functions.map_or(&[][..], Functions::names);

@@ -12,7 +12,7 @@ pub(super) enum Node {
     With(Branch),
     Range(Branch),
     /// Well-formed, but not evaluated here.
-    Opaque,
+    Unsupported,
 }
 
 /// The condition and bodies of an `if`, `with` or `range`.
@@ -36,7 +36,7 @@ pub(super) struct Pipeline {
 /// A term followed by a chain of field accesses.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Operand {
-    pub start: Term,
+    pub term: Term,
     pub fields: Vec<String>,
 }
 
@@ -65,13 +65,13 @@ pub(super) fn parse(template: &str, custom: &[&str]) -> Result<Vec<Node>, Templa
         custom,
         pieces: lex::split(template)?.into_iter(),
         variables: vec![String::new()],
-        ranges: 0,
+        range_depth: 0,
         depth: 0,
     };
     match parser.list()? {
-        (nodes, End::Template) => Ok(nodes),
-        (_, End::Block) => Err(error("unexpected {{end}}")),
-        (_, End::Else(_)) => Err(error("unexpected {{else}}")),
+        (nodes, Terminator::Template) => Ok(nodes),
+        (_, Terminator::Block) => Err(error("unexpected {{end}}")),
+        (_, Terminator::Else(_)) => Err(error("unexpected {{else}}")),
     }
 }
 
@@ -86,21 +86,23 @@ struct Parser<'m> {
     /// Names of the variables in scope, the root variable `$` (empty name) first.
     variables: Vec<String>,
     /// Enclosing ranges.
-    ranges: usize,
+    range_depth: usize,
     /// Enclosing blocks and parentheses.
     depth: usize,
 }
 
 /// The terminator of a node list.
-enum End {
+enum Terminator {
+    /// The end of the input.
     Template,
+    /// `end`.
     Block,
     /// `else`, with the rest of an `else if` or `else with`.
     Else(Vec<Token>),
 }
 
 impl Parser<'_> {
-    fn list(&mut self) -> Result<(Vec<Node>, End), TemplateError> {
+    fn list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
         while let Some(piece) = self.pieces.next() {
             let tokens = match piece {
@@ -114,17 +116,17 @@ impl Parser<'_> {
             match action.keyword() {
                 Some("end") => {
                     action.skip();
-                    action.finish("end")?;
-                    return Ok((nodes, End::Block));
+                    action.expect_end("end")?;
+                    return Ok((nodes, Terminator::Block));
                 }
                 Some("else") => {
                     action.skip();
-                    return Ok((nodes, End::Else(action.rest())));
+                    return Ok((nodes, Terminator::Else(action.rest())));
                 }
                 _ => nodes.push(self.action(action)?),
             }
         }
-        Ok((nodes, End::Template))
+        Ok((nodes, Terminator::Template))
     }
 
     fn action(&mut self, mut action: Action) -> Result<Node, TemplateError> {
@@ -134,16 +136,16 @@ impl Parser<'_> {
         action.skip();
         match keyword.as_str() {
             "if" | "with" | "range" => self.branch(&keyword, action),
-            "break" | "continue" if self.ranges == 0 => {
+            "break" | "continue" if self.range_depth == 0 => {
                 Err(error(format!("{{{{{keyword}}}}} outside {{{{range}}}}")))
             }
-            "break" | "continue" => action.finish(&keyword).map(|()| Node::Opaque),
+            "break" | "continue" => action.expect_end(&keyword).map(|()| Node::Unsupported),
             "template" => {
-                action.name(&keyword)?;
+                action.expect_name(&keyword)?;
                 if !action.is_finished() {
                     self.pipeline(&mut action, &keyword)?;
                 }
-                Ok(Node::Opaque)
+                Ok(Node::Unsupported)
             }
             _ => self.named_block(&keyword, action),
         }
@@ -151,33 +153,33 @@ impl Parser<'_> {
 
     /// Parses `define` or `block`.
     fn named_block(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
-        action.name(keyword)?;
+        action.expect_name(keyword)?;
         if keyword == "block" {
             self.pipeline(&mut action, keyword)?;
         } else {
-            action.finish(keyword)?;
+            action.expect_end(keyword)?;
         }
-        self.enter()?;
+        self.enter_nested()?;
         let (_, end) = self.list()?;
         self.depth -= 1;
         match end {
-            End::Block => Ok(Node::Opaque),
-            End::Template => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
-            End::Else(_) => Err(error("unexpected {{else}}")),
+            Terminator::Block => Ok(Node::Unsupported),
+            Terminator::Template => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            Terminator::Else(_) => Err(error("unexpected {{else}}")),
         }
     }
 
     fn branch(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
-        self.enter()?;
+        self.enter_nested()?;
         let scope = self.variables.len();
         let pipeline = self.pipeline(&mut action, keyword)?;
-        self.ranges += usize::from(keyword == "range");
+        self.range_depth += usize::from(keyword == "range");
         let (then, end) = self.list()?;
-        self.ranges -= usize::from(keyword == "range");
+        self.range_depth -= usize::from(keyword == "range");
         let otherwise = match end {
-            End::Block => Vec::new(),
-            End::Else(rest) => self.otherwise(keyword, rest)?,
-            End::Template => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            Terminator::Block => Vec::new(),
+            Terminator::Else(rest) => self.otherwise(keyword, rest)?,
+            Terminator::Template => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         };
         self.variables.truncate(scope);
         self.depth -= 1;
@@ -200,15 +202,15 @@ impl Parser<'_> {
             action.skip();
             return Ok(vec![self.branch(keyword, action)?]);
         }
-        action.finish("else")?;
+        action.expect_end("else")?;
         match self.list()? {
-            (nodes, End::Block) => Ok(nodes),
-            (_, End::Else(_)) => Err(error("expected {{end}}, found {{else}}")),
-            (_, End::Template) => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            (nodes, Terminator::Block) => Ok(nodes),
+            (_, Terminator::Else(_)) => Err(error("expected {{end}}, found {{else}}")),
+            (_, Terminator::Template) => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         }
     }
 
-    fn enter(&mut self) -> Result<(), TemplateError> {
+    fn enter_nested(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > NESTING_MAX {
             return Err(error(format!("nested deeper than {NESTING_MAX} levels")));
@@ -231,12 +233,12 @@ impl Parser<'_> {
                 return Err(error(format!("missing value for {context}")));
             }
             commands.push(command);
-            if !action.take(&Token::Pipe) {
+            if !action.consume(&Token::Pipe) {
                 break;
             }
         }
         if context != "parenthesis" {
-            action.finish(context)?;
+            action.expect_end(context)?;
         }
         check_commands(&commands)?;
         if declares {
@@ -264,7 +266,7 @@ impl Parser<'_> {
         let mut operands = Vec::new();
         loop {
             action.skip_spaces();
-            let Some(start) = self.start(action)? else {
+            let Some(term) = self.term(action)? else {
                 return Ok(operands);
             };
             let mut fields = Vec::new();
@@ -272,10 +274,10 @@ impl Parser<'_> {
                 fields.push(name.clone());
                 action.skip();
             }
-            if !fields.is_empty() && start.is_constant() {
+            if !fields.is_empty() && term.is_constant() {
                 return Err(error("unexpected . after a constant"));
             }
-            operands.push(Operand { start, fields });
+            operands.push(Operand { term, fields });
             if !matches!(
                 action.peek(),
                 None | Some(Token::Space | Token::Pipe | Token::Close)
@@ -286,8 +288,8 @@ impl Parser<'_> {
     }
 
     /// Parses the leading term of an operand, if there is one.
-    fn start(&mut self, action: &mut Action) -> Result<Option<Term>, TemplateError> {
-        let start = match action.peek() {
+    fn term(&mut self, action: &mut Action) -> Result<Option<Term>, TemplateError> {
+        let term = match action.peek() {
             Some(Token::Dot) => Term::Dot,
             // Leave the token to be parsed as the first field access on dot.
             Some(Token::Field(_)) => return Ok(Some(Term::Dot)),
@@ -314,14 +316,14 @@ impl Parser<'_> {
             _ => return Ok(None),
         };
         action.skip();
-        Ok(Some(start))
+        Ok(Some(term))
     }
 
     fn nested(&mut self, action: &mut Action) -> Result<Term, TemplateError> {
-        self.enter()?;
+        self.enter_nested()?;
         let pipeline = self.pipeline(action, "parenthesis")?;
         self.depth -= 1;
-        if !action.take(&Token::Close) {
+        if !action.consume(&Token::Close) {
             return Err(error("unclosed left paren"));
         }
         Ok(Term::Nested(Box::new(pipeline)))
@@ -343,13 +345,13 @@ fn check_commands(commands: &[Vec<Operand>]) -> Result<(), TemplateError> {
         let Some(first) = command.first() else {
             continue;
         };
-        if stage > 0 && first.start.is_constant() {
+        if stage > 0 && first.term.is_constant() {
             return Err(error(format!(
                 "non executable command in pipeline stage {}",
                 stage + 1
             )));
         }
-        if first.start == Term::Nil {
+        if first.term == Term::Nil {
             return Err(error("nil is not a command"));
         }
     }
@@ -384,7 +386,7 @@ impl Action {
     }
 
     /// Skips whitespace, then consumes `token` if it is next.
-    fn take(&mut self, token: &Token) -> bool {
+    fn consume(&mut self, token: &Token) -> bool {
         self.skip_spaces();
         let found = self.peek() == Some(token);
         self.pos += usize::from(found);
@@ -423,7 +425,7 @@ impl Action {
         self.peek().is_none()
     }
 
-    fn finish(&mut self, context: &str) -> Result<(), TemplateError> {
+    fn expect_end(&mut self, context: &str) -> Result<(), TemplateError> {
         if self.is_finished() {
             return Ok(());
         }
@@ -431,7 +433,7 @@ impl Action {
     }
 
     /// Consumes the quoted name after `template`, `define` or `block`.
-    fn name(&mut self, keyword: &str) -> Result<(), TemplateError> {
+    fn expect_name(&mut self, keyword: &str) -> Result<(), TemplateError> {
         self.skip_spaces();
         match self.peek() {
             Some(Token::Str(_)) => {
@@ -442,9 +444,10 @@ impl Action {
         }
     }
 
-    /// Parses a leading `$x :=`, `$x =` or, in a range, `$k, $v :=`.
+    /// Parses a leading `$x :=`, `$x =` or, in a range, `$k, $v :=`. Returns the names and whether
+    /// they are new.
     fn declarations(&mut self, in_range: bool) -> Result<(Vec<String>, bool), TemplateError> {
-        let begin = self.pos;
+        let start_pos = self.pos;
         let mut names = Vec::new();
         loop {
             self.skip_spaces();
@@ -453,20 +456,20 @@ impl Action {
             };
             names.push(name.clone());
             self.skip();
-            if self.take(&Token::Declare) {
+            if self.consume(&Token::Declare) {
                 return check_declaration(names, in_range).map(|names| (names, true));
             }
-            if self.take(&Token::Assign) {
+            if self.consume(&Token::Assign) {
                 return check_declaration(names, in_range).map(|names| (names, false));
             }
-            if !self.take(&Token::Comma) {
+            if !self.consume(&Token::Comma) {
                 break;
             }
             if !in_range {
                 return Err(error("too many declarations"));
             }
         }
-        self.pos = begin;
+        self.pos = start_pos;
         Ok((Vec::new(), false))
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of template expansion, errors and limits.
+
 use super::*;
 use crate::api::types::{Driver, Mount, mount};
 
@@ -47,7 +49,6 @@ fn valid_templates_expand() {
             "serviceName10",
         ),
         ("{{if eq .Task.Slot \"10\"}}ten{{else}}other{{end}}", "ten"),
-        ("{{if .Missing.x}}{{end}}", "!"),
         ("{{if \"\"}}a{{else if .Task.ID}}b{{else}}c{{end}}", "b"),
         ("{{join \"-\" .Service.Name .Task.Slot}}", "serviceName-10"),
         ("{{.Task.Slot | join \"-\" \"a\" \"b\"}}", "a-b-10"),
@@ -61,20 +62,22 @@ fn valid_templates_expand() {
         ("{{0x10}} {{-7}} {{1_000}} {{true}}", "16 -7 1000 true"),
         ("{{and .Task.ID 0}}{{or \"\" 5}}{{not 1}}", "05false"),
         ("{{print 1 2 \"x\" 3}}{{println \"y\" 1}}", "1 2x3y 1\n"),
-        ("{{define \"x\"}}never used{{end}}", "?"),
     ] {
-        let result = match expand(template) {
-            Ok(Some(text)) => text,
-            Ok(None) => "?".to_owned(),
-            Err(_) => "!".to_owned(),
-        };
-        assert_eq!(result, expanded, "{template}");
+        assert_eq!(
+            expand(template),
+            Ok(Some(expanded.to_owned())),
+            "{template}"
+        );
     }
 }
 
 #[test]
 fn invalid_templates_report_the_cause() {
     for (template, reason) in [
+        (
+            "{{if .Missing.x}}{{end}}",
+            "can't evaluate field Missing in a context",
+        ),
         (
             "{{.Nothing.here}}",
             "can't evaluate field Nothing in a context",
@@ -154,6 +157,7 @@ fn unsupported_constructs_return_none() {
         "{{printf \"%05d\" 7}}",
         "{{1.5}}{{'a'}}",
         "{{.Service}}",
+        "{{define \"x\"}}never used{{end}}",
         "{{block \"x\" .}}{{end}}",
         "{{define \"x\"}}{{end}}{{template \"x\" .}}",
         "{{range .Service.Labels}}{{break}}{{end}}",
@@ -186,15 +190,18 @@ fn work_is_bounded() {
     let labels = (0..300).map(|n| (format!("{n}"), "x".repeat(20))).collect();
     let context = Context::placeholder("s", labels);
     let mut expander = Expander::new(&context);
-    let over = "{{range .Service.Labels}}{{range $.Service.Labels}}{{end}}{{end}}";
-    let mut texts = 0;
+    let nested_ranges = "{{range .Service.Labels}}{{range $.Service.Labels}}{{end}}{{end}}";
+    let mut expansions = 0;
     let error = loop {
-        match expander.expand(over) {
-            Ok(_) => texts += 1,
+        match expander.expand(nested_ranges) {
+            Ok(_) => expansions += 1,
             Err(error) => break error,
         }
     };
-    assert!(texts > 1 && texts < 20, "the budget spans texts: {texts}");
+    assert!(
+        expansions > 1 && expansions < 20,
+        "the budget spans expansions: {expansions}"
+    );
     assert!(
         error.0.starts_with("the templates of one spec need"),
         "{error}"
@@ -203,21 +210,21 @@ fn work_is_bounded() {
 
 #[test]
 fn only_the_template_fields_are_visited() {
-    let everywhere = || "{{x}}".to_owned();
-    let map = || [(everywhere(), everywhere())].into();
+    let template = || "{{x}}".to_owned();
+    let map = || [(template(), template())].into();
     let mut spec = ContainerSpec {
-        image: everywhere(),
+        image: template(),
         labels: map(),
-        hostname: everywhere(),
-        env: vec!["{{x}}={{x}}=y".into(), everywhere()],
-        args: vec![everywhere()],
+        hostname: template(),
+        env: vec!["{{x}}={{x}}=y".into(), template()],
+        args: vec![template()],
         mounts: vec![Mount {
-            source: everywhere(),
-            target: everywhere(),
+            source: template(),
+            target: template(),
             volume_options: Some(mount::VolumeOptions {
                 labels: map(),
                 driver_config: Some(Driver {
-                    name: everywhere(),
+                    name: template(),
                     options: map(),
                 }),
                 ..Default::default()
