@@ -50,7 +50,7 @@ enum Step {
 }
 
 /// Chooses the next action from the newest checkpoint's index, their count and the disk space.
-fn step(
+fn next_step(
     policy: Policy,
     applied: u64,
     (newest, count): (Option<u64>, usize),
@@ -65,8 +65,8 @@ fn step(
             _ => Step::KeepNewest(count - 1),
         };
     }
-    let since = applied.saturating_sub(newest.unwrap_or(0));
-    if policy.keep > 0 && policy.interval > 0 && since >= policy.interval {
+    let entries_since = applied.saturating_sub(newest.unwrap_or(0));
+    if policy.keep > 0 && policy.interval > 0 && entries_since >= policy.interval {
         Step::Take
     } else {
         Step::Nothing
@@ -114,7 +114,7 @@ async fn run(
     {
         delay = POLL_INTERVAL;
         let has_space = require_reserve(&state_dir, 0).is_ok();
-        let next = step(
+        let next = next_step(
             policy(&store),
             store.applied(),
             checkpoints.newest(),
@@ -124,14 +124,14 @@ async fn run(
             continue;
         }
         let (checkpoints, store) = (checkpoints.clone(), store.clone());
-        if let Err(error) = blocking(move || take_step(next, &checkpoints, &store)).await {
+        if let Err(error) = blocking(move || perform(next, &checkpoints, &store)).await {
             tracing::error!(%error, "failed to update checkpoints; will retry");
             delay = RETRY_AFTER;
         }
     }
 }
 
-fn take_step(step: Step, checkpoints: &Checkpoints, store: &Store) -> Result<(), BackupError> {
+fn perform(step: Step, checkpoints: &Checkpoints, store: &Store) -> Result<(), BackupError> {
     match step {
         Step::Nothing => {}
         Step::Take => {
@@ -163,32 +163,38 @@ mod tests {
 
     #[test]
     fn takes_one_per_interval_and_prunes_oldest() {
-        assert_eq!(step(POLICY, 99, (None, 0), true), Step::Nothing);
-        assert_eq!(step(POLICY, 100, (None, 0), true), Step::Take);
-        assert_eq!(step(POLICY, 199, (Some(100), 1), true), Step::Nothing);
-        assert_eq!(step(POLICY, 200, (Some(100), 1), true), Step::Take);
-        assert_eq!(step(POLICY, 300, (Some(300), 3), true), Step::KeepNewest(2));
+        assert_eq!(next_step(POLICY, 99, (None, 0), true), Step::Nothing);
+        assert_eq!(next_step(POLICY, 100, (None, 0), true), Step::Take);
+        assert_eq!(next_step(POLICY, 199, (Some(100), 1), true), Step::Nothing);
+        assert_eq!(next_step(POLICY, 200, (Some(100), 1), true), Step::Take);
+        assert_eq!(
+            next_step(POLICY, 300, (Some(300), 3), true),
+            Step::KeepNewest(2)
+        );
     }
 
     #[test]
     fn disabled_policy_takes_none() {
-        let none = Policy::default();
-        assert_eq!(step(none, 1000, (Some(300), 1), true), Step::KeepNewest(0));
-        assert_eq!(step(none, 1000, (None, 0), true), Step::Nothing);
+        let disabled = Policy::default();
+        assert_eq!(
+            next_step(disabled, 1000, (Some(300), 1), true),
+            Step::KeepNewest(0)
+        );
+        assert_eq!(next_step(disabled, 1000, (None, 0), true), Step::Nothing);
         let never = Policy {
             interval: 0,
             ..POLICY
         };
-        assert_eq!(step(never, 1000, (Some(300), 1), true), Step::Nothing);
+        assert_eq!(next_step(never, 1000, (Some(300), 1), true), Step::Nothing);
     }
 
     #[test]
     fn prunes_when_disk_is_low() {
         assert_eq!(
-            step(POLICY, 900, (Some(300), 2), false),
+            next_step(POLICY, 900, (Some(300), 2), false),
             Step::KeepNewest(1)
         );
-        assert_eq!(step(POLICY, 900, (None, 0), false), Step::Nothing);
+        assert_eq!(next_step(POLICY, 900, (None, 0), false), Step::Nothing);
     }
 
     #[test]

@@ -98,8 +98,8 @@ impl Comparison {
                 Comparison::Same
             };
         }
-        let held = counts.into_iter().max_by_key(|(_, count)| *count);
-        match held {
+        let most_common = counts.into_iter().max_by_key(|(_, count)| *count);
+        match most_common {
             Some((majority, count)) if count >= quorum(members) => Comparison::Different(majority),
             _ => Comparison::NoMajority,
         }
@@ -108,7 +108,7 @@ impl Comparison {
     /// Returns whether `state` is known to differ from the majority.
     fn contradicts(self, state: &MemberState) -> bool {
         match (self, state) {
-            (Comparison::Different(majority), MemberState::Hash(held)) => *held != majority,
+            (Comparison::Different(majority), MemberState::Hash(hash)) => *hash != majority,
             (Comparison::Different(_), MemberState::Corrupt(_)) => true,
             _ => false,
         }
@@ -119,15 +119,15 @@ impl Comparison {
 #[derive(Clone)]
 pub struct ConsistencyCheck {
     group: Arc<dyn Peers>,
-    own: StateHashes,
+    local_hashes: StateHashes,
     report: Arc<watch::Sender<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
-    pub fn new(group: Arc<dyn Peers>, own: StateHashes) -> ConsistencyCheck {
+    pub fn new(group: Arc<dyn Peers>, local_hashes: StateHashes) -> ConsistencyCheck {
         ConsistencyCheck {
             group,
-            own,
+            local_hashes,
             report: Arc::new(watch::Sender::new(None)),
         }
     }
@@ -151,14 +151,14 @@ impl ConsistencyCheck {
         store
             .propose_hash_marker()
             .map_err(|error| error.to_string())?;
-        let own = self.own.after(before, READ_TIMEOUT).await;
-        let own = own.ok_or("timed out hashing the local state")?;
-        let found = &own;
+        let local = self.local_hashes.after(before, READ_TIMEOUT).await;
+        let local = local.ok_or("timed out hashing the local state")?;
+        let local = &local;
         let requests = members.iter().map(|member| async move {
             if member.raft_id != self.group.raft_id() {
-                return self.group.request_hash(member, found.index).await;
+                return self.group.request_hash(member, local.index).await;
             }
-            match &found.hash {
+            match &local.hash {
                 Ok(fingerprint) => MemberState::Hash(*fingerprint),
                 Err(error) => MemberState::Corrupt(error.clone()),
             }
@@ -166,7 +166,7 @@ impl ConsistencyCheck {
         let states = join_all(requests).await;
         let comparison = Comparison::of(&states);
         let by_member: Vec<_> = members.iter().zip(&states).collect();
-        let report = report(own.index, comparison, &by_member);
+        let report = report(local.index, comparison, &by_member);
         log_report(comparison, &report);
         self.report.send_replace(Some(report));
         let has_diverged = by_member.iter().any(|(member, state)| {
@@ -185,7 +185,7 @@ impl ConsistencyCheck {
     async fn run_periodically(self, term: Term) {
         let mut delay = INITIAL_DELAY;
         let cancel = term.cancel.clone();
-        let comparing = async {
+        let checks = async {
             loop {
                 tokio::time::sleep(delay).await;
                 delay = match self.compare(&term.store).await {
@@ -198,7 +198,7 @@ impl ConsistencyCheck {
                 };
             }
         };
-        cancel.run_until_cancelled(comparing).await;
+        cancel.run_until_cancelled(checks).await;
     }
 }
 
@@ -248,12 +248,12 @@ fn report(
 fn log_report(comparison: Comparison, report: &ConsistencyReport) {
     let index = report.index;
     let states = report.members.iter().map(|member| {
-        let held = if member.error.is_empty() {
+        let hash_or_error = if member.error.is_empty() {
             &member.fingerprint
         } else {
             &member.error
         };
-        format!("{}: {held}", member.node_id)
+        format!("{}: {hash_or_error}", member.node_id)
     });
     let states = states.collect::<Vec<_>>().join("; ");
     match comparison {
@@ -284,7 +284,7 @@ impl Consistency for ConsistencyCheck {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashResponse>, Status> {
         let index = request.into_inner().index;
-        let found = self.own.at(index, READ_TIMEOUT).await;
+        let found = self.local_hashes.at(index, READ_TIMEOUT).await;
         let found =
             found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
         Ok(Response::new(match found.hash {
@@ -381,14 +381,18 @@ mod tests {
     /// One manager's state.
     struct Replica {
         store: TestStore,
-        own: StateHashes,
+        local_hashes: StateHashes,
         hasher: StateHasher,
     }
 
     impl Replica {
         fn new(store: TestStore) -> Replica {
-            let (own, hasher) = StateHashes::start(&store);
-            Replica { store, own, hasher }
+            let (local_hashes, hasher) = StateHashes::start(&store);
+            Replica {
+                store,
+                local_hashes,
+                hasher,
+            }
         }
     }
 
@@ -424,11 +428,11 @@ mod tests {
                     .await;
                 created.unwrap();
             }
-            group.follow();
+            group.replicate();
             Arc::new(group)
         }
 
-        fn follow(&self) {
+        fn replicate(&self) {
             let committed = self.replicas[0].store.proposer().history();
             for replica in &self.replicas[1..] {
                 let entries = committed.iter().map(|(index, data)| CommittedEntry {
@@ -441,10 +445,12 @@ mod tests {
         }
 
         async fn compare(self: &Arc<Group>) -> (bool, ConsistencyReport) {
-            let check =
-                ConsistencyCheck::new(Arc::new(Shared(self.clone())), self.replicas[0].own.clone());
-            let leads = check.compare(&self.replicas[0].store).await.unwrap();
-            (leads, check.report().unwrap())
+            let check = ConsistencyCheck::new(
+                Arc::new(FakePeers(self.clone())),
+                self.replicas[0].local_hashes.clone(),
+            );
+            let still_leader = check.compare(&self.replicas[0].store).await.unwrap();
+            (still_leader, check.report().unwrap())
         }
 
         async fn stop(self: Arc<Group>) {
@@ -454,9 +460,9 @@ mod tests {
         }
     }
 
-    struct Shared(Arc<Group>);
+    struct FakePeers(Arc<Group>);
 
-    impl Peers for Shared {
+    impl Peers for FakePeers {
         fn raft_id(&self) -> u64 {
             1
         }
@@ -475,9 +481,11 @@ mod tests {
 
         /// Calls the gRPC handler directly.
         fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState> {
-            self.0.follow();
-            let own = self.0.replicas[member.raft_id as usize - 1].own.clone();
-            let server = ConsistencyCheck::new(Arc::new(Shared(self.0.clone())), own);
+            self.0.replicate();
+            let local_hashes = self.0.replicas[member.raft_id as usize - 1]
+                .local_hashes
+                .clone();
+            let server = ConsistencyCheck::new(Arc::new(FakePeers(self.0.clone())), local_hashes);
             Box::pin(async move {
                 let request = Request::new(StateHashRequest { index });
                 let result = server.fingerprint(request).await;
@@ -503,22 +511,28 @@ mod tests {
     #[tokio::test]
     async fn diverged_leader_steps_down() {
         let group = Group::new().await;
-        let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.outcome.as_str()), (true, "same"));
+        let (still_leader, report) = group.compare().await;
+        assert_eq!((still_leader, report.outcome.as_str()), (true, "same"));
         assert!(report.members.iter().all(|member| member.error.is_empty()));
 
         overwrite(&group.replicas[0].store, "b", "altered");
-        let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.outcome.as_str()), (false, "different"));
+        let (still_leader, report) = group.compare().await;
+        assert_eq!(
+            (still_leader, report.outcome.as_str()),
+            (false, "different")
+        );
         assert_eq!(diverged(&report), ["n1"]);
         assert_eq!(*group.transfers.lock(), 1);
 
         // A second, different divergence leaves no majority.
         overwrite(&group.replicas[1].store, "b", "altered otherwise");
-        let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.outcome.as_str()), (true, "no majority"));
-        let held = report.members.iter().map(|member| &member.fingerprint);
-        assert_eq!(held.collect::<std::collections::BTreeSet<_>>().len(), 3);
+        let (still_leader, report) = group.compare().await;
+        assert_eq!(
+            (still_leader, report.outcome.as_str()),
+            (true, "no majority")
+        );
+        let hashes = report.members.iter().map(|member| &member.fingerprint);
+        assert_eq!(hashes.collect::<std::collections::BTreeSet<_>>().len(), 3);
         group.stop().await;
     }
 
@@ -526,8 +540,8 @@ mod tests {
     async fn diverged_follower_is_reported() {
         let group = Group::new().await;
         overwrite(&group.replicas[2].store, "a", "altered");
-        let (leads, report) = group.compare().await;
-        assert_eq!((leads, report.outcome.as_str()), (true, "different"));
+        let (still_leader, report) = group.compare().await;
+        assert_eq!((still_leader, report.outcome.as_str()), (true, "different"));
         assert_eq!(diverged(&report), ["n3"]);
         group.stop().await;
     }
@@ -536,15 +550,15 @@ mod tests {
     async fn only_managers_can_request_hash() {
         let group = Group::new().await;
         let check = ConsistencyCheck::new(
-            Arc::new(Shared(group.clone())),
-            group.replicas[0].own.clone(),
+            Arc::new(FakePeers(group.clone())),
+            group.replicas[0].local_hashes.clone(),
         );
         check.compare(&group.replicas[0].store).await.unwrap();
         let index = check.report().unwrap().index;
-        let found = check.own.newest().unwrap().hash.unwrap();
+        let found = check.local_hashes.newest().unwrap().hash.unwrap();
 
         let cluster = TestCluster::new();
-        let node = cluster.node("answers", Role::Manager);
+        let node = cluster.node("server", Role::Manager);
         let remote = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let addr = remote.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
@@ -559,8 +573,8 @@ mod tests {
             stop.clone(),
         );
         let serving = tokio::spawn(serving);
-        let manager = cluster.node("asks", Role::Manager).security;
-        let worker = cluster.node("works", Role::Worker).security;
+        let manager = cluster.node("manager", Role::Manager).security;
+        let worker = cluster.node("worker", Role::Worker).security;
         assert_eq!(
             request_hash(manager.clone(), addr.clone(), index).await,
             MemberState::Hash(found)

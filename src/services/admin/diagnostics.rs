@@ -11,6 +11,11 @@ use crate::services::control::Member;
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
 
+/// The start of the warning about a split brain.
+pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
+/// The end of the warning about an unreachable manager in an autolocked cluster.
+pub const MAYBE_LOCKED_SUFFIX: &str = "unreachable, and may be locked; run `swarmctl unlock` there";
+
 /// A view of the raft group that explains why members are not taking part.
 #[derive(Clone)]
 pub struct Diagnostics {
@@ -20,20 +25,15 @@ pub struct Diagnostics {
     pub store: Store,
     /// The source of the split-brain alarm.
     pub directory: Arc<PeerDirectory>,
-    /// The command that rearms `--force-new-cluster`, if that flag is set and has acted.
+    /// `--force-new-cluster` acts only once. If it is set and has acted, this is the command that
+    /// enables it again.
     pub rearm_force: Option<String>,
 }
 
 impl Diagnostics {
     fn autolock(&self) -> Option<bool> {
         let cluster = self.store.view(default_cluster).ok()??;
-        Some(
-            cluster
-                .spec()
-                .encryption_config
-                .as_ref()?
-                .auto_lock_managers,
-        )
+        Some(cluster.spec().encryption_config().auto_lock_managers)
     }
 }
 
@@ -52,18 +52,18 @@ impl Group for Diagnostics {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let foreign: Vec<_> = self
+        let other_side: Vec<_> = self
             .directory
             .split_brain()
             .into_iter()
             .map(|peer| peer.addr)
             .collect();
-        if let Some(other) = foreign.first() {
+        if let Some(other) = other_side.first() {
             warnings.push(format!(
-                "split brain: a forced recovery left a separate copy of this cluster at {}. To give \
+                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at {}. To give \
                  up this side, restart its managers with --rejoin --join-addr {other}; to give up \
                  the other side, restart those with --rejoin --join-addr {}",
-                foreign.join(", "),
+                other_side.join(", "),
                 self.directory.hello().addr
             ));
         }
@@ -75,10 +75,10 @@ impl Group for Diagnostics {
                 member
                     .capabilities
                     .as_ref()
-                    .map(|about| about.fault.as_str())
-            } else if !foreign.contains(&member.addr) && self.autolock() == Some(true) {
+                    .map(|peer| peer.fault.as_str())
+            } else if !other_side.contains(&member.addr) && self.autolock() == Some(true) {
                 // A locked manager has no usable TLS key, so it looks like one that is down.
-                Some("unreachable, and may be locked; run `swarmctl unlock` there")
+                Some(MAYBE_LOCKED_SUFFIX)
             } else {
                 None
             };

@@ -111,12 +111,10 @@ impl Admin for AdminService {
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
         require_local(&request)?;
         let rekey = self.parts.rekey.clone();
-        let failed = |error: &dyn std::fmt::Display| {
+        let result = blocking(move || rekey.request()).await;
+        result.map_err(|error| {
             Status::internal(format!("cannot request data key rotation: {error}"))
-        };
-        blocking(move || rekey.request())
-            .await
-            .map_err(|error| failed(&error))?;
+        })?;
         Ok(Response::new(RotateDataKeyResponse {}))
     }
 
@@ -145,7 +143,7 @@ impl Admin for AdminService {
                     .map_err(|error| Status::invalid_argument(format!("passphrase: {error}")))?,
             ),
         };
-        let directory = given_directory(request.directory);
+        let directory = requested_directory(request.directory);
         // Reject an invalid request before opening the stream.
         self.parts
             .backups
@@ -154,21 +152,21 @@ impl Admin for AdminService {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
         let backups = self.parts.backups.clone();
         tokio::spawn(async move {
-            let progress = sender.clone();
-            let observe = move |now: crate::storage::backup::Progress| {
+            let progress_sender = sender.clone();
+            let observe = move |progress: crate::storage::backup::Progress| {
                 let event = Event::Progress(BackupProgress {
-                    step: now.step.name().to_owned(),
-                    bytes_done: now.bytes_done,
-                    bytes_total: now.bytes_total,
+                    step: progress.step.name().to_owned(),
+                    bytes_done: progress.bytes_done,
+                    bytes_total: progress.bytes_total,
                 });
-                let _ = progress.try_send(Ok(CreateBackupResponse { event: Some(event) }));
+                let _ = progress_sender.try_send(Ok(CreateBackupResponse { event: Some(event) }));
             };
             let result = tokio::select! {
                 // The client has disconnected.
                 () = sender.closed() => return,
                 result = backups.create(directory, passphrase, observe) => result,
             };
-            let last = match result {
+            let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.sealed).then_some(&written.manifest);
                     let info = backup_info(&written.path, &written.label, manifest);
@@ -181,7 +179,7 @@ impl Admin for AdminService {
                     Err(backup_status(error))
                 }
             };
-            let _ = sender.send(last).await;
+            let _ = sender.send(final_event).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -192,8 +190,8 @@ impl Admin for AdminService {
     ) -> Result<Response<ListBackupsResponse>, Status> {
         require_local(&request)?;
         let backups = &self.parts.backups;
-        let given = given_directory(request.into_inner().directory);
-        let directory = backups.directory(given).map_err(backup_status)?;
+        let requested = requested_directory(request.into_inner().directory);
+        let directory = backups.directory(requested).map_err(backup_status)?;
         let listed = backups
             .list(directory.clone())
             .await
@@ -206,7 +204,7 @@ impl Admin for AdminService {
     }
 }
 
-fn given_directory(text: String) -> Option<PathBuf> {
+fn requested_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
@@ -338,18 +336,23 @@ impl AdminParts {
             backups: Some(schedule(&self.backups)),
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),
-            unhealthy: self.liveness.unhealthy().into_iter().map(part).collect(),
+            unhealthy: self
+                .liveness
+                .unhealthy()
+                .into_iter()
+                .map(unhealthy_part)
+                .collect(),
         }
     }
 
     fn member_status(&self, member: &MemberView) -> MemberStatus {
-        let own = member.raft_id == self.member.raft_id();
-        let own = own.then(|| handshake::Capabilities {
+        let is_local = member.raft_id == self.member.raft_id();
+        let local = is_local.then(|| handshake::Capabilities {
             allows_engine_managers: self.allow_engine_managers,
             ..handshake::local_capabilities(&self.node_id, 0, 0, self.member.tick())
         });
-        let about = own.or_else(|| member.capabilities.as_deref().cloned());
-        let about = about.unwrap_or_default();
+        let capabilities = local.or_else(|| member.capabilities.as_deref().cloned());
+        let capabilities = capabilities.unwrap_or_default();
         MemberStatus {
             raft_id: member.raft_id,
             node_id: member.node_id.clone(),
@@ -364,19 +367,19 @@ impl AdminParts {
                 installing: progress.installing,
                 out_of_space: progress.out_of_space,
             }),
-            version: about.version,
-            feature_level: about.feature_level,
-            raft_tick_ms: about.raft_tick_ms,
+            version: capabilities.version,
+            feature_level: capabilities.feature_level,
+            raft_tick_ms: capabilities.raft_tick_ms,
             engine: member.engine,
-            allows_engine_managers: about.allows_engine_managers,
+            allows_engine_managers: capabilities.allows_engine_managers,
         }
     }
 }
 
-fn part(found: Unhealthy) -> UnhealthyPart {
+fn unhealthy_part(unhealthy: Unhealthy) -> UnhealthyPart {
     UnhealthyPart {
-        name: found.component.to_owned(),
-        reason: found.reason,
+        name: unhealthy.component.to_owned(),
+        reason: unhealthy.reason,
     }
 }
 

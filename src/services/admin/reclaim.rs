@@ -21,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Reclaims space whenever the store has changed and become quiet, until `stop`.
 pub async fn run(store: Store, stop: CancellationToken) {
-    let (mut applied, mut checked) = (store.applied(), 0);
+    let (mut applied, mut last_pass_index) = (store.applied(), 0);
     let mut not_before = Instant::now();
     while stop
         .run_until_cancelled(tokio::time::sleep(INTERVAL))
@@ -30,10 +30,13 @@ pub async fn run(store: Store, stop: CancellationToken) {
     {
         let previous = std::mem::replace(&mut applied, store.applied());
         let start = Instant::now();
-        if applied == checked || applied > previous + QUIET_ENTRIES_MAX || start < not_before {
+        if applied == last_pass_index
+            || applied > previous + QUIET_ENTRIES_MAX
+            || start < not_before
+        {
             continue;
         }
-        checked = applied;
+        last_pass_index = applied;
         let (store, stop) = (store.clone(), stop.clone());
         match blocking(move || store.reclaim_space(&|| stop.is_cancelled())).await {
             Ok(true) => tracing::info!(elapsed = ?start.elapsed(), "reclaimed database space"),

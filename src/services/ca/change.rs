@@ -1,9 +1,9 @@
 //! Validation of CA configuration changes.
 //!
-//! [`plan_root_change`] compares the requested configuration with the stored root. The result is no change, a
-//! different key for the current root, or a rotation to a new root. It may contact external CAs, so
-//! it runs before the transaction that stores the result, which must check that the cluster object
-//! has not changed meanwhile.
+//! [`plan_root_change`] compares the requested configuration with the stored root. The result is no
+//! change, a different key for the current root, or a rotation to a new root. It may contact
+//! external CAs, so it runs before the transaction that stores the result, which must check that
+//! the cluster object has not changed meanwhile.
 //!
 //! A new root is always cross-signed by the current root, never by the target of a rotation that is
 //! in progress.
@@ -25,12 +25,12 @@ use crate::services::keys::root_key::keys_of;
 const REMAINING_LIFETIME_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Maximum number of external CAs. Each unresponsive one costs a five-second timeout.
-const EXTERNAL_MAX: usize = 16;
+const EXTERNAL_CAS_MAX: usize = 16;
 
 /// A rejected CA configuration change.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    #[error("too many external CAs: {0} (maximum {EXTERNAL_MAX})")]
+    #[error("too many external CAs: {0} (maximum {EXTERNAL_CAS_MAX})")]
     TooManyExternal(usize),
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     KeyWithoutCertificate,
@@ -89,14 +89,16 @@ pub async fn plan_root_change(
     config: &CaConfig,
     security: &SecurityConfig,
 ) -> Result<Option<StoredRoot>, ChangeError> {
-    let decision = Decision {
+    let planner = Planner {
         stored: cluster.root_ca.clone().unwrap_or_default(),
         config,
         security,
         now: security.clock().now(),
     };
-    let decided = decision.make().await?;
-    decided.map(|root| encrypt_keys(root, security)).transpose()
+    let new_root = planner.plan().await?;
+    new_root
+        .map(|root| encrypt_keys(root, security))
+        .transpose()
 }
 
 /// Encrypts new keys with this manager's passphrase, if set.
@@ -111,18 +113,18 @@ fn encrypt_keys(
     Ok(root)
 }
 
-struct Decision<'a> {
+struct Planner<'a> {
     stored: StoredRoot,
     config: &'a CaConfig,
     security: &'a SecurityConfig,
     now: SystemTime,
 }
 
-impl Decision<'_> {
+impl Planner<'_> {
     /// Applies the checks in SwarmKit's order, which determines the error that a client sees.
-    async fn make(&self) -> Result<Option<StoredRoot>, ChangeError> {
+    async fn plan(&self) -> Result<Option<StoredRoot>, ChangeError> {
         let (certificate, key) = (&self.config.signing_ca_cert, &self.config.signing_ca_key);
-        if self.config.external_cas.len() > EXTERNAL_MAX {
+        if self.config.external_cas.len() > EXTERNAL_CAS_MAX {
             return Err(ChangeError::TooManyExternal(self.config.external_cas.len()));
         }
         let current = normalize_bundle(&self.stored.ca_cert);
@@ -157,12 +159,12 @@ impl Decision<'_> {
         if self.is_current_key(key) {
             return Err(ChangeError::SameKey);
         }
-        if let Some(running) = &self.stored.root_rotation
-            && normalize_bundle(&running.ca_cert) == desired
+        if let Some(in_progress) = &self.stored.root_rotation
+            && normalize_bundle(&in_progress.ca_cert) == desired
         {
             let rotation = RootRotation {
                 ca_key: key.clone(),
-                ..running.clone()
+                ..in_progress.clone()
             };
             return Ok(Some(self.with_rotation(Some(rotation))));
         }
@@ -176,10 +178,10 @@ impl Decision<'_> {
             let key = root.signing_pem().map_or(&[][..], |(_, key)| key);
             return self.start_rotation(&root, key).await.map(Some);
         }
-        if let Some(running) = &self.stored.root_rotation
-            && running.ca_key.is_empty()
+        if let Some(in_progress) = &self.stored.root_rotation
+            && in_progress.ca_key.is_empty()
         {
-            self.probe_external("next", &running.ca_cert).await?;
+            self.probe_external("next", &in_progress.ca_cert).await?;
         }
         Ok(None)
     }
@@ -252,11 +254,14 @@ impl Decision<'_> {
 
     /// Starts a rotation to `root`, replacing any rotation in progress.
     async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
-        let failed = |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
+        let cross_sign_error =
+            |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
         let cross_signed = if !self.stored.ca_key.is_empty() {
-            let current = self.current_signer().map_err(|error| failed(&error))?;
+            let current = self
+                .current_signer()
+                .map_err(|error| cross_sign_error(&error))?;
             let signed = current.cross_sign(root.roots_pem());
-            signed.map_err(|error| failed(&error))?
+            signed.map_err(|error| cross_sign_error(&error))?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);
         } else {
@@ -272,19 +277,22 @@ impl Decision<'_> {
 
     /// Asks the current root's external CA to cross-sign `root`.
     async fn cross_sign_externally(&self, root: &RootCa) -> Result<Vec<u8>, ChangeError> {
-        let failed = |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
+        let cross_sign_error =
+            |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
         let current = &self.stored.ca_cert;
         let urls = self.urls(current);
         if urls.is_empty() {
             return Err(ChangeError::NoExternalForCurrent);
         }
         let authority = external_ca(&[current], urls, self.security);
-        let authority = authority.map_err(|error| failed(&error))?;
-        let request = root.ca_request().map_err(|error| failed(&error))?;
+        let authority = authority.map_err(|error| cross_sign_error(&error))?;
+        let request = root
+            .ca_request()
+            .map_err(|error| cross_sign_error(&error))?;
         let certificate = root.roots().certificates().first();
-        let certificate = certificate.ok_or_else(|| failed(&RootCaError::NoRoots))?;
+        let certificate = certificate.ok_or_else(|| cross_sign_error(&RootCaError::NoRoots))?;
         let signed = authority.sign_root(certificate, &request).await;
-        let signed = signed.map_err(|error| failed(&error))?;
+        let signed = signed.map_err(|error| cross_sign_error(&error))?;
         // Check that nodes that trust the current root will accept the new signer.
         let parts = RootCaParts {
             roots: current,
@@ -295,7 +303,7 @@ impl Decision<'_> {
         // Reread the clock: the certificate's validity may start after `self.now`.
         let now = self.security.clock().now();
         RootCa::new(parts, now).map_err(|error| {
-            failed(&format!(
+            cross_sign_error(&format!(
                 "the external CA returned an invalid CA certificate: {error}; its `CA` \
                  profile must allow CA certificates and extension 2.5.29.19"
             ))

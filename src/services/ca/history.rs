@@ -12,7 +12,7 @@ use crate::storage::{StoreError, Tx};
 
 /// The ID of the only [`History`] record.
 const RECORD_ID: &str = "0000000000000000cahistory";
-/// Rotated join tokens that are remembered.
+/// Maximum number of rotated join tokens that are remembered.
 const TOKENS_MAX: usize = 16;
 
 /// Facts about credentials that the cluster and node objects no longer hold.

@@ -63,17 +63,17 @@ impl Shared {
         mut request: IssueNodeCertificateRequest,
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let address = caller.remote_addr.map(|address| address.ip());
-        if !self.attempts.lock().allowed(address, Instant::now()) {
+        if !self.rate_limiter.lock().is_allowed(address, Instant::now()) {
             return Err(Status::resource_exhausted(
                 "too many invalid join tokens from this address; retry in a minute",
             ));
         }
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
-        let partner = self.aliases.redeem(&mut request.token);
+        let paired_worker_id = self.aliases.redeem(&mut request.token);
         let admission = self
             .store
-            .update(move |tx| admit(tx, &cluster_id, request, partner, address, now))
+            .update(move |tx| admit(tx, &cluster_id, request, paired_worker_id, address, now))
             .await;
         match admission {
             Ok((node_id, token)) => {
@@ -87,7 +87,9 @@ impl Shared {
             Err(error) => {
                 match &error {
                     AdmissionError::InvalidToken => {
-                        self.attempts.lock().record_failure(address, Instant::now());
+                        self.rate_limiter
+                            .lock()
+                            .record_failure(address, Instant::now());
                         tracing::warn!(from = ?caller.remote_addr, "rejected invalid join token");
                     }
                     // The caller knew a real secret, so this does not count as guessing.
@@ -114,6 +116,7 @@ fn admission_status(error: AdmissionError, node_id: &str) -> Status {
     }
 }
 
+/// Stores a renewal request and returns the node's membership.
 fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
     let stored = tx
         .get::<Node>(node_id)?
@@ -137,7 +140,7 @@ fn admit(
     tx: &mut Tx,
     cluster_id: &str,
     request: IssueNodeCertificateRequest,
-    partner: Option<String>,
+    paired_worker_id: Option<String>,
     address: Option<std::net::IpAddr>,
     now_unix_s: i64,
 ) -> Result<(String, Option<String>), AdmissionError> {
@@ -147,10 +150,10 @@ fn admit(
     let (role, token) = match role_of_token(&cluster, &request.token) {
         Some(role) => (role, None),
         None => {
-            if let Some(at) = History::load(tx)?.rotated_at(&request.token) {
+            if let Some(rotated_at) = History::load(tx)?.rotated_at(&request.token) {
                 return Err(AdmissionError::UnusableToken(format!(
                     "{INVALID_TOKEN}: this one was replaced at {}; see `swarmctl cluster tokens`",
-                    time::rfc3339_secs(at)
+                    time::rfc3339_secs(rotated_at)
                 )));
             }
             let token = tokens::find(tx, &cluster, &request.token, now_unix_s)?;
@@ -189,7 +192,7 @@ fn admit(
             Err(error) => return Err(error.into()),
         }
     }
-    if let Some(worker_id) = partner {
+    if let Some(worker_id) = paired_worker_id {
         pairing::link(tx, &worker_id, &node.id)?;
     }
     let token = token.map(|token| token.consume(tx, &node.id, now_unix_s));

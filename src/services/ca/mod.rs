@@ -7,19 +7,20 @@
 //! - `issue`, `pairing`: admission of requests, and of the Engines of workers.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
 //! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
-//! - [`tokens`], [`attempts`]: scoped join tokens, and rate limiting of token guesses.
+//! - [`tokens`], [`rate_limit`]: scoped join tokens, and rate limiting of token guesses.
+//! - [`history`]: replaced certificates and join tokens.
 //!
 //! A token is checked in the transaction that creates the node, so rotating it takes effect
 //! immediately. Only the public key of a CSR is trusted. Tokens and keys are never logged. The
 //! services accept unauthenticated clients, so request size, failures per address and concurrent
 //! waiters are all bounded.
 
-mod attempts;
 pub(crate) mod change;
 pub mod history;
 mod issue;
 mod pairing;
 pub mod progress;
+mod rate_limit;
 pub(crate) mod rotation;
 pub(crate) mod signer;
 mod signing;
@@ -53,7 +54,7 @@ use crate::api::types::{
 use crate::identity::{Caller, Clock, SecurityConfig};
 use crate::runtime::sleep_until;
 use crate::storage::{Action, Interest, RecvError, Store, StoreError, StoreObject, Table};
-use attempts::Attempts;
+use rate_limit::TokenRateLimiter;
 
 /// Maximum CSR size. Real ones are under 1 KiB.
 const CSR_BYTES_MAX: usize = 16 * 1024;
@@ -72,14 +73,14 @@ struct Shared {
     store: Store,
     security: Arc<SecurityConfig>,
     /// Set while this manager runs the signing loop.
-    running: ArcSwapOption<Running>,
-    attempts: Mutex<Attempts>,
+    running: ArcSwapOption<SigningTerm>,
+    rate_limiter: Mutex<TokenRateLimiter>,
     aliases: pairing::Aliases,
     waiters: Semaphore,
 }
 
 /// The state of the signing loop for one leadership term.
-struct Running {
+struct SigningTerm {
     /// Cancelled when the loop stops.
     ended: CancellationToken,
     signer: ArcSwapOption<SignerState>,
@@ -100,7 +101,7 @@ impl CaService {
                 store,
                 security,
                 running: ArcSwapOption::empty(),
-                attempts: Mutex::new(Attempts::new()),
+                rate_limiter: Mutex::new(TokenRateLimiter::new()),
                 aliases: pairing::Aliases::default(),
                 waiters: Semaphore::new(WAITERS_MAX),
             }),
@@ -134,7 +135,7 @@ impl Shared {
         self.security.clock()
     }
 
-    fn running(&self) -> Result<Arc<Running>, Status> {
+    fn running(&self) -> Result<Arc<SigningTerm>, Status> {
         self.running
             .load_full()
             .ok_or_else(|| Status::aborted("CA signer is stopped"))
@@ -254,13 +255,13 @@ impl Shared {
         &self,
         node_id: &str,
     ) -> Result<NodeCertificateStatusResponse, Status> {
-        let unknown = || Status::not_found(format!("node {node_id} not found"));
+        let not_found = || Status::not_found(format!("node {node_id} not found"));
         loop {
             let interest = Interest::Object(Table::Node, node_id.to_owned());
             let (node, mut changes) = self
                 .store
                 .view_and_watch(&[interest], |view| view.get::<Node>(node_id));
-            let node = node.map_err(store_status)?.ok_or_else(unknown)?;
+            let node = node.map_err(store_status)?.ok_or_else(not_found)?;
             if let Some(response) = final_status(&node) {
                 return Ok(response);
             }
@@ -276,7 +277,7 @@ impl Shared {
                         continue;
                     };
                     if change.action == Action::Remove {
-                        return Err(unknown());
+                        return Err(not_found());
                     }
                     if let Some(response) = final_status(node) {
                         return Ok(response);
@@ -305,16 +306,16 @@ impl LeaderService for CaService {
 /// A guard that marks the signing loop as running.
 struct RunGuard {
     shared: Arc<Shared>,
-    running: Arc<Running>,
+    running: Arc<SigningTerm>,
 }
 
 impl RunGuard {
     fn start(shared: Arc<Shared>) -> anyhow::Result<RunGuard> {
-        let running = Arc::new(Running {
+        let running = Arc::new(SigningTerm {
             ended: CancellationToken::new(),
             signer: ArcSwapOption::empty(),
         });
-        let stopped: Option<Arc<Running>> = None;
+        let stopped: Option<Arc<SigningTerm>> = None;
         let before = shared
             .running
             .compare_and_swap(&stopped, Some(running.clone()));

@@ -28,10 +28,10 @@ impl Progress {
         let root = cluster.root_ca.as_ref()?;
         root.root_rotation.as_ref()?;
         let target = Issuer::desired(root);
-        let left = nodes.iter().filter(|node| Issuer::of(node) != target);
+        let pending = nodes.iter().filter(|node| Issuer::of(node) != target);
         Some(Progress {
             nodes: nodes.len(),
-            pending: left.map(PendingNode::new).collect(),
+            pending: pending.map(PendingNode::new).collect(),
         })
     }
 

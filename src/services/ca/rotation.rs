@@ -30,14 +30,14 @@ use crate::storage::{
 };
 
 /// Interval between renewal batches.
-const INTERVAL: Duration = Duration::from_secs(3);
+const BATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum nodes per renewal batch.
 const BATCH_MAX: usize = 30;
 
 /// Remaining root lifetime below which the leader logs a warning.
-const REMINDER_SECS: i64 = 90 * DAY_SECS;
+const EXPIRY_WARNING_SECS: i64 = 90 * DAY_SECS;
 const DAY_SECS: i64 = 24 * 3600;
-const REMINDER_INTERVAL: Duration = Duration::from_secs(DAY_SECS as u64);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(DAY_SECS as u64);
 
 /// The leader service that drives root rotations.
 pub struct RootRotation(pub Arc<SecurityConfig>);
@@ -48,7 +48,11 @@ impl LeaderService for RootRotation {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = Rotation::new(term.cluster_id.clone(), self.0.clock().clone(), INTERVAL);
+        let reconciler = Rotation::new(
+            term.cluster_id.clone(),
+            self.0.clock().clone(),
+            BATCH_INTERVAL,
+        );
         Box::pin(drive(term, ready, reconciler))
     }
 }
@@ -82,6 +86,7 @@ impl Issuer {
 #[derive(Clone, Copy)]
 struct NodeState {
     issuer: Option<Issuer>,
+    /// Whether the node is neither renewing nor asked to renew.
     is_idle: bool,
 }
 
@@ -103,8 +108,8 @@ pub(super) struct Rotation {
     pending: BTreeSet<String>,
     next_batch: Instant,
     /// Expiry of the current root, in Unix seconds.
-    expires: Option<i64>,
-    next_reminder: Instant,
+    root_expiry: Option<i64>,
+    next_warning: Instant,
 }
 
 /// The next step of a rotation.
@@ -129,15 +134,15 @@ impl Rotation {
             nodes: BTreeMap::new(),
             pending: BTreeSet::new(),
             next_batch: Instant::now(),
-            expires: None,
-            next_reminder: Instant::now(),
+            root_expiry: None,
+            next_warning: Instant::now(),
         }
     }
 
     /// Applies a cluster update. Any root change other than to the tokens restarts the tracking.
     fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
         let root = without_tokens(cluster.root_ca.as_ref());
-        self.expires = expiry_of(&root.ca_cert);
+        self.root_expiry = expiry_of(&root.ca_cert);
         if root.root_rotation.is_none() {
             if self.target.take().is_some() {
                 tracing::info!("root CA rotation ended");
@@ -186,15 +191,15 @@ impl Rotation {
 
     /// Returns the days until the root expires, if that is soon and no rotation is running.
     pub(super) fn days_left(&self) -> Option<i64> {
-        let remaining = self.expires? - self.clock.unix_secs();
-        (self.target.is_none() && remaining < REMINDER_SECS).then_some(remaining / DAY_SECS)
+        let remaining = self.root_expiry? - self.clock.unix_secs();
+        (self.target.is_none() && remaining < EXPIRY_WARNING_SECS).then_some(remaining / DAY_SECS)
     }
 
-    fn remind(&mut self, now: Now) {
-        if now.instant < self.next_reminder {
+    fn warn_if_expiring(&mut self, now: Now) {
+        if now.instant < self.next_warning {
             return;
         }
-        self.next_reminder = now.instant + REMINDER_INTERVAL;
+        self.next_warning = now.instant + EXPIRY_WARNING_INTERVAL;
         if let Some(days) = self.days_left() {
             tracing::warn!(
                 days,
@@ -258,11 +263,11 @@ impl Reconciler for Rotation {
 
     fn next_due(&self) -> Option<Instant> {
         let next_batch = self.target.as_ref().map(|_| self.next_batch);
-        next_batch.into_iter().chain([self.next_reminder]).min()
+        next_batch.into_iter().chain([self.next_warning]).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
-        self.remind(now);
+        self.warn_if_expiring(now);
         let target = self.target.as_ref()?;
         if now.instant < self.next_batch {
             return None;
@@ -355,7 +360,7 @@ fn finish_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
     root: &StoredRoot,
-    trusted: &RootCa,
+    new_root: &RootCa,
 ) -> Result<(), StoreError> {
     let (Some(stored), Some(next)) = (tx.get::<Cluster>(cluster_id)?, &root.root_rotation) else {
         return Ok(());
@@ -369,7 +374,7 @@ fn finish_in_tx(
     {
         return Ok(());
     }
-    let token = || match JoinToken::generate(trusted.digest(), stored.fips) {
+    let token = || match JoinToken::generate(new_root.digest(), stored.fips) {
         Ok(token) => Ok(token.as_str().to_owned()),
         Err(_) => Err(StoreError::Rule("cannot generate join tokens")),
     };
@@ -377,7 +382,7 @@ fn finish_in_tx(
     cluster.root_ca = Some(StoredRoot {
         ca_cert: next.ca_cert.clone(),
         ca_key: next.ca_key.clone(),
-        ca_cert_hash: trusted.digest_text(),
+        ca_cert_hash: new_root.digest_text(),
         join_tokens: Some(JoinTokens {
             worker: token()?,
             manager: token()?,

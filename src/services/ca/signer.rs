@@ -71,7 +71,7 @@ pub fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> V
     let is_for_root = |spec: &&ExternalCaSpec| {
         let issuer = match spec.ca_cert.as_slice() {
             [] => current,
-            named => named,
+            explicit => explicit,
         };
         spec.protocol == CaProtocol::Cfssl as i32 && normalize_bundle(issuer) == root
     };
@@ -157,7 +157,7 @@ impl Signer {
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
         // The certificate's validity may start after `now`.
-        self.check(&bundle, &public_key, names, now + start.elapsed())
+        self.verify_issued(&bundle, &public_key, names, now + start.elapsed())
             .map_err(|reason| {
                 SignError::Transient(format!(
                     "external CA issued an invalid certificate for node {}: {reason}; fix \
@@ -168,7 +168,7 @@ impl Signer {
         Ok(bundle)
     }
 
-    fn check(
+    fn verify_issued(
         &self,
         bundle: &[u8],
         public_key: &[u8],

@@ -15,7 +15,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
 use super::signer::{SignError, Signer, SignerConfig};
-use super::{Running, Shared, SignerState};
+use super::{Shared, SignerState, SigningTerm};
 use crate::api::roles::Role;
 use crate::api::types::issuance_status::State;
 use crate::api::types::node_spec::Membership;
@@ -32,29 +32,29 @@ pub const NAME: &str = "ca";
 /// Delay before retrying after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Batch size for local signing, which takes a few milliseconds.
-const SIGN_MAX: usize = 64;
+const LOCAL_BATCH_MAX: usize = 64;
 /// Batch size and concurrency for an external CA.
-const SIGN_EXTERNAL_MAX: usize = 16;
+const EXTERNAL_BATCH_MAX: usize = 16;
 
 /// The signing reconciler. Its memory is proportional to the number of nodes.
 pub(super) struct SigningLoop {
     shared: Arc<Shared>,
-    running: Arc<Running>,
+    running: Arc<SigningTerm>,
     cluster_id: String,
     /// The configuration of `signer`.
     config: Option<SignerConfig>,
     signer: Option<Arc<Signer>>,
     /// A configuration that failed to load. It is retried in case a passphrase or clock is fixed.
-    unusable: Option<SignerConfig>,
+    failed_config: Option<SignerConfig>,
     /// Nodes with a pending request.
     waiting: BTreeSet<String>,
     /// Round-robin cursor, so that a repeatedly failing node cannot starve the others.
-    last: String,
+    cursor: String,
     /// Nodes deferred until `retry_at`.
     postponed: BTreeSet<String>,
     retry_at: Option<Instant>,
     /// A past instant, returned when work is due immediately.
-    created: Instant,
+    created_at: Instant,
 }
 
 /// A batch of nodes to sign for.
@@ -69,31 +69,31 @@ pub(super) struct Work {
 pub(super) struct Postponed {
     nodes: BTreeSet<String>,
     /// Whether the entire batch failed, in which case the other requests are deferred too.
-    all: bool,
+    all_failed: bool,
     signer: Arc<Signer>,
 }
 
 impl SigningLoop {
-    pub(super) fn new(shared: Arc<Shared>, running: Arc<Running>) -> SigningLoop {
+    pub(super) fn new(shared: Arc<Shared>, running: Arc<SigningTerm>) -> SigningLoop {
         SigningLoop {
             cluster_id: shared.cluster_id(),
             shared,
             running,
             config: None,
             signer: None,
-            unusable: None,
+            failed_config: None,
             waiting: BTreeSet::new(),
-            last: String::new(),
+            cursor: String::new(),
             postponed: BTreeSet::new(),
             retry_at: None,
-            created: Instant::now(),
+            created_at: Instant::now(),
         }
     }
 
     /// Reloads the signer if its configuration has changed.
     fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
         let config = SignerConfig::of(cluster);
-        self.unusable = None;
+        self.failed_config = None;
         if self.config.as_ref() != Some(&config) {
             self.load_signer(config, now);
         }
@@ -115,25 +115,25 @@ impl SigningLoop {
                     let state = SignerState::Broken(error.to_string());
                     self.running.signer.store(Some(Arc::new(state)));
                 }
-                self.unusable = Some(config);
+                self.failed_config = Some(config);
                 self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
             }
         }
     }
 
     /// Dequeues up to `count` nodes in round-robin order.
-    fn take(&mut self, count: usize) -> BTreeSet<String> {
-        let after = (Bound::Excluded(&self.last), Bound::Unbounded::<&String>);
+    fn dequeue(&mut self, count: usize) -> BTreeSet<String> {
+        let after = (Bound::Excluded(&self.cursor), Bound::Unbounded::<&String>);
         let later = self.waiting.range::<String, _>(after);
-        let ordered = later.chain(self.waiting.range::<String, _>(..=&self.last));
-        let taken: Vec<String> = ordered.take(count).cloned().collect();
-        for node in &taken {
+        let ordered = later.chain(self.waiting.range::<String, _>(..=&self.cursor));
+        let batch: Vec<String> = ordered.take(count).cloned().collect();
+        for node in &batch {
             self.waiting.remove(node);
         }
-        if let Some(last) = taken.last() {
-            self.last.clone_from(last);
+        if let Some(cursor) = batch.last() {
+            self.cursor.clone_from(cursor);
         }
-        taken.into_iter().collect()
+        batch.into_iter().collect()
     }
 
     fn update_node(&mut self, node: &Node) {
@@ -190,10 +190,10 @@ impl Reconciler for SigningLoop {
 
     fn next_due(&self) -> Option<Instant> {
         if self.signer.is_some() && !self.waiting.is_empty() {
-            return Some(self.created);
+            return Some(self.created_at);
         }
         self.retry_at
-            .filter(|_| !self.postponed.is_empty() || self.unusable.is_some())
+            .filter(|_| !self.postponed.is_empty() || self.failed_config.is_some())
     }
 
     fn plan(&mut self, now: Now) -> Option<Work> {
@@ -203,15 +203,15 @@ impl Reconciler for SigningLoop {
         {
             self.retry_at = None;
             self.waiting.append(&mut self.postponed);
-            if let Some(config) = self.unusable.take() {
+            if let Some(config) = self.failed_config.take() {
                 self.load_signer(config, now);
             }
         }
         let signer = self.signer.clone()?;
-        let nodes = self.take(if signer.is_external() {
-            SIGN_EXTERNAL_MAX
+        let nodes = self.dequeue(if signer.is_external() {
+            EXTERNAL_BATCH_MAX
         } else {
-            SIGN_MAX
+            LOCAL_BATCH_MAX
         });
         if nodes.is_empty() {
             return None;
@@ -229,7 +229,11 @@ impl Reconciler for SigningLoop {
     }
 
     fn settle(&mut self, outcome: Postponed, now: Now) {
-        let Postponed { nodes, all, signer } = outcome;
+        let Postponed {
+            nodes,
+            all_failed,
+            signer,
+        } = outcome;
         let current = self
             .signer
             .as_ref()
@@ -239,7 +243,7 @@ impl Reconciler for SigningLoop {
             self.waiting.extend(nodes);
         } else if !nodes.is_empty() {
             self.postponed.extend(nodes);
-            if all {
+            if all_failed {
                 self.postponed.append(&mut self.waiting);
             }
             self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
@@ -256,10 +260,10 @@ fn needs_certificate(node: &Node) -> bool {
 }
 
 /// The outcome of one request.
-enum Signed {
+enum SignOutcome {
     Done(Certificate),
     /// Transient failure.
-    Later,
+    Postponed,
     /// The request is invalid or no longer pending.
     Skipped,
 }
@@ -271,22 +275,22 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
     });
     let nodes: Vec<Option<Arc<Node>>> = nodes.await?;
     let concurrency = if work.signer.is_external() {
-        SIGN_EXTERNAL_MAX
+        EXTERNAL_BATCH_MAX
     } else {
         1
     };
     let signing = nodes.into_iter().flatten().map(|node| sign(node, &work));
     let mut signing = stream::iter(signing).buffered(concurrency);
-    let (mut postponed, mut done) = (BTreeSet::new(), 0);
+    let (mut postponed, mut completed) = (BTreeSet::new(), 0);
     let mut batch = store.batch();
-    while let Some((node, signed)) = signing.next().await {
-        match (signed, &node.certificate) {
-            (Signed::Done(issued), Some(request)) => {
-                done += 1;
+    while let Some((node, outcome)) = signing.next().await {
+        match (outcome, &node.certificate) {
+            (SignOutcome::Done(issued), Some(request)) => {
+                completed += 1;
                 let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, issued);
                 update_item(&mut batch, "store the certificate", &node.id, change).await?;
             }
-            (Signed::Later, _) => {
+            (SignOutcome::Postponed, _) => {
                 postponed.insert(node.id.clone());
             }
             _ => {}
@@ -295,28 +299,28 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
     drop(signing);
     batch.commit().await?;
     Ok(Postponed {
-        all: done == 0,
+        all_failed: completed == 0,
         nodes: postponed,
         signer: work.signer,
     })
 }
 
-async fn sign(node: Arc<Node>, work: &Work) -> (Arc<Node>, Signed) {
-    let signed = match &node.certificate {
+async fn sign(node: Arc<Node>, work: &Work) -> (Arc<Node>, SignOutcome) {
+    let outcome = match &node.certificate {
         Some(request) if needs_certificate(&node) => sign_request(request, work).await,
-        _ => Signed::Skipped,
+        _ => SignOutcome::Skipped,
     };
-    (node, signed)
+    (node, outcome)
 }
 
-async fn sign_request(request: &Certificate, work: &Work) -> Signed {
+async fn sign_request(request: &Certificate, work: &Work) -> SignOutcome {
     let node_id = &request.cn;
     let role = match NodeRole::try_from(request.role) {
         Ok(NodeRole::Worker) => Role::Worker,
         Ok(NodeRole::Manager) => Role::Manager,
         Err(_) => {
             tracing::error!(node_id, role = request.role, "unknown role; not signing");
-            return Signed::Skipped;
+            return SignOutcome::Skipped;
         }
     };
     let names = NodeNames {
@@ -329,14 +333,14 @@ async fn sign_request(request: &Certificate, work: &Work) -> Signed {
         Ok(certificate) => (State::Issued, String::new(), certificate),
         Err(SignError::Transient(reason)) => {
             tracing::warn!(node_id, reason, "certificate request deferred");
-            return Signed::Later;
+            return SignOutcome::Postponed;
         }
         Err(SignError::Rejected(err)) => {
             tracing::warn!(node_id, reason = err, "certificate request rejected");
             (State::Failed, err, Vec::new())
         }
     };
-    Signed::Done(Certificate {
+    SignOutcome::Done(Certificate {
         status: Some(IssuanceStatus {
             state: state as i32,
             err,

@@ -62,11 +62,11 @@ pub enum State {
 
 impl State {
     /// Returns the token's state, given the hash of the current root CA.
-    pub fn of(stored: &StoredJoinToken, root: &str, now_unix_s: i64) -> State {
+    pub fn of(stored: &StoredJoinToken, root_hash: &str, now_unix_s: i64) -> State {
         let info = stored.token.clone().unwrap_or_default();
         if info.revoked_unix_seconds != 0 {
             State::Revoked
-        } else if stored.root != root {
+        } else if stored.root != root_hash {
             State::RootRotated
         } else if now_unix_s >= info.expires_unix_seconds {
             State::Expired
@@ -195,10 +195,10 @@ pub(super) fn find(
 }
 
 /// Deletes the tokens of earlier roots, so that rotating back to one cannot revive them.
-pub(super) async fn delete_stale(store: &Store, root: &str) -> Result<(), StoreError> {
+pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     let is_stale =
-        |resource: &&Arc<Resource>| read(resource).is_none_or(|token| token.root != root);
+        |resource: &&Arc<Resource>| read(resource).is_none_or(|token| token.root != root_hash);
     let ids = all
         .iter()
         .filter(is_stale)

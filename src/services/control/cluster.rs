@@ -138,11 +138,14 @@ impl ControlService {
 
 /// Warns if `spec` drops a tuned heartbeat period, as clients that send partial specs do.
 fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
-    let tuned = |spec: &ClusterSpec| {
+    let custom_period = |spec: &ClusterSpec| {
         let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
         (!period.is_zero() && period != HEARTBEAT_PERIOD).then_some(period)
     };
-    if let (Some(previous), None) = (cluster.spec.as_ref().and_then(tuned), tuned(spec)) {
+    if let (Some(previous), None) = (
+        cluster.spec.as_ref().and_then(custom_period),
+        custom_period(spec),
+    ) {
         tracing::warn!(?previous, "cluster update resets the heartbeat period");
     }
 }
@@ -171,11 +174,11 @@ fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
 /// Rejects a root rotation if some Engines are too old to support it.
 fn check_engines(tx: &Tx) -> ControlResult<()> {
     let nodes = tx.find::<Node>(By::All)?;
-    let old: Vec<&Arc<Node>> = nodes
+    let outdated: Vec<&Arc<Node>> = nodes
         .iter()
         .filter(|node| lacks_rotation_support(node))
         .collect();
-    if old.is_empty() {
+    if outdated.is_empty() {
         return Ok(());
     }
     let name = |node: &&Arc<Node>| {
@@ -183,14 +186,14 @@ fn check_engines(tx: &Tx) -> ControlResult<()> {
         let engine = description.engine.unwrap_or_default().engine_version;
         format!("{} ({}, engine {engine})", description.hostname, node.id)
     };
-    let mut names: Vec<String> = old.iter().take(LISTED_NODES_MAX).map(name).collect();
-    if old.len() > LISTED_NODES_MAX {
-        names.push(format!("{} more", old.len() - LISTED_NODES_MAX));
+    let mut names: Vec<String> = outdated.iter().take(LISTED_NODES_MAX).map(name).collect();
+    if outdated.len() > LISTED_NODES_MAX {
+        names.push(format!("{} more", outdated.len() - LISTED_NODES_MAX));
     }
     Err(ControlError::precondition(format!(
         "cannot rotate the root CA: {} nodes run an Engine that is too old and would be \
          disconnected: {}; upgrade or remove them, or use `swarmctl ca rotate --force`",
-        old.len(),
+        outdated.len(),
         names.join(", ")
     )))
 }

@@ -39,11 +39,9 @@ impl ControlService {
         request: GetConfigRequest,
     ) -> ControlResult<Response<GetConfigResponse>> {
         let id = required(&request.config_id)?;
-        let config = |tx: &ReadTx| fetch::<Config>(tx, "config", id);
         self.read(|tx| {
-            Ok(GetConfigResponse {
-                config: Some(config(tx)?),
-            })
+            let config = Some(fetch::<Config>(tx, "config", id)?);
+            Ok(GetConfigResponse { config })
         })
         .await
     }

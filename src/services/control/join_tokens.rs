@@ -52,27 +52,30 @@ impl JoinTokens for ControlService {
     ) -> Result<Response<ListJoinTokensResponse>, Status> {
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
-        let listed = self.list(move |tx| {
+        let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
-            let root = tokens::root_of(&cluster);
-            let all = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
-            let stored = all.iter().filter_map(|resource| tokens::read(resource));
-            let mut tokens: Vec<JoinToken> =
-                stored.map(|token| describe(&token, root, now)).collect();
-            tokens.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
+            let root_hash = tokens::root_of(&cluster);
+            let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
+            let stored = resources
+                .iter()
+                .filter_map(|resource| tokens::read(resource));
+            let mut tokens: Vec<JoinToken> = stored
+                .map(|token| describe(&token, root_hash, now))
+                .collect();
+            tokens.sort_by(|a, b| creation_order(a).cmp(&creation_order(b)));
             Ok(ListJoinTokensResponse { tokens })
         });
-        Ok(listed.await?)
+        Ok(response.await?)
     }
 
     async fn revoke_join_token(
         &self,
         request: Request<RevokeJoinTokenRequest>,
     ) -> Result<Response<RevokeJoinTokenResponse>, Status> {
-        let given = request.into_inner().token;
-        let id = match TokenText::parse(required(&given)?) {
+        let id_or_text = request.into_inner().token;
+        let id = match TokenText::parse(required(&id_or_text)?) {
             Ok(token) => id_of(&token.secret_digest()),
-            Err(_) => given,
+            Err(_) => id_or_text,
         };
         let now = self.security.clock().unix_secs();
         let cluster_id = self.security.current().cluster_id().to_owned();
@@ -132,9 +135,9 @@ fn create(
     }
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
     let internal = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
-    let trusted = load_root_ca(&cluster)?;
+    let root_ca = load_root_ca(&cluster)?;
     let text =
-        TokenText::generate(trusted.digest(), cluster.fips).map_err(|error| internal(&error))?;
+        TokenText::generate(root_ca.digest(), cluster.fips).map_err(|error| internal(&error))?;
     let secret = text.secret_digest();
     let lifetime = i64::try_from(request.lifetime_seconds).map_err(|error| internal(&error))?;
     let stored = StoredJoinToken {
@@ -160,12 +163,12 @@ fn create(
 }
 
 /// Deletes unusable tokens that are past their retention, and newer ones if the limit is reached.
-fn purge_unusable(tx: &mut Tx, root: &str, now: i64) -> ControlResult<()> {
-    let all = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
+fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
+    let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
     let mut unusable: Vec<(i64, &Arc<Resource>)> = Vec::new();
-    for resource in &all {
+    for resource in &resources {
         match tokens::read(resource) {
-            Some(stored) if State::of(&stored, root, now) != State::Usable => {
+            Some(stored) if State::of(&stored, root_hash, now) != State::Usable => {
                 unusable.push((unusable_since(&stored), resource));
             }
             Some(_) => {}
@@ -173,10 +176,10 @@ fn purge_unusable(tx: &mut Tx, root: &str, now: i64) -> ControlResult<()> {
             None => unusable.push((0, resource)),
         }
     }
-    unusable.sort_by_key(|(at, _)| *at);
-    let mut remaining = all.len();
-    for (at, resource) in unusable.into_iter().take(PURGED_MAX) {
-        if remaining < TOKENS_MAX && now.saturating_sub(at) < RETENTION_SECONDS {
+    unusable.sort_by_key(|(since, _)| *since);
+    let mut remaining = resources.len();
+    for (since, resource) in unusable.into_iter().take(PURGED_MAX) {
+        if remaining < TOKENS_MAX && now.saturating_sub(since) < RETENTION_SECONDS {
             break;
         }
         tx.delete::<Resource>(&resource.id)?;
@@ -196,17 +199,17 @@ fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);
     match (token.revoked_unix_seconds, last_use) {
-        (0, Some(at)) if token.uses_max != 0 && token.uses >= token.uses_max => at,
+        (0, Some(since)) if token.uses_max != 0 && token.uses >= token.uses_max => since,
         (0, _) => token.expires_unix_seconds,
-        (at, _) => at,
+        (since, _) => since,
     }
 }
 
 fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
     let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
-    let unknown = || ControlError::not_found("join token", id);
-    let resource = tx.get::<Resource>(id)?.ok_or_else(unknown)?;
-    let mut stored = tokens::read(&resource).ok_or_else(unknown)?;
+    let not_found = || ControlError::not_found("join token", id);
+    let resource = tx.get::<Resource>(id)?.ok_or_else(not_found)?;
+    let mut stored = tokens::read(&resource).ok_or_else(not_found)?;
     let token = stored.token.get_or_insert_default();
     if token.revoked_unix_seconds == 0 {
         token.revoked_unix_seconds = now;
@@ -218,12 +221,12 @@ fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<Jo
 }
 
 /// Returns the token's public fields with its current state.
-fn describe(stored: &StoredJoinToken, root: &str, now: i64) -> JoinToken {
-    let state = State::of(stored, root, now).name().to_owned();
+fn describe(stored: &StoredJoinToken, root_hash: &str, now: i64) -> JoinToken {
+    let state = State::of(stored, root_hash, now).name().to_owned();
     let token = stored.token.clone().unwrap_or_default();
     JoinToken { state, ..token }
 }
 
-fn age_order(token: &JoinToken) -> (i64, &str) {
+fn creation_order(token: &JoinToken) -> (i64, &str) {
     (token.created_unix_seconds, &token.id)
 }

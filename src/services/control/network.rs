@@ -246,7 +246,7 @@ struct EngineExtraOptions {
     with_ipam_status: bool,
 }
 
-/// The message `docker.engine.netextra.Extra`.
+/// The message `docker.engine.netextra.Extra`, which an Engine expects in `Network.extra`.
 #[derive(Message)]
 struct EngineExtra {
     #[prost(message, repeated, tag = "1")]

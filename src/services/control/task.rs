@@ -22,11 +22,9 @@ impl ControlService {
         request: GetTaskRequest,
     ) -> ControlResult<Response<GetTaskResponse>> {
         let id = required(&request.task_id)?;
-        let task = |tx: &ReadTx| fetch::<Task>(tx, "task", id);
         self.read(|tx| {
-            Ok(GetTaskResponse {
-                task: Some(task(tx)?),
-            })
+            let task = Some(fetch::<Task>(tx, "task", id)?);
+            Ok(GetTaskResponse { task })
         })
         .await
     }

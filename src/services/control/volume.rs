@@ -7,7 +7,7 @@ use tonic::Response;
 use super::filter::{NameFilters, Values, first_of, labels_match};
 use super::{ControlResult, ControlService, fetch, required};
 use crate::api::types::*;
-use crate::storage::{By, ReadTx};
+use crate::storage::By;
 
 impl ControlService {
     pub(super) async fn get_volume(
@@ -15,11 +15,9 @@ impl ControlService {
         request: GetVolumeRequest,
     ) -> ControlResult<Response<GetVolumeResponse>> {
         let id = required(&request.volume_id)?;
-        let volume = |tx: &ReadTx| fetch::<Volume>(tx, "volume", id);
         self.read(|tx| {
-            Ok(GetVolumeResponse {
-                volume: Some(volume(tx)?),
-            })
+            let volume = Some(fetch::<Volume>(tx, "volume", id)?);
+            Ok(GetVolumeResponse { volume })
         })
         .await
     }

@@ -33,6 +33,8 @@ const FANOUT: usize = 3;
 const RETRANSMITS: u32 = 4;
 /// Payload of a packet that fits an Ethernet frame after encryption.
 const PACKET_BYTES_MAX: usize = 1350;
+/// Overhead of each message in a compound packet.
+const LENGTH_PREFIX_BYTES: usize = 2;
 /// Protocol versions 1 to 5 are understood and 2 is spoken, as by Engines.
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 
@@ -50,6 +52,7 @@ struct Member {
     event_time: u64,
 }
 
+/// A member's presence in one network.
 struct Participation {
     lamport_time: u64,
     left_at: Option<Instant>,
@@ -58,8 +61,8 @@ struct Participation {
 /// The topic of a broadcast. A newer broadcast replaces an older one on the same topic.
 #[derive(PartialEq, Eq, Hash)]
 enum Topic {
-    Health(String),
-    Event(String, String),
+    Health { node: String },
+    Event { node: String, network_id: String },
 }
 
 struct Broadcast {
@@ -70,6 +73,7 @@ struct Broadcast {
 struct Probe {
     ping: Ping,
     incarnation: u32,
+    /// When to retry through other members, unless that has been done.
     indirect_at: Option<Instant>,
 }
 
@@ -83,7 +87,7 @@ struct Relay {
 
 /// One member's view of the gossip cluster.
 pub struct Swim {
-    own: Alive,
+    local: Alive,
     members: BTreeMap<String, Member>,
     /// Keyed by member name and network ID.
     networks: BTreeMap<(String, String), Participation>,
@@ -101,7 +105,7 @@ impl Swim {
     /// Creates a member with a random name that is reachable at `addr`.
     pub fn new(addr: SocketAddr, now: Instant) -> Swim {
         Swim {
-            own: Alive {
+            local: Alive {
                 incarnation: 1,
                 node: data_encoding::HEXLOWER.encode(&rand::random::<[u8; 6]>()),
                 addr: wire::ip_bytes(addr.ip()),
@@ -124,7 +128,7 @@ impl Swim {
 
     /// Returns the addresses of the other members that are not dead.
     pub fn peers(&self) -> impl Iterator<Item = SocketAddr> {
-        self.live().map(|member| member.addr)
+        self.live_members().map(|member| member.addr)
     }
 
     /// Takes the unencrypted packets queued since the last call.
@@ -148,11 +152,13 @@ impl Swim {
                 leaving: entry.left_at.is_some(),
             });
         PushPull {
-            members: members.chain([(self.own.clone(), Health::Alive)]).collect(),
+            members: members
+                .chain([(self.local.clone(), Health::Alive)])
+                .collect(),
             networks: NetworkState {
                 lamport_time: self.lamport_time,
                 entries: entries.collect(),
-                node_name: self.own.node.clone(),
+                node_name: self.local.node.clone(),
             },
         }
     }
@@ -164,7 +170,7 @@ impl Swim {
                 self.on_alive(alive, now);
             } else {
                 // The sender may have been partitioned, so its dead members get time to refute.
-                self.report(alive.node, alive.incarnation, Health::Suspect, now);
+                self.report_failure(alive.node, alive.incarnation, Health::Suspect, now);
             }
         }
         self.lamport_time = self.lamport_time.max(state.networks.lamport_time);
@@ -237,7 +243,7 @@ impl Swim {
             && probe.indirect_at.take_if(|at| *at <= now).is_some()
         {
             let request = Message::IndirectPing(probe.ping.clone());
-            for helper in self.sample() {
+            for helper in self.random_peers() {
                 self.send(helper, &request);
             }
         } else if self.next_probe <= now {
@@ -250,24 +256,24 @@ impl Swim {
             self.reap(now);
         }
         if !self.broadcasts.is_empty() {
-            for peer in self.sample() {
+            for peer in self.random_peers() {
                 self.gossip_to(peer);
             }
         }
     }
 
-    fn live(&self) -> impl Iterator<Item = &Member> {
+    fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.members
             .values()
             .filter(|member| member.health != Health::Dead)
     }
 
-    fn sample(&self) -> Vec<SocketAddr> {
+    fn random_peers(&self) -> Vec<SocketAddr> {
         self.peers().choose_multiple(&mut rand::rng(), FANOUT)
     }
 
     /// Returns the number of decimal digits of the member count.
-    fn scale(&self) -> u32 {
+    fn member_count_digits(&self) -> u32 {
         (self.members.len() + 1).ilog10() + 1
     }
 
@@ -280,7 +286,7 @@ impl Swim {
         let ack = Message::Ack(Ack {
             seq_no: ping.seq_no,
         });
-        (ping.node.is_empty() || ping.node == self.own.node).then_some(ack)
+        (ping.node.is_empty() || ping.node == self.local.node).then_some(ack)
     }
 
     fn ping(&mut self, node: String, addr: SocketAddr) -> Ping {
@@ -313,9 +319,9 @@ impl Swim {
 
     fn start_probe(&mut self, now: Instant) {
         if let Some(failed) = self.probe.take() {
-            self.report(failed.ping.node, failed.incarnation, Health::Suspect, now);
+            self.report_failure(failed.ping.node, failed.incarnation, Health::Suspect, now);
         }
-        let Some(member) = self.live().choose(&mut rand::rng()) else {
+        let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;
         };
         self.probe = Some(Probe {
@@ -326,14 +332,14 @@ impl Swim {
     }
 
     fn expire_suspects(&mut self, now: Instant) {
-        let timeout = SUSPICION_TIMEOUT * self.scale();
+        let timeout = SUSPICION_TIMEOUT * self.member_count_digits();
         let expired: Vec<Alive> = self
-            .live()
+            .live_members()
             .filter(|member| member.health == Health::Suspect && member.changed_at + timeout <= now)
             .map(|member| member.alive.clone())
             .collect();
         for alive in expired {
-            self.report(alive.node, alive.incarnation, Health::Dead, now);
+            self.report_failure(alive.node, alive.incarnation, Health::Dead, now);
         }
     }
 
@@ -348,14 +354,14 @@ impl Swim {
     }
 
     fn on_alive(&mut self, alive: Alive, now: Instant) {
-        if alive.node == self.own.node {
-            if alive.incarnation > self.own.incarnation {
+        if alive.node == self.local.node {
+            if alive.incarnation > self.local.incarnation {
                 self.refute(alive.incarnation);
             }
             return;
         }
         let event_time = match self.members.get(&alive.node) {
-            Some(known) if known.alive.incarnation < alive.incarnation => known.event_time,
+            Some(existing) if existing.alive.incarnation < alive.incarnation => existing.event_time,
             None if self.members.len() < MEMBERS_MAX => 0,
             _ => return,
         };
@@ -364,7 +370,12 @@ impl Swim {
             && alive.node.len() <= NAME_BYTES_MAX
             && message.encode().len() <= PACKET_BYTES_MAX
         {
-            self.broadcast(Topic::Health(alive.node.clone()), &message);
+            self.broadcast(
+                Topic::Health {
+                    node: alive.node.clone(),
+                },
+                &message,
+            );
             let member = Member {
                 alive,
                 addr,
@@ -376,8 +387,8 @@ impl Swim {
         }
     }
 
-    fn report(&mut self, node: String, incarnation: u32, health: Health, now: Instant) {
-        let from = self.own.node.clone();
+    fn report_failure(&mut self, node: String, incarnation: u32, health: Health, now: Instant) {
+        let from = self.local.node.clone();
         self.on_failure(
             Failure {
                 incarnation,
@@ -390,7 +401,7 @@ impl Swim {
     }
 
     fn on_failure(&mut self, failure: Failure, health: Health, now: Instant) {
-        if failure.node == self.own.node {
+        if failure.node == self.local.node {
             return self.refute(failure.incarnation);
         }
         let Some(member) = self.members.get_mut(&failure.node) else {
@@ -402,7 +413,12 @@ impl Swim {
         member.alive.incarnation = failure.incarnation;
         member.health = health;
         member.changed_at = now;
-        let (addr, topic) = (member.addr, Topic::Health(failure.node.clone()));
+        let (addr, topic) = (
+            member.addr,
+            Topic::Health {
+                node: failure.node.clone(),
+            },
+        );
         let message = if health == Health::Dead {
             Message::Dead(failure)
         } else {
@@ -413,11 +429,14 @@ impl Swim {
         self.broadcast(topic, &message);
     }
 
+    /// Announces that this member is alive, with an incarnation that overrides the given one.
     fn refute(&mut self, incarnation: u32) {
-        self.own.incarnation = self.own.incarnation.max(incarnation.saturating_add(1));
+        self.local.incarnation = self.local.incarnation.max(incarnation.saturating_add(1));
         self.broadcast(
-            Topic::Health(self.own.node.clone()),
-            &Message::Alive(self.own.clone()),
+            Topic::Health {
+                node: self.local.node.clone(),
+            },
+            &Message::Alive(self.local.clone()),
         );
     }
 
@@ -437,7 +456,7 @@ impl Swim {
         } else {
             let left_at = (event.kind == wire::EVENT_LEAVE).then_some(now);
             let is_new = match self.networks.get(&key) {
-                Some(known) => known.lamport_time < lamport_time,
+                Some(existing) => existing.lamport_time < lamport_time,
                 // Members would otherwise pass a reaped departure back and forth indefinitely.
                 None => left_at.is_none() && self.networks.len() < NETWORK_ENTRIES_MAX,
             };
@@ -452,14 +471,17 @@ impl Swim {
                 },
             );
         }
-        self.broadcast(Topic::Event(key.0, key.1), &Message::Event(event));
+        let (node, network_id) = key;
+        self.broadcast(Topic::Event { node, network_id }, &Message::Event(event));
     }
 
     /// Queues a broadcast. One that is dropped here still spreads by push/pull.
     fn broadcast(&mut self, topic: Topic, message: &Message) {
         let message = message.encode();
         self.broadcasts.remove(&topic);
-        if self.broadcasts.len() < BROADCASTS_MAX && message.len() + 2 <= PACKET_BYTES_MAX {
+        if self.broadcasts.len() < BROADCASTS_MAX
+            && message.len() + LENGTH_PREFIX_BYTES <= PACKET_BYTES_MAX
+        {
             self.broadcasts.insert(
                 topic,
                 Broadcast {
@@ -472,14 +494,14 @@ impl Swim {
 
     /// Sends one packet of broadcasts. Health comes first: events of unknown members are ignored.
     fn gossip_to(&mut self, peer: SocketAddr) {
-        let limit = RETRANSMITS * self.scale();
+        let limit = RETRANSMITS * self.member_count_digits();
         let mut queue: Vec<_> = self.broadcasts.iter_mut().collect();
         queue.sort_by_key(|(topic, broadcast)| {
-            (matches!(topic, Topic::Event(..)), broadcast.transmits)
+            (matches!(topic, Topic::Event { .. }), broadcast.transmits)
         });
         let (mut parts, mut bytes) = (Vec::new(), 0);
         for (_, broadcast) in queue {
-            bytes += 2 + broadcast.message.len();
+            bytes += LENGTH_PREFIX_BYTES + broadcast.message.len();
             if bytes > PACKET_BYTES_MAX {
                 break;
             }

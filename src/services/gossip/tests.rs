@@ -1,3 +1,5 @@
+//! Tests of SWIM on a simulated network, and of the wire format.
+
 use std::collections::BTreeMap;
 
 use rand::rngs::StdRng;
@@ -26,7 +28,12 @@ fn keyrings() -> [Keyring; 3] {
 }
 
 fn checksummed(message: &[u8]) -> Vec<u8> {
-    [&[12][..], &crc32fast::hash(message).to_be_bytes(), message].concat()
+    [
+        &[wire::CHECKSUMMED][..],
+        &crc32fast::hash(message).to_be_bytes(),
+        message,
+    ]
+    .concat()
 }
 
 /// Members on a simulated network, which all joined through host 1.
@@ -164,6 +171,7 @@ fn latest_network_event_is_relayed() {
 
 #[test]
 fn ping_with_raw_address_is_acknowledged_to_its_source() {
+    // A MessagePack ping with number 7, source 192.0.2.9:7946 as a string, and an unknown field.
     let packet =
         b"\0\x84\xa5SeqNo\x07\xaaSourceAddr\xa4\xc0\0\x02\x09\xaaSourcePort\xcd\x1f\x0a\xa3New\xc0";
     let now = Instant::now();
@@ -197,12 +205,12 @@ fn wrappers_are_removed() {
 #[test]
 fn members_may_be_one_rotation_apart() {
     let keyrings = keyrings();
-    for (sent, sender) in keyrings.iter().enumerate() {
+    for (sender_rotations, sender) in keyrings.iter().enumerate() {
         let packet = sender.seal(&[], b"hello".to_vec()).unwrap();
-        for (received, receiver) in keyrings.iter().enumerate() {
+        for (receiver_rotations, receiver) in keyrings.iter().enumerate() {
             assert_eq!(
                 receiver.open(&[], &packet).is_ok(),
-                sent.abs_diff(received) <= 1
+                sender_rotations.abs_diff(receiver_rotations) <= 1
             );
         }
     }
@@ -223,7 +231,7 @@ fn legacy_padding_is_accepted_and_plaintext_is_not() {
 #[test]
 fn oversized_input_is_rejected() {
     assert_eq!(
-        wire::frame_length([10, 1, 0, 0, 0]),
+        wire::frame_length([wire::ENCRYPTED, 1, 0, 0, 0]),
         Err(WireError::Oversized)
     );
     let ack = Message::Ack(Ack { seq_no: 1 }).encode();
@@ -234,6 +242,7 @@ fn oversized_input_is_rejected() {
         wire::decode(&wire::compound(&vec![inflating; 255])),
         Err(WireError::Oversized)
     );
+    // A ping with a field of 60,000 nested arrays.
     let deep_value = [&b"\0\x81\xa1X"[..], &[0x91; 60_000]].concat();
     assert_eq!(wire::decode(&deep_value), Err(WireError::Malformed));
 }

@@ -51,7 +51,7 @@ static PEERS: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
 pub trait Directory: Sync {
     /// Returns the current gossip keys.
     fn keys(&self) -> Keyring;
-    /// Returns the addresses at which other members are expected.
+    /// Returns the addresses at which other members are expected, called seeds.
     fn seeds(&self) -> Vec<SocketAddr>;
 }
 
@@ -123,7 +123,7 @@ impl<'a> Transport<'a> {
             loop {
                 match self.tcp.accept().await {
                     Ok((stream, from)) if admit(from) => {
-                        exchange(from, self.respond(stream)).await;
+                        run_exchange(from, self.respond(stream)).await;
                         clients.lock().remove(&from);
                     }
                     Ok((_, from)) => debug!(%from, "too many gossip connections"),
@@ -164,7 +164,7 @@ impl<'a> Transport<'a> {
             join_all(
                 targets
                     .into_iter()
-                    .map(|to| exchange(to, self.push_pull(to))),
+                    .map(|to| run_exchange(to, self.push_pull(to))),
             )
             .await;
             sleep(JOIN_INTERVAL).await;
@@ -204,7 +204,7 @@ impl Drop for Transport<'_> {
     }
 }
 
-async fn exchange(peer: SocketAddr, work: impl Future<Output = anyhow::Result<()>>) {
+async fn run_exchange(peer: SocketAddr, work: impl Future<Output = anyhow::Result<()>>) {
     let result = timeout(EXCHANGE_TIMEOUT, work).await;
     if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         debug!(%peer, %error, "gossip exchange failed");

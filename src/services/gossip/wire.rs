@@ -18,6 +18,7 @@ use weezl::{BitOrder, LzwStatus};
 use crate::api::types::EncryptionKey;
 use crate::services::keys::network::SUBSYSTEM_GOSSIP;
 
+// Message types of memberlist.
 const PING: u8 = 0;
 const INDIRECT_PING: u8 = 1;
 const ACK: u8 = 2;
@@ -28,9 +29,9 @@ const PUSH_PULL: u8 = 6;
 const COMPOUND: u8 = 7;
 const USER: u8 = 8;
 const COMPRESSED: u8 = 9;
-const ENCRYPTED: u8 = 10;
+pub const ENCRYPTED: u8 = 10;
 const NACK: u8 = 11;
-const CHECKSUMMED: u8 = 12;
+pub const CHECKSUMMED: u8 = 12;
 const ERROR: u8 = 13;
 
 // Types of the network database's envelope.
@@ -47,15 +48,15 @@ pub const EVENT_LEAVE: i32 = 2;
 pub const HEADER_BYTES: usize = 5;
 /// Largest TCP frame. It is buffered before it can be authenticated.
 const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Most bytes that a TCP frame may decompress to.
+/// Maximum number of bytes that a TCP frame may decompress to.
 const FRAME_INFLATED_BYTES_MAX: usize = 20 << 20;
-/// Most bytes that a UDP packet may decompress to.
+/// Maximum number of bytes that a UDP packet may decompress to.
 const PACKET_INFLATED_BYTES_MAX: usize = 64 << 10;
-/// Most messages, including wrappers, in a UDP packet.
+/// Maximum number of messages, including wrappers, in a UDP packet.
 const MESSAGES_MAX: usize = 1024;
-/// Most members in a state, besides its sender.
+/// Maximum number of members in a state, besides its sender.
 pub const MEMBERS_MAX: usize = 20_000;
-/// Most network entries in a state.
+/// Maximum number of network entries in a state.
 pub const NETWORK_ENTRIES_MAX: usize = 250_000;
 /// Deepest nesting of wrappers, and of MessagePack values. Engines use four levels.
 const DEPTH_MAX: usize = 8;

@@ -53,10 +53,10 @@ impl Rekey {
             progress: watch::Sender::default(),
             stopped: AtomicBool::new(false),
         });
-        let work = shared.clone();
+        let thread_state = shared.clone();
         let spawned = thread::Builder::new()
             .name("rekey".into())
-            .spawn(move || work.run(&store, &member));
+            .spawn(move || thread_state.run(&store, &member));
         let thread = match spawned {
             Ok(handle) => Some(handle.thread().clone()),
             Err(error) => {
@@ -128,11 +128,11 @@ impl Shared {
 
     fn rotate(&self, store: &Store, member: &Handle) -> Result<(), RotationError> {
         let started = Instant::now();
-        let mut reported = started;
+        let mut logged_at = started;
         let mut observe = |progress: &RotationProgress| {
-            if progress.phase == Phase::Pending || reported.elapsed() >= REPORT_INTERVAL {
-                reported = Instant::now();
-                report(progress);
+            if progress.phase == Phase::Pending || logged_at.elapsed() >= REPORT_INTERVAL {
+                logged_at = Instant::now();
+                log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
             // Checkpoints taken from this phase on use only the new key.
@@ -143,12 +143,12 @@ impl Shared {
                 ControlFlow::Continue(())
             }
         };
-        let done = dek_rotation::rotate(&*self.keys, store, member, &mut observe)?;
+        let summary = dek_rotation::rotate(&*self.keys, store, member, &mut observe)?;
         tracing::info!(
-            key = done.key.map(tracing::field::display),
-            rows = done.rows_resealed,
-            entries = done.entries,
-            corrupt = done.corrupt,
+            key = summary.key.map(tracing::field::display),
+            rows = summary.rows_resealed,
+            entries = summary.entries,
+            corrupt = summary.corrupt,
             seconds = started.elapsed().as_secs_f32(),
             "data key rotated"
         );
@@ -156,7 +156,7 @@ impl Shared {
     }
 }
 
-fn report(progress: &RotationProgress) {
+fn log_progress(progress: &RotationProgress) {
     tracing::info!(
         phase = progress.phase.name(),
         key = progress.key.map(tracing::field::display),

@@ -46,7 +46,7 @@ impl Autolock {
             let (cluster, mut changes) = self
                 .store
                 .view_and_watch(&interest, |view| view.get::<Cluster>(&cluster_id));
-            let done = match cluster {
+            let up_to_date = match cluster {
                 Ok(Some(cluster)) => self.reconcile(&cluster).await,
                 Ok(None) => true,
                 Err(error) => {
@@ -54,7 +54,11 @@ impl Autolock {
                     false
                 }
             };
-            let retry_after = if done { Duration::MAX } else { RETRY_AFTER };
+            let retry_after = if up_to_date {
+                Duration::MAX
+            } else {
+                RETRY_AFTER
+            };
             // The event's content is irrelevant: the next iteration rereads the cluster.
             if let Ok(Err(RecvError::Closed)) =
                 tokio::time::timeout(retry_after, changes.recv()).await
@@ -76,7 +80,7 @@ impl Autolock {
             cluster.version(),
         );
         let keys = self.security.key_file().clone();
-        match apply_kek(keys, kek).await {
+        match blocking(move || keys.follow_kek(kek)).await {
             Ok(KekChange::Unchanged) => {}
             Ok(KekChange::Locked) => {
                 tracing::info!("autolock enabled; restarting this manager requires the unlock key");
@@ -101,10 +105,6 @@ impl Autolock {
         }
         true
     }
-}
-
-async fn apply_kek(keys: Arc<KeyFile>, kek: Kek) -> Result<KekChange, KeyFileError> {
-    blocking(move || keys.follow_kek(kek)).await
 }
 
 /// Subsystem of the manager entry in `Cluster.unlock_keys`. Other entries are left untouched.

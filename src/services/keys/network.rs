@@ -27,7 +27,7 @@ pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 pub const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
-/// Least time between two rotations by one leader, even if its clock jumps.
+/// Minimum time between two rotations by one leader, even if its clock jumps.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
 /// Interval between checks. It also lets nodes reconnect to a new leader before the first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -145,18 +145,18 @@ impl LeaderService for KeyManager {
 }
 
 async fn rotate_periodically(term: &Term) {
-    let mut since = Instant::now();
+    let mut last_rotation = Instant::now();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = time::now().seconds;
         match term
             .store
-            .update(|tx| rotate_if_due(tx, &term.cluster_id, now, since.elapsed()))
+            .update(|tx| rotate_if_due(tx, &term.cluster_id, now, last_rotation.elapsed()))
             .await
         {
             Ok(Some(lamport_clock)) => {
                 tracing::info!(lamport_clock, "rotated network keys");
-                since = Instant::now();
+                last_rotation = Instant::now();
                 tokio::time::sleep(ROTATION_GAP_MIN).await;
             }
             Ok(None) => {}

@@ -82,9 +82,8 @@ impl RootKeyService {
         let cluster = self
             .store
             .view(|view| view.get::<Cluster>(credentials.cluster_id()));
-        let root = cluster.ok().flatten();
-        let key = root.as_ref().and_then(|cluster| cluster.root_ca.as_ref());
-        let protection = match key.map_or(&[][..], |root| &root.ca_key) {
+        let cluster = cluster.ok().flatten().unwrap_or_default();
+        let protection = match cluster.root_ca().ca_key.as_slice() {
             [] => "none",
             key => passphrases
                 .protection(key)
@@ -127,7 +126,7 @@ fn protect(
     cluster_id: &str,
     passphrases: &CaPassphrases,
 ) -> Result<bool, RootKeyError> {
-    let unusable = |source| RootKeyError::Key {
+    let key_error = |source| RootKeyError::Key {
         cluster_id: cluster_id.to_owned(),
         source,
     };
@@ -140,9 +139,9 @@ fn protect(
     }
     let (mut changed, mut was_plain) = (false, false);
     for key in keys_of(root).filter(|key| !key.is_empty()) {
-        let protected = passphrases.protect(key).map_err(unusable)?;
+        let protected = passphrases.protect(key).map_err(key_error)?;
         if protected.as_slice() != key.as_slice() {
-            was_plain |= passphrases.protection(key).map_err(unusable)? == Protection::Plain;
+            was_plain |= passphrases.protection(key).map_err(key_error)? == Protection::Plain;
             changed = true;
             *key = protected.to_vec();
         }
@@ -181,12 +180,12 @@ mod tests {
 
     impl Fixture {
         async fn new() -> Fixture {
+            let cluster = TestCluster::new();
             let fixture = Fixture {
-                cluster: TestCluster::new(),
-                node: TestCluster::new().node("unused", Role::Worker),
+                node: cluster.node("manager", Role::Manager),
+                cluster,
                 store: TestStore::new(),
             };
-            let node = fixture.cluster.node("manager", Role::Manager);
             let object = Cluster {
                 id: fixture.cluster.id.clone(),
                 root_ca: Some(RootCa {
@@ -197,7 +196,7 @@ mod tests {
                 ..Default::default()
             };
             fixture.store.update(|tx| tx.create(object)).await.unwrap();
-            Fixture { node, ..fixture }
+            fixture
         }
 
         /// Returns the plaintext CA key.

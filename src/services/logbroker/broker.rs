@@ -21,9 +21,9 @@ use crate::api::types::{
 use crate::services::leader::reconcile;
 use crate::storage::{Action, By, Interest, ReadTx, RecvError, Store, StoreError, Table};
 
-/// Concurrent subscriptions, each with its own buffer.
+/// Maximum concurrent subscriptions, each with its own buffer.
 const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Concurrent listener streams per node. An agent has one, and two while it reconnects.
+/// Maximum concurrent listener streams per node. An agent has one, and two while it reconnects.
 const LISTENERS_MAX: usize = 8;
 /// Time for agents to find a new leader before they are reported as not available.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Silence after which a subscription without `follow` stops waiting for nodes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Reasons listed in the final status, which has to fit into an HTTP/2 trailer.
+/// Maximum reasons listed in the final status, which has to fit into an HTTP/2 trailer.
 const REASONS_MAX: usize = 20;
 
 const INCOMPLETE: &str =
@@ -103,12 +103,13 @@ impl Broker {
         Ok(stream)
     }
 
+    /// Runs a subscription to its end, then closes it on its nodes.
     async fn supervise(self: Arc<Self>, subscription: Arc<Subscription>, selector: LogSelector) {
         let follows = subscription.follows();
         let result = tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(not_running()),
-            () = subscription.abandoned() => Ok(()),
+            () = subscription.client_dropped() => Ok(()),
             () = subscription.ended.cancelled() => Ok(()),
             result = self.follow(&subscription, &selector), if follows => result,
             result = self.collect(&subscription, &selector), if !follows => result,
@@ -172,7 +173,7 @@ impl Broker {
                 break failures;
             }
             tokio::select! {
-                () = subscription.progressed.notified() => {}
+                () = subscription.node_finished.notified() => {}
                 _ = checks.tick() => self.fail_silent_nodes(subscription),
             }
         };
@@ -338,7 +339,7 @@ struct Listener {
 impl Listener {
     async fn next(&mut self) -> Result<SubscriptionMessage, Status> {
         loop {
-            if let Some(message) = self.difference() {
+            if let Some(message) = self.next_change() {
                 return Ok(message);
             }
             let woken = self
@@ -350,7 +351,7 @@ impl Listener {
         }
     }
 
-    fn difference(&mut self) -> Option<SubscriptionMessage> {
+    fn next_change(&mut self) -> Option<SubscriptionMessage> {
         let subscriptions = self.broker.subscriptions.lock();
         if let Some(id) = self
             .sent
@@ -412,7 +413,8 @@ impl Publisher<'_> {
             if !batch.messages.is_empty() {
                 self.subscription.publish(batch.messages).await;
             }
-            // Only `close` proves that the logs are complete: a cancelled call also ends the stream.
+            // Only `close` proves that the logs are complete: a cancelled call also ends the
+            // stream.
             if batch.close {
                 self.subscription.finish_node(self.node_id, Ok(()));
                 break;

@@ -6,7 +6,7 @@ use std::hash::BuildHasher as _;
 use crate::api::time;
 use crate::api::types::LogMessage;
 
-/// Task outputs whose position is tracked. Further ones may repeat their lines.
+/// Maximum number of task outputs whose position is tracked. Further ones may repeat their lines.
 const POSITIONS_MAX: usize = 100_000;
 
 /// The position in each task's stdout and stderr, by a hash of node, task and output. Nodes choose
@@ -14,7 +14,7 @@ const POSITIONS_MAX: usize = 100_000;
 #[derive(Default)]
 pub(super) struct Positions {
     outputs: HashMap<u64, Position>,
-    streams: u64,
+    last_stream_id: u64,
 }
 
 struct Position {
@@ -28,8 +28,8 @@ struct Position {
 impl Positions {
     /// Returns the ID for a new stream.
     pub fn open_stream(&mut self) -> u64 {
-        self.streams += 1;
-        self.streams
+        self.last_stream_id += 1;
+        self.last_stream_id
     }
 
     /// Records a line. Returns false if another stream has delivered it.

@@ -25,7 +25,7 @@ pub struct LogReader {
     options: LogSubscriptionOptions,
     stream: Option<Streaming<SubscribeLogsMessage>>,
     started_ns: i128,
-    /// Whether a stream has been cut. An election may then be in progress.
+    /// Whether a stream has been interrupted. An election may then be in progress.
     interrupted: bool,
     delivered: Positions,
     stream_id: u64,
@@ -66,7 +66,7 @@ impl LogReader {
                 }
                 Ok(None) => return Ok(None),
                 Err(status) if status.code() == Code::Unavailable => {
-                    self.rewind();
+                    self.prepare_resubscribe();
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 Err(status) => return Err(status),
@@ -91,12 +91,13 @@ impl LogReader {
         }
     }
 
-    /// Prepares the next subscription. A tail would skip lines written in between, so it is replaced
-    /// by the time at which the reader started.
-    fn rewind(&mut self) {
+    /// Prepares the next subscription. A tail would skip lines written in between, so it is
+    /// replaced by the time at which the reader started.
+    fn prepare_resubscribe(&mut self) {
         self.stream = None;
         self.interrupted = true;
         self.stream_id = self.delivered.open_stream();
+        // A `tail` of `-n - 1` requests the last `n` lines. Keep it if none has arrived yet.
         let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
         if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);

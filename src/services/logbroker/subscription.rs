@@ -43,7 +43,7 @@ pub struct Subscription {
     /// Cancelled once the subscription has ended.
     pub ended: CancellationToken,
     /// Notified when a node finishes.
-    pub progressed: Notify,
+    pub node_finished: Notify,
     /// The lines published so far. A node that reconnects starts from the beginning.
     pub(super) positions: Mutex<Positions>,
     nodes: Mutex<BTreeMap<String, Progress>>,
@@ -67,7 +67,7 @@ impl Subscription {
         let subscription = Subscription {
             message,
             ended: CancellationToken::new(),
-            progressed: Notify::new(),
+            node_finished: Notify::new(),
             positions: Mutex::default(),
             nodes: Mutex::default(),
             queue,
@@ -116,7 +116,7 @@ impl Subscription {
                 Ok(()) => Progress::Done,
                 Err(reason) => Progress::Failed(format!("node {node_id} {reason}")),
             };
-            self.progressed.notify_one();
+            self.node_finished.notify_one();
         }
     }
 
@@ -168,7 +168,7 @@ impl Subscription {
     }
 
     /// Waits until the client has dropped its stream.
-    pub async fn abandoned(&self) {
+    pub async fn client_dropped(&self) {
         self.queue.closed().await;
     }
 

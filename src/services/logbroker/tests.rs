@@ -1,3 +1,5 @@
+//! Tests of the broker with simulated nodes and clients, in virtual time.
+
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -21,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a broker and one running task of the service `web` on each node.
+    /// Creates a broker and one running task of the service `web_selector` on each node.
     async fn new(nodes: &[&str]) -> Fixture {
         let (store, term) = (TestStore::new(), CancellationToken::new());
         let fixture = Fixture {
@@ -30,12 +32,12 @@ impl Fixture {
             term,
         };
         for node in nodes {
-            fixture.task(node, node, TaskState::Running).await;
+            fixture.add_task(node, node, TaskState::Running).await;
         }
         fixture
     }
 
-    async fn task(&self, id: &str, node: &str, state: TaskState) {
+    async fn add_task(&self, id: &str, node: &str, state: TaskState) {
         let task = Task {
             id: id.into(),
             service_id: "web".into(),
@@ -88,14 +90,14 @@ impl Fixture {
     }
 }
 
-fn web() -> LogSelector {
+fn web_selector() -> LogSelector {
     LogSelector {
         service_ids: vec!["web".into()],
         ..Default::default()
     }
 }
 
-fn line(id: &str, node: &str, text: &str) -> PublishLogsMessage {
+fn line(subscription_id: &str, node: &str, text: &str) -> PublishLogsMessage {
     let context = Some(LogContext {
         node_id: node.into(),
         ..Default::default()
@@ -106,7 +108,7 @@ fn line(id: &str, node: &str, text: &str) -> PublishLogsMessage {
         ..Default::default()
     }];
     PublishLogsMessage {
-        subscription_id: id.into(),
+        subscription_id: subscription_id.into(),
         messages,
         close: false,
     }
@@ -117,7 +119,7 @@ async fn next(listener: &mut Listener) -> SubscriptionMessage {
 }
 
 /// Reads a stream to its end: the lines, then the code and last clause of an error.
-async fn read(client: Client) -> Vec<String> {
+async fn read_to_end(client: Client) -> Vec<String> {
     let text = |item: Result<SubscribeLogsMessage, Status>| match item {
         Ok(batch) => String::from_utf8_lossy(&batch.messages[0].data).into_owned(),
         Err(status) => format!(
@@ -134,7 +136,9 @@ async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
     let nodes = ["n1", "n2", "n3", "n4", "n5"];
     let fixture = Fixture::new(&nodes).await;
     let mut listeners = nodes.map(|node| fixture.listen(node));
-    let clients: Vec<_> = (0..20).map(|_| fixture.subscribe(web(), false)).collect();
+    let clients: Vec<_> = (0..20)
+        .map(|_| fixture.subscribe(web_selector(), false))
+        .collect();
     for (node, listener) in nodes.iter().zip(&mut listeners) {
         for request in listener
             .take(20)
@@ -152,7 +156,7 @@ async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
         .flat_map(|node| (0..20).map(move |n| format!("{node} {n}")))
         .collect();
     for client in clients {
-        assert_eq!(read(client).await, expected);
+        assert_eq!(read_to_end(client).await, expected);
         assert!(next(&mut listeners[0]).await.close);
     }
 }
@@ -160,13 +164,13 @@ async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
 #[tokio::test(start_paused = true)]
 async fn partial_logs_end_with_every_reason() {
     let fixture = Fixture::new(&["n1", "n3", "n4"]).await;
-    fixture.task("t", "", TaskState::Pending).await;
+    fixture.add_task("t", "", TaskState::Pending).await;
     let [mut healthy, mut crashing, _silent] = ["n1", "n3", "n4"].map(|node| fixture.listen(node));
     let client = fixture.subscribe(
         LogSelector {
             node_ids: vec!["n2".into()],
             task_ids: vec!["t".into()],
-            ..web()
+            ..web_selector()
         },
         false,
     );
@@ -179,20 +183,27 @@ async fn partial_logs_end_with_every_reason() {
     drop(crashing);
     let warning = "Unknown: node n2 is not available, node n3 disconnected unexpectedly, \
                    node n4 did not respond, task t has not been scheduled";
-    assert_eq!(read(client).await, ["hello", warning]);
+    assert_eq!(read_to_end(client).await, ["hello", warning]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn service_without_started_tasks_has_no_logs() {
     let fixture = Fixture::new(&[]).await;
-    fixture.task("t", "n1", TaskState::Preparing).await;
-    assert!(read(fixture.subscribe(web(), false)).await.is_empty());
+    fixture.add_task("t", "n1", TaskState::Preparing).await;
+    assert!(
+        read_to_end(fixture.subscribe(web_selector(), false))
+            .await
+            .is_empty()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_publisher_ends_the_stream() {
     let fixture = Fixture::new(&["n1"]).await;
-    let (mut listener, client) = (fixture.listen("n1"), fixture.subscribe(web(), false));
+    let (mut listener, client) = (
+        fixture.listen("n1"),
+        fixture.subscribe(web_selector(), false),
+    );
     let batches =
         stream::iter([Ok(line(&next(&mut listener).await.id, "n1", "a"))]).chain(stream::pending());
     assert!(
@@ -203,7 +214,7 @@ async fn cancelled_publisher_ends_the_stream() {
             .is_none()
     );
     assert_eq!(
-        read(client).await,
+        read_to_end(client).await,
         ["a", "Unknown: node n1 disconnected unexpectedly"]
     );
 }
@@ -211,7 +222,7 @@ async fn cancelled_publisher_ends_the_stream() {
 #[tokio::test(start_paused = true)]
 async fn node_may_reconnect_after_a_leader_change() {
     let fixture = Fixture::new(&["n1"]).await;
-    let client = fixture.subscribe(web(), false);
+    let client = fixture.subscribe(web_selector(), false);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (old, mut new) = (fixture.listen("n1"), fixture.listen("n1"));
     drop(old);
@@ -220,16 +231,19 @@ async fn node_may_reconnect_after_a_leader_change() {
         .publish("n1", vec![line(&id, "n1", "a")])
         .await
         .unwrap();
-    assert_eq!(read(client).await, ["a"]);
+    assert_eq!(read_to_end(client).await, ["a"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn follow_reaches_new_nodes_until_the_client_leaves() {
     let fixture = Fixture::new(&["n1"]).await;
-    let (mut listener, client) = (fixture.listen("n2"), fixture.subscribe(web(), true));
+    let (mut listener, client) = (
+        fixture.listen("n2"),
+        fixture.subscribe(web_selector(), true),
+    );
     let request = next(&mut fixture.listen("n1")).await;
     assert!(listener.next().now_or_never().is_none());
-    fixture.task("t", "n2", TaskState::Assigned).await;
+    fixture.add_task("t", "n2", TaskState::Assigned).await;
     assert_eq!(next(&mut listener).await, request);
     assert_eq!(next(&mut fixture.listen("n1")).await, request);
     drop(client);
@@ -239,7 +253,10 @@ async fn follow_reaches_new_nodes_until_the_client_leaves() {
 #[tokio::test(start_paused = true)]
 async fn invalid_batches_are_rejected() {
     let fixture = Fixture::new(&["n1"]).await;
-    let (mut listener, client) = (fixture.listen("n1"), fixture.subscribe(web(), true));
+    let (mut listener, client) = (
+        fixture.listen("n1"),
+        fixture.subscribe(web_selector(), true),
+    );
     let id = next(&mut listener).await.id;
     for (node, batches, code) in [
         ("n1", vec![line("", "n1", "x")], Code::InvalidArgument),
@@ -259,7 +276,7 @@ async fn invalid_batches_are_rejected() {
     }
     fixture.term.cancel();
     assert_eq!(
-        read(client).await,
+        read_to_end(client).await,
         ["valid", "Unavailable: broker is not running"]
     );
     assert!(listener.any(|item| std::future::ready(item.is_err())).await);
@@ -268,7 +285,10 @@ async fn invalid_batches_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn slow_client_is_served_and_stalled_client_is_disconnected() {
     let fixture = Fixture::new(&["n1"]).await;
-    let (mut listener, mut client) = (fixture.listen("n1"), fixture.subscribe(web(), true));
+    let (mut listener, mut client) = (
+        fixture.listen("n1"),
+        fixture.subscribe(web_selector(), true),
+    );
     let batch = line(
         &next(&mut listener).await.id,
         "n1",
@@ -284,7 +304,7 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
     published.unwrap();
     assert!(next(&mut listener).await.close);
     assert_eq!(
-        read(client).await[3..],
+        read_to_end(client).await[3..],
         ["ResourceExhausted: the client read nothing for 10s"]
     );
 }
@@ -292,7 +312,7 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
 #[tokio::test(start_paused = true)]
 async fn reconnected_node_does_not_repeat_lines() {
     let fixture = Fixture::new(&["n1"]).await;
-    let client = fixture.subscribe(web(), true);
+    let client = fixture.subscribe(web_selector(), true);
     // Within one stream, equal timestamps are different lines.
     for times in [&[1, 2, 2][..], &[1, 2, 2, 3]] {
         let id = next(&mut fixture.listen("n1")).await.id;
@@ -303,5 +323,8 @@ async fn reconnected_node_does_not_repeat_lines() {
         });
         fixture.publish("n1", lines.collect()).await.unwrap();
     }
-    assert_eq!(read(client.take(4).boxed()).await, ["1", "2", "2", "3"]);
+    assert_eq!(
+        read_to_end(client.take(4).boxed()).await,
+        ["1", "2", "2", "3"]
+    );
 }

@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 
 use super::facts::{Facts, Manager, Quorum};
-use super::workload::{ADDRESSES, Rollout, ServiceFacts};
+use super::workload::{REASON_ADDRESSES, Rollout, ServiceFacts};
 use crate::api::admin::{Finding, Validity};
 use crate::api::types::TaskState;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State;
 use crate::api::types::update_status::UpdateState;
+use crate::services::admin::diagnostics::{MAYBE_LOCKED_SUFFIX, SPLIT_BRAIN_PREFIX};
 
 pub(super) const WARNING: &str = "warning";
 pub(super) const CRITICAL: &str = "critical";
@@ -19,18 +20,20 @@ const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
-/// Longer than an election takes, even with one-second ticks.
+/// Time without a leader that is tolerated: longer than an election takes, even with one-second
+/// ticks.
 const LEADERLESS_SECS_MAX: u64 = 30;
 const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this, and writes at 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
-/// Node certificates are renewed with at least 20% of their lifetime left.
+/// Share of its lifetime left at which a certificate is reported. Nodes renew with at least 20%.
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
-/// Limits that share for long-lived roots.
+/// The earliest that a long-lived certificate, such as the root, is reported before it expires.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
 const PENDING_SECS_MAX: i64 = 30;
-/// Allows for pulling an image and stopping the previous task.
+/// Time for a task of an update to start. It allows for pulling an image and stopping the previous
+/// task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
 const CRASH_LOOP_FAILURES: u64 = 3;
 /// Further findings of a check are merged into one.
@@ -203,7 +206,7 @@ impl Checks<'_> {
         }
         for warning in &facts.local.status.warnings {
             // These two have their own checks.
-            if !warning.starts_with("split brain") && !warning.contains("may be locked") {
+            if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !warning.ends_with(MAYBE_LOCKED_SUFFIX) {
                 self.add(
                     "manager_unhealthy",
                     WARNING,
@@ -266,7 +269,7 @@ impl Checks<'_> {
             .backup_age()
             .unwrap_or(manager.status.uptime_seconds as i64);
         if interval > 0 && age > interval.saturating_mul(2).max(10 * MINUTE) {
-            let (age, interval) = (duration(age), duration(interval));
+            let (age, interval) = (format_duration(age), format_duration(interval));
             let message =
                 format!("manager {name} has had no backup for {age} (due every {interval})");
             self.add("backup_stale", WARNING, name, message, fix);
@@ -327,7 +330,7 @@ impl Checks<'_> {
             let size = network.used.saturating_add(free);
             if free <= size / 10 {
                 let message = format!("network {name} has {free} of {size} addresses free");
-                self.add("addresses_low", WARNING, name, message, LARGER_NETWORK);
+                self.add("addresses_low", WARNING, name, message, ADDRESSES_FIX);
             }
         }
         let (used, size) = (facts.workload.pool_used, facts.workload.pool_size);
@@ -368,7 +371,7 @@ impl Checks<'_> {
         {
             let message = format!(
                 "{} of service {name} will not be restarted",
-                tasks(service.unfilled)
+                format_task_count(service.unfilled)
             );
             self.add(
                 "restarts_exhausted",
@@ -389,10 +392,13 @@ impl Checks<'_> {
             } else {
                 &pending.error
             };
-            let (tasks, age) = (tasks(pending.count), duration(pending.age));
+            let (tasks, age) = (
+                format_task_count(pending.count),
+                format_duration(pending.age),
+            );
             let message = format!("{tasks} of service {name} pending for {age}: {cause}");
-            if *reason == ADDRESSES {
-                self.add("subnet_exhausted", CRITICAL, name, message, LARGER_NETWORK);
+            if *reason == REASON_ADDRESSES {
+                self.add("subnet_exhausted", CRITICAL, name, message, ADDRESSES_FIX);
             } else if pending.age > PENDING_SECS_MAX {
                 let fix = format!("`swarmctl service explain {name}` lists what would help");
                 self.add("tasks_pending", WARNING, name, message, fix);
@@ -417,7 +423,7 @@ impl Checks<'_> {
         } else if let Some(task) = overdue {
             format!(
                 "has waited {} for task {} to start",
-                duration(task.age),
+                format_duration(task.age),
                 task.name
             )
         } else {
@@ -437,7 +443,7 @@ impl Checks<'_> {
     }
 }
 
-const LARGER_NETWORK: &str = "free addresses with `swarmctl service scale`, or move services to a \
+const ADDRESSES_FIX: &str = "free addresses with `swarmctl service scale`, or move services to a \
                               larger network: `swarmctl network create --subnet 0.0.0.0/20 NAME`";
 
 fn critical_if(condition: bool) -> &'static str {
@@ -456,18 +462,18 @@ fn expiry(validity: Option<Validity>, now: i64) -> Option<(&'static str, String)
         ..=0 => Some((CRITICAL, "has expired".to_owned())),
         left if left < notice => Some((
             critical_if(left < notice / 5),
-            format!("expires in {}", duration(left)),
+            format!("expires in {}", format_duration(left)),
         )),
         _ => None,
     }
 }
 
-fn tasks(count: u64) -> String {
+fn format_task_count(count: u64) -> String {
     format!("{count} task{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats seconds in the largest unit that fits twice, such as `36h` or `3d`.
-pub(super) fn duration(seconds: i64) -> String {
+pub(super) fn format_duration(seconds: i64) -> String {
     let mut units = [(DAY, 'd'), (HOUR, 'h'), (MINUTE, 'm')].into_iter();
     let (size, unit) = units
         .find(|(size, _)| seconds >= 2 * size)

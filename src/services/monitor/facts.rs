@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::workload::Workload;
 use crate::api::admin::{ManagerFacts, MemberStatus, NetworkUsage, StatusResponse, Validity};
 use crate::raft;
+use crate::services::admin::consistency::Comparison;
 
 /// The state of the cluster as seen by one manager.
 #[derive(Default)]
@@ -21,6 +22,7 @@ pub(super) struct Facts {
 #[derive(Default)]
 pub(super) struct Manager {
     pub status: StatusResponse,
+    /// The manager's clock, in Unix seconds.
     pub now: i64,
     pub disk_free_bytes: Option<u64>,
     pub node_certificate: Option<Validity>,
@@ -49,7 +51,7 @@ impl Manager {
     }
 }
 
-/// Numbers of voters.
+/// The number of voters, of reachable voters, and of voters needed for a quorum.
 #[derive(serde::Serialize)]
 pub(super) struct Quorum {
     pub voters: usize,
@@ -113,7 +115,7 @@ impl Facts {
                     .iter()
                     .all(|member| is_member(member.raft_id))
             })
-            .is_some_and(|report| report.outcome != "same")
+            .is_some_and(|report| report.outcome != Comparison::Same.name())
     }
 
     /// Returns a node's name, or its ID if it is unknown.

@@ -7,7 +7,7 @@ use prometheus::{GaugeVec, IntCounter, Opts, Registry, Result};
 
 use super::checks::{self, CRITICAL, WARNING};
 use super::facts::Facts;
-use super::workload::{ALLOCATION, PENDING_REASONS, QUEUED};
+use super::workload::{PENDING_REASONS, REASON_ALLOCATION, REASON_QUEUED};
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
 use crate::services::dispatcher::Dispatcher;
@@ -195,7 +195,7 @@ impl Gauges {
         for reason in PENDING_REASONS
             .iter()
             .map(|(reason, _)| *reason)
-            .chain([ALLOCATION, QUEUED])
+            .chain([REASON_ALLOCATION, REASON_QUEUED])
         {
             let groups = workload
                 .services
@@ -239,13 +239,14 @@ impl Gauges {
                 .count();
             totals.with_label_values(&[severity]).set(count as f64);
         }
-        let each = self.family(
+        let per_finding = self.family(
             "swarm_doctor_finding",
             "1 for each finding of swarmctl doctor",
             &["check", "severity", "subject"],
         )?;
         for finding in &findings {
-            each.with_label_values(&[&finding.check, &finding.severity, &finding.subject])
+            per_finding
+                .with_label_values(&[&finding.check, &finding.severity, &finding.subject])
                 .set(1.0);
         }
         Ok(())

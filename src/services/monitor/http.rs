@@ -186,7 +186,7 @@ fn page_router() -> Router<Weak<Collector>> {
     for (path, content_type, content) in page::ASSETS {
         router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], content)));
     }
-    router.layer(middleware::from_fn(protect))
+    router.layer(middleware::from_fn(require_loopback_host))
 }
 
 async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Unavailable> {
@@ -197,7 +197,7 @@ async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Un
 }
 
 /// Rejects foreign host names, through which a web site could read the page by DNS rebinding.
-async fn protect(request: Request, next: Next) -> Response {
+async fn require_loopback_host(request: Request, next: Next) -> Response {
     let host = request
         .headers()
         .get(header::HOST)
@@ -262,8 +262,8 @@ mod tests {
         let cancel = CancellationToken::new();
         let collector = Collector::locked(Default::default());
         let serving = tokio::spawn(listeners.serve(collector.clone(), cancel.clone()));
-        let mut hanging = TcpStream::connect(address).await.unwrap();
-        hanging.write_all(b"GET /metrics HTT").await.unwrap();
+        let mut stalled = TcpStream::connect(address).await.unwrap();
+        stalled.write_all(b"GET /metrics HTT").await.unwrap();
         // A response on a later connection proves that the first was accepted.
         let mut other = TcpStream::connect(address).await.unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
@@ -272,8 +272,8 @@ mod tests {
         other.read_to_string(&mut page).await.unwrap();
         assert!(page.contains("swarm_manager_leader 0"), "{page}");
         cancel.cancel();
-        let ended = tokio::time::timeout(Duration::from_secs(30), serving).await;
-        ended.expect("shutdown").unwrap();
+        let result = tokio::time::timeout(Duration::from_secs(30), serving).await;
+        result.expect("shutdown").unwrap();
         assert_eq!(Arc::strong_count(&collector), 1);
     }
 }

@@ -184,7 +184,7 @@ impl Sources {
             .certificates()
             .iter()
             .max_by_key(|root| root.not_after);
-        // The workload scan reads the networks too, and reports an error.
+        // A read error is ignored here, because the workload scan reports it.
         let networks = self
             .admin
             .store
@@ -204,12 +204,12 @@ impl Sources {
             }),
             networks: networks
                 .iter()
-                .filter_map(|network| self.usage(network))
+                .filter_map(|network| self.ipv4_usage(network))
                 .collect(),
         }
     }
 
-    fn usage(&self, network: &Network) -> Option<NetworkUsage> {
+    fn ipv4_usage(&self, network: &Network) -> Option<NetworkUsage> {
         let mut subnets = self.allocator.network_status(&network.id)?.subnets;
         subnets.retain(|status| !status.subnet.contains(':'));
         (!subnets.is_empty()).then(|| NetworkUsage {

@@ -76,16 +76,17 @@ fn election_is_not_a_lost_quorum() {
 
 #[test]
 fn replication_problems_are_reported() {
-    let matched = |index| findings(|facts| facts.local.status.members[1].match_index = index);
+    let with_match_index =
+        |index| findings(|facts| facts.local.status.members[1].match_index = index);
     assert_eq!(
-        [0, 4999, 5000].map(matched),
+        [0, 4999, 5000].map(with_match_index),
         ["", "warning follower_lag", ""]
     );
     assert_eq!(
         findings(|facts| facts.local.status.split_brain.push(Default::default())),
         "critical split_brain"
     );
-    let compared = |result: &str| {
+    let with_outcome = |result: &str| {
         let report = ConsistencyReport {
             outcome: result.to_owned(),
             ..Default::default()
@@ -93,7 +94,7 @@ fn replication_problems_are_reported() {
         findings(|facts| facts.local.status.consistency = Some(report))
     };
     assert_eq!(
-        ["same", "no majority"].map(compared),
+        ["same", "no majority"].map(with_outcome),
         ["", "critical state_diverged"]
     );
     assert_eq!(
@@ -275,12 +276,12 @@ fn facts_at(store: &Store, now: i64) -> Facts {
 async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     let test = store_with_service().await;
     let (store, now) = (test.store(), time::now().seconds + DAY);
-    let at = |time| findings(|facts| *facts = facts_at(&store, time));
+    let findings_at = |time| findings(|facts| *facts = facts_at(&store, time));
     add_task(&store, TaskState::Failed, now).await;
-    assert_eq!(at(now), "warning restarts_exhausted");
+    assert_eq!(findings_at(now), "warning restarts_exhausted");
     let mut stored = add_task(&store, TaskState::Running, now).await;
     for count in [2, 3] {
-        assert_eq!(at(now), "");
+        assert_eq!(findings_at(now), "");
         let mut task = Task::clone(&stored);
         Failures {
             count,
@@ -289,7 +290,10 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
         .record(&mut task);
         stored = store.update(|tx| tx.update(task)).await.unwrap();
     }
-    assert_eq!([now, now + 300].map(at), ["warning crash_loop", ""]);
+    assert_eq!(
+        [now, now + 300].map(findings_at),
+        ["warning crash_loop", ""]
+    );
 
     // Only the control socket reveals the error.
     let facts = facts_at(&store, now);

@@ -39,14 +39,14 @@ pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("resources", "insufficient resources"),
     ("executor", "another executor"),
     ("no_node", "no suitable node"),
-    (ADDRESSES, "addresses free"),
+    (REASON_ADDRESSES, "addresses free"),
 ];
 /// The reason of tasks on an exhausted network.
-pub(super) const ADDRESSES: &str = "addresses";
+pub(super) const REASON_ADDRESSES: &str = "addresses";
 /// The reason of tasks with any other allocation error.
-pub(super) const ALLOCATION: &str = "allocation";
+pub(super) const REASON_ALLOCATION: &str = "allocation";
 /// The reason of tasks that have not been processed yet.
-pub(super) const QUEUED: &str = "queued";
+pub(super) const REASON_QUEUED: &str = "queued";
 
 #[derive(Default)]
 pub(super) struct Workload {
@@ -134,7 +134,7 @@ impl Workload {
         Ok(workload)
     }
 
-    /// Stops counting tasks as running whose node is down, since their state is out of date.
+    /// Subtracts the tasks on down nodes from the running counts, since their state is out of date.
     fn discount_down_nodes(&mut self, view: &ReadTx) -> Result<(), StoreError> {
         for (id, _) in self
             .nodes
@@ -225,7 +225,7 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
         ..Default::default()
     };
     if counts.sum(|desired, state| {
-        has_exited(service, state) || (desired <= COMPLETE && state < RUNNING)
+        exited_unexpectedly(service, state) || (desired <= COMPLETE && state < RUNNING)
     }) > 0
     {
         read_failures(view, service, now, &mut facts)?;
@@ -234,11 +234,7 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
 }
 
 fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>, StoreError> {
-    let state = service
-        .update_status
-        .as_ref()
-        .map(|status| status.state())
-        .unwrap_or_default();
+    let state = service.update_status().state();
     if matches!(
         state,
         UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted
@@ -275,7 +271,7 @@ fn rollout(view: &ReadTx, service: &Service, now: i64) -> Result<Option<Rollout>
 }
 
 /// Returns whether a task in `state` ended although it should not have.
-fn has_exited(service: &Service, state: i32) -> bool {
+fn exited_unexpectedly(service: &Service, state: i32) -> bool {
     matches!(state, FAILED | REJECTED) || (state == COMPLETE && !task::is_job(service))
 }
 
@@ -286,7 +282,7 @@ fn read_failures(
     now: i64,
     facts: &mut ServiceFacts,
 ) -> Result<(), StoreError> {
-    let current = |id: &str| -> Result<_, StoreError> {
+    let get_if_up_to_date = |id: &str| -> Result<_, StoreError> {
         Ok(view
             .get::<Task>(id)?
             .filter(|task| !is_dirty(service, task, None)))
@@ -295,17 +291,13 @@ fn read_failures(
     let exited = || {
         digests
             .iter()
-            .filter(|(_, task)| has_exited(service, task.state))
+            .filter(|(_, task)| exited_unexpectedly(service, task.state))
     };
     let failed = exited().filter(|(_, task)| task.state != COMPLETE);
     if let Some((id, _)) = failed.max_by_key(|(_, task)| task.version) {
-        facts.last_error = current(id)?.map(|task| failures::cause(&task));
+        facts.last_error = get_if_up_to_date(id)?.map(|task| failures::cause(&task));
     }
-    let delay = service
-        .spec()
-        .task
-        .as_ref()
-        .and_then(|task| task.restart.as_ref()?.delay);
+    let delay = service.spec().task().restart().delay;
     let is_periodic = delay.is_some_and(|delay| delay.seconds >= PERIODIC_DELAY_SECS);
     let last_exit = exited().max_by_key(|(_, task)| task.version);
     if is_periodic && last_exit.is_none_or(|(_, task)| task.state == COMPLETE) {
@@ -316,13 +308,13 @@ fn read_failures(
         let is_live = digest.desired_state <= COMPLETE && digest.state != COMPLETE;
         if is_live
             && (digest.state != RUNNING || slots.contains(&slot(digest)))
-            && let Some(task) = current(id)?
+            && let Some(task) = get_if_up_to_date(id)?
             && (digest.state != RUNNING || state_age(&task, now) < STABLE_SECS)
             && let Some(failures) = Failures::before(&task)
             && facts
                 .restarting
                 .as_ref()
-                .is_none_or(|(_, most)| most.count < failures.count)
+                .is_none_or(|(_, worst)| worst.count < failures.count)
         {
             facts.restarting = Some((naming::short_task_name(&task), failures));
         }
@@ -342,8 +334,8 @@ fn pending_reason(task: &Task) -> &'static str {
         .find(|(_, text)| error.contains(text))
     {
         Some((reason, _)) => reason,
-        None if error.is_empty() => QUEUED,
-        None if task::observed_state(task) == NEW => ALLOCATION,
+        None if error.is_empty() => REASON_QUEUED,
+        None if task::observed_state(task) == NEW => REASON_ALLOCATION,
         None => "no_node",
     }
 }

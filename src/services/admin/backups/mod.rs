@@ -13,7 +13,7 @@ mod stopped;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -36,7 +36,7 @@ use crate::storage::{Store, Table, files};
 pub use stopped::{StoppedPlan, back_up_stopped};
 
 /// Directory under `raft/` that holds the checkpoint during a backup.
-const STAGING: &str = "backup";
+const STAGING_DIR: &str = "backup";
 /// Interval for rereading the wall clock, in case it has been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Poll interval while the manager has no state yet.
@@ -108,7 +108,7 @@ pub struct BackupParts {
     pub keys: Arc<KeyFile>,
     pub store: Store,
     pub member: Handle,
-    /// The ID of the recovery epoch.
+    /// The ID of the recovery epoch, which changes with each forced recovery.
     pub epoch: u64,
 }
 
@@ -121,16 +121,16 @@ pub struct Backups {
 struct Shared {
     parts: BackupParts,
     /// Held while a backup is written.
-    busy: Arc<tokio::sync::Mutex<()>>,
+    backup_lock: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<BackupState>,
     stop: CancellationToken,
 }
 
 /// The keys and small files captured together with a checkpoint.
-struct Captured {
+struct CapturedKeys {
     ring: DekRing,
     locked: bool,
-    small: Vec<SmallFile>,
+    small_files: Vec<SmallFile>,
 }
 
 impl Backups {
@@ -139,7 +139,7 @@ impl Backups {
         let backups = Backups {
             shared: Arc::new(Shared {
                 parts,
-                busy: Arc::default(),
+                backup_lock: Arc::default(),
                 state: Mutex::default(),
                 stop: CancellationToken::new(),
             }),
@@ -156,10 +156,10 @@ impl Backups {
         self.shared.state.lock().clone()
     }
 
-    /// Returns `given` or the configured directory, which must be absolute.
-    pub fn directory(&self, given: Option<PathBuf>) -> Result<PathBuf, BackupFailure> {
+    /// Returns `requested` or the configured directory, which must be absolute.
+    pub fn directory(&self, requested: Option<PathBuf>) -> Result<PathBuf, BackupFailure> {
         let configured = || self.options().directory.clone();
-        let directory = given
+        let directory = requested
             .or_else(configured)
             .ok_or(BackupFailure::NoDirectory)?;
         if directory.is_absolute() {
@@ -173,19 +173,19 @@ impl Backups {
     /// it.
     pub async fn create(
         &self,
-        given: Option<PathBuf>,
+        requested: Option<PathBuf>,
         passphrase: Option<Passphrase>,
         mut observe: impl FnMut(Progress) + Send + 'static,
     ) -> Result<CompletedBackup, BackupFailure> {
-        let configured = given.is_none();
-        let directory = self.directory(given)?;
+        let is_default_dir = requested.is_none();
+        let directory = self.directory(requested)?;
         require_outside(&self.shared.parts.state_dir, &directory)?;
-        let busy = self.shared.busy.clone().try_lock_owned();
-        let busy = busy.map_err(|_| BackupFailure::Busy)?;
+        let backup_lock = self.shared.backup_lock.clone().try_lock_owned();
+        let backup_lock = backup_lock.map_err(|_| BackupFailure::Busy)?;
         let cancel = CancellationToken::new();
         let _on_drop = cancel.clone().drop_guard();
         let shared = self.shared.clone();
-        let written = throttle::run("backup", move || {
+        let result = throttle::run("backup", move || {
             let stop = shared.stop.clone();
             let mut throttle = IoThrottle::new(shared.parts.store.clone());
             let mut observe = |progress| {
@@ -198,14 +198,14 @@ impl Backups {
                 }
             };
             shared.state.lock().running = true;
-            let written = shared
-                .passphrase(passphrase, configured)
+            let result = shared
+                .passphrase(passphrase, is_default_dir)
                 .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
-            shared.record_result(&directory, &written);
-            drop(busy);
-            written
+            shared.record_result(&directory, &result);
+            drop(backup_lock);
+            result
         });
-        written
+        result
             .map_err(BackupFailure::Thread)?
             .await
             .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
@@ -219,7 +219,7 @@ impl Backups {
     /// Cancels any backup in progress and waits until it has released the store.
     pub async fn stop(&self) {
         self.shared.stop.cancel();
-        drop(self.shared.busy.lock().await);
+        drop(self.shared.backup_lock.lock().await);
     }
 
     async fn run_schedule(self) {
@@ -276,15 +276,12 @@ impl Backups {
             return;
         };
         let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
-        let pruning =
-            tokio::task::spawn_blocking(move || backup::prune(&directory, &node_id, keep, &newest));
-        match pruning.await {
-            Ok(Ok(pruned)) => {
+        match blocking(move || backup::prune(&directory, &node_id, keep, &newest)).await {
+            Ok(pruned) => {
                 for path in pruned.removed {
                     tracing::info!(path = %path.display(), "removed old backup");
                 }
             }
-            Ok(Err(error)) => tracing::error!(%error, "failed to prune backups"),
             Err(error) => tracing::error!(%error, "failed to prune backups"),
         }
     }
@@ -292,12 +289,12 @@ impl Backups {
 
 impl Shared {
     fn staging(&self) -> PathBuf {
-        self.parts.state_dir.raft().join(STAGING)
+        self.parts.state_dir.raft().join(STAGING_DIR)
     }
 
     /// Removes the checkpoint of an interrupted backup.
     async fn remove_staging(&self) {
-        let _busy = self.busy.lock().await;
+        let _guard = self.backup_lock.lock().await;
         let staging = self.staging();
         if let Err(error) = blocking(move || files::remove_directory(&staging)).await {
             tracing::warn!(%error, "failed to remove backup staging directory");
@@ -306,9 +303,9 @@ impl Shared {
 
     /// Sleeps until `unix_s`, ignoring backward clock jumps. Returns `Break` on shutdown.
     async fn sleep_until(&self, unix_s: i64) -> ControlFlow<()> {
-        let (started, start) = (unix_now(), Instant::now());
+        let (start_unix_s, start) = (unix_now(), Instant::now());
         loop {
-            let remaining = schedule::remaining(unix_s, started, unix_now(), start.elapsed());
+            let remaining = schedule::remaining(unix_s, start_unix_s, unix_now(), start.elapsed());
             let sleep = tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL));
             if self.stop.run_until_cancelled(sleep).await.is_none() {
                 return ControlFlow::Break(());
@@ -321,32 +318,32 @@ impl Shared {
 
     /// Loads this node's latest complete backup, which determines when the next is due.
     async fn find_newest(&self, directory: PathBuf) {
-        let listing = tokio::task::spawn_blocking(move || backup::list(&directory));
-        match listing.await {
-            Ok(Ok(listed)) => {
-                let own = listed.iter().rev().find(|backup| {
+        match blocking(move || backup::list(&directory)).await {
+            Ok(listed) => {
+                let newest = listed.iter().rev().find(|backup| {
                     backup.is_complete() && backup.name.node_id == self.parts.node_id
                 });
-                if let Some(BackupStatus::Complete { label, .. }) = own.map(|backup| &backup.status)
+                if let Some(BackupStatus::Complete { label, .. }) =
+                    newest.map(|backup| &backup.status)
                 {
                     let mut state = self.state.lock();
                     state.newest_unix_s = Some(label.created_unix_s);
                     state.newest_bytes = label.bytes;
                 }
             }
-            Ok(Err(error)) => tracing::error!(%error, "failed to list backups"),
             Err(error) => tracing::error!(%error, "failed to list backups"),
         }
     }
 
+    /// Returns the requested passphrase, or else the configured one for the default directory.
     fn passphrase(
         &self,
-        given: Option<Passphrase>,
-        configured: bool,
+        requested: Option<Passphrase>,
+        is_default_dir: bool,
     ) -> Result<Option<Passphrase>, BackupFailure> {
-        match (&self.parts.options.passphrase_file, given) {
-            (Some(path), None) if configured => read_passphrase(path).map(Some),
-            (_, given) => Ok(given),
+        match (&self.parts.options.passphrase_file, requested) {
+            (Some(path), None) if is_default_dir => read_passphrase(path).map(Some),
+            (_, requested) => Ok(requested),
         }
     }
 
@@ -377,12 +374,12 @@ impl Shared {
         observe: backup::Observer<'_>,
     ) -> Result<CompletedBackup, BackupError> {
         let parts = &self.parts;
-        let failed = |error| BackupError::Io {
+        let io_error = |error| BackupError::Io {
             operation: "remove",
             path: staging.to_owned(),
             error,
         };
-        files::remove_directory(staging).map_err(failed)?;
+        files::remove_directory(staging).map_err(io_error)?;
         backup::prepare_directory(directory)?;
         backup::remove_partials(directory, &parts.node_id)?;
         backup::require_reserve(parts.state_dir.path(), 0)?;
@@ -398,7 +395,7 @@ impl Shared {
         let checkpoint = staging.join("tables");
         let captured = self.capture(&checkpoint)?;
         let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
-        let facts = SourceInfo {
+        let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
             node_id: parts.node_id.clone(),
             raft_id: parts.member.raft_id(),
@@ -416,8 +413,8 @@ impl Shared {
         };
         backup::write(
             &plan,
-            &facts,
-            &captured.small,
+            &source,
+            &captured.small_files,
             &checkpoint,
             &captured.ring,
             observe,
@@ -426,7 +423,7 @@ impl Shared {
 
     /// Captures the database, keys and certificates under the key file lock. A concurrent key
     /// rotation could otherwise leave data that the saved keys cannot decrypt.
-    fn capture(&self, checkpoint: &Path) -> Result<Captured, BackupError> {
+    fn capture(&self, checkpoint: &Path) -> Result<CapturedKeys, BackupError> {
         let parts = &self.parts;
         parts.keys.with_lock(|deks, locked| {
             let ring = deks
@@ -434,10 +431,10 @@ impl Shared {
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
             parts.store.checkpoint(checkpoint)?;
             fail::fail_point!("backup::after_checkpoint");
-            Ok(Captured {
+            Ok(CapturedKeys {
                 ring,
                 locked,
-                small: backup::read_small_files(parts.state_dir.path())?,
+                small_files: backup::read_small_files(parts.state_dir.path())?,
             })
         })
     }
@@ -486,7 +483,7 @@ pub fn read_passphrase(path: &Path) -> Result<Passphrase, BackupFailure> {
 /// Rejects a destination inside the state directory, which the backup must outlive.
 fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupFailure> {
     let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-    if resolve(&absolute).starts_with(state_dir.path()) {
+    if resolve_symlinks(&absolute).starts_with(state_dir.path()) {
         Err(BackupFailure::InStateDir(directory.to_owned()))
     } else {
         Ok(())
@@ -494,15 +491,14 @@ fn require_outside(state_dir: &StateDir, directory: &Path) -> Result<(), BackupF
 }
 
 /// Resolves symbolic links in the existing prefix of `path`.
-fn resolve(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     match (path.canonicalize(), path.parent(), path.file_name()) {
         (Ok(resolved), _, _) => resolved,
-        (Err(_), Some(parent), Some(name)) => resolve(parent).join(name),
+        (Err(_), Some(parent), Some(name)) => resolve_symlinks(parent).join(name),
         _ => path.to_owned(),
     }
 }
 
 fn unix_now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs().try_into().unwrap_or(i64::MAX))
+    time::OffsetDateTime::now_utc().unix_timestamp().max(0)
 }

@@ -50,44 +50,44 @@ pub fn back_up_stopped(
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
     require_outside(dir, plan.directory)?;
-    let engines =
-        ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default()).map_err(BackupError::Open)?;
-    if let (Err(error), false) = (&engines.status, plan.without_log) {
+    let stores = ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default())
+        .map_err(BackupError::Open)?;
+    if let (Err(error), false) = (&stores.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
-    let facts = source_info(dir, &engines, plan)?;
+    let info = source_info(dir, &stores, plan)?;
     backup::prepare_directory(plan.directory)?;
-    backup::remove_partials(plan.directory, &facts.node_id)?;
+    backup::remove_partials(plan.directory, &info.node_id)?;
     // Stage under a partial backup name, so that the next backup cleans up after a crash.
     let now = OffsetDateTime::now_utc() - Duration::SECOND;
-    let name = BackupName::begin(&facts.node_id, now)?.partial();
+    let name = BackupName::begin(&info.node_id, now)?.partial();
     let staging = plan.directory.join(name.to_string());
     let _claim = Claim::take(&staging)?;
-    let result = write_from(&staging, dir, &engines, ring, &facts, plan, observe);
+    let result = write_from(&staging, dir, &stores, ring, &info, plan, observe);
     let removed = files::remove_directory(&staging);
-    let done = result?;
+    let completed = result?;
     removed.map_err(|error| BackupError::Io {
         operation: "remove",
         path: staging,
         error,
     })?;
-    Ok(done)
+    Ok(completed)
 }
 
 fn write_from(
     staging: &Path,
     dir: &StateDir,
-    engines: &ReadOnlyStores,
+    stores: &ReadOnlyStores,
     ring: &DekRing,
-    facts: &SourceInfo,
+    info: &SourceInfo,
     plan: &StoppedPlan<'_>,
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
     let copy = staging.join("tables");
-    let source = engines.db.as_ref().map_err(unusable)?.path();
+    let source = stores.db.as_ref().map_err(unusable)?.path();
     copy_files(source, &copy)?;
     let (mut applied_entries, mut uncertain_entries) = (0, 0);
-    if let (Ok(log), Ok(applied)) = (&engines.log, &engines.status)
+    if let (Ok(log), Ok(applied)) = (&stores.log, &stores.status)
         && log.last_index() > applied.index
     {
         let db = Db::open(&copy, ring, &DbOptions::default()).map_err(BackupError::Db)?;
@@ -101,8 +101,8 @@ fn write_from(
         passphrase: plan.passphrase,
         live_state_dir: None,
     };
-    let small = backup::read_small_files(dir.path())?;
-    let written = backup::write(&target, facts, &small, &copy, ring, observe)?;
+    let small_files = backup::read_small_files(dir.path())?;
+    let written = backup::write(&target, info, &small_files, &copy, ring, observe)?;
     Ok(StoppedBackup {
         written,
         applied_entries,
@@ -116,10 +116,10 @@ fn unusable(error: impl ToString) -> BackupFailure {
 
 fn source_info(
     dir: &StateDir,
-    engines: &ReadOnlyStores,
+    stores: &ReadOnlyStores,
     plan: &StoppedPlan<'_>,
 ) -> Result<SourceInfo, BackupFailure> {
-    if let Ok(log) = &engines.log
+    if let Ok(log) = &stores.log
         && let Some(identity) = log.identity()
     {
         return Ok(SourceInfo {
@@ -131,7 +131,7 @@ fn source_info(
             term: log.hard_state().term,
             locked: plan.locked,
             unlock_key_fingerprint: None,
-            log_left_out: engines.status.is_err(),
+            log_left_out: stores.status.is_err(),
         });
     }
     // Without the log, use the certificate. It lacks only the raft ID and the address.

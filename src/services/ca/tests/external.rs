@@ -9,16 +9,16 @@ use crate::services::ca::signing::SigningLoop;
 use crate::services::leader::reconcile::{Now, Reconciler};
 
 /// Creates a stopped CA service and an external CA for its root.
-async fn with_external_ca() -> (Authority, TestAuthority) {
-    let authority = Authority::stopped().await;
+async fn with_external_ca() -> (CaFixture, TestAuthority) {
+    let authority = CaFixture::stopped().await;
     let server = TestAuthority::start(&authority.cluster.root).await;
-    let listed = ExternalCa {
+    let external_ca = ExternalCa {
         url: server.url.clone(),
         ..Default::default()
     };
     let change = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
-        spec.ca_config.get_or_insert_default().external_cas = vec![listed];
+        spec.ca_config.get_or_insert_default().external_cas = vec![external_ca];
     };
     authority.change_cluster(change).await;
     (authority, server)
@@ -41,7 +41,7 @@ async fn external_ca_signs_node_certificates() {
     let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
     server.set(Behavior::Returns(rejection.to_owned()));
     for (csr, text) in [
-        (request(), "[7 no]"),
+        (new_csr(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
     ] {
         let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
@@ -60,9 +60,9 @@ async fn transient_failures_are_retried() {
         let id = format!("node{number:02}");
         let node = Node {
             certificate: Some(crate::api::types::Certificate {
-                csr: request(),
+                csr: new_csr(),
                 cn: id.clone(),
-                status: state(State::Renew),
+                status: issuance_status(State::Renew),
                 ..Default::default()
             }),
             id,
@@ -93,29 +93,32 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
     // The remaining requests are deferred too, to spare the CA.
-    assert_eq!((issued().len(), server.requests().len()), (0, 16));
+    assert_eq!(
+        (wait_for_certificate().len(), server.requests().len()),
+        (0, 16)
+    );
     assert!(signing.plan(Now::system()).is_none());
-    let tick = signing.next_due().unwrap();
-    assert_eq!(tick - start.instant, Duration::from_secs(10));
+    let retry_at = signing.next_due().unwrap();
+    assert_eq!(retry_at - start.instant, Duration::from_secs(10));
 
     server.set(Behavior::Signs);
     let later = Now {
-        instant: tick,
+        instant: retry_at,
         ..start
     };
     let work = signing.plan(later).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
     // Nodes that were not tried go first.
-    assert!(issued().ends_with(&[16, 17, 18, 19]));
+    assert!(wait_for_certificate().ends_with(&[16, 17, 18, 19]));
     let work = signing.plan(later).unwrap();
     SigningLoop::perform(store.clone(), work).await.unwrap();
-    assert_eq!(issued().len(), 20);
+    assert_eq!(wait_for_certificate().len(), 20);
 }
 
 #[tokio::test]
 async fn root_rotates_to_external_ca() {
-    let mut authority = Authority::stopped().await;
+    let mut authority = CaFixture::stopped().await;
     let now = Clock::system().now();
     let other = RootCa::generate(now).unwrap();
     let both = [authority.cluster.root.roots_pem(), other.roots_pem()].concat();
@@ -131,7 +134,7 @@ async fn root_rotates_to_external_ca() {
         ..Default::default()
     };
     let cluster = authority.cluster_object();
-    let root = plan_root_change(&cluster, &config, &authority._node.security).await;
+    let root = plan_root_change(&cluster, &config, &authority.manager.security).await;
     let root = root.unwrap().unwrap();
     assert!(root.root_rotation.as_ref().unwrap().ca_key.is_empty());
     let change = |cluster: &mut Cluster| {
@@ -160,7 +163,7 @@ async fn root_rotates_to_external_ca() {
 async fn invalid_external_certificate_is_not_stored() {
     let (mut authority, server) = with_external_ca().await;
     let foreign = TestCluster::new();
-    let csr = request();
+    let csr = new_csr();
     let names = crate::identity::pki::issue::NodeNames {
         node_id: "x",
         role: Role::Worker,
@@ -193,5 +196,5 @@ async fn invalid_external_certificate_is_not_stored() {
         });
     };
     authority.change_cluster(expiry).await;
-    authority.issued(&node_id, &csr).await;
+    authority.wait_for_certificate(&node_id, &csr).await;
 }

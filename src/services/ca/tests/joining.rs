@@ -16,17 +16,17 @@ use crate::identity::tls::connect::Address;
 use crate::services::server::{Listener, bind_remote, serve};
 
 /// A CA service with well-formed tokens, listening on a TCP port.
-pub(super) struct Remote {
-    pub authority: Authority,
+pub(super) struct ListeningCa {
+    pub authority: CaFixture,
     pub address: String,
     pub worker_token: String,
     pub manager_token: String,
     _stop: tokio_util::sync::DropGuard,
 }
 
-impl Remote {
-    pub async fn new() -> Remote {
-        let mut authority = Authority::stopped().await;
+impl ListeningCa {
+    pub async fn new() -> ListeningCa {
+        let mut authority = CaFixture::stopped().await;
         let token = || {
             let digest = authority.cluster.root.digest();
             JoinToken::generate(digest, false)
@@ -40,14 +40,14 @@ impl Remote {
         };
         let (worker_token, manager_token) = (tokens.worker.clone(), tokens.manager.clone());
         authority
-            .change_cluster(|cluster| root(cluster).join_tokens = Some(tokens))
+            .change_cluster(|cluster| root_mut(cluster).join_tokens = Some(tokens))
             .await;
         authority.start().await;
         let listener = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
         authority.listen(listener, stop.clone());
-        Remote {
+        ListeningCa {
             authority,
             address,
             worker_token,
@@ -71,15 +71,15 @@ impl Remote {
     async fn remove_ca_key(&mut self) {
         self.authority.stop().await;
         self.authority
-            .change_cluster(|cluster| root(cluster).ca_key.clear())
+            .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
             .await;
         self.authority.start().await;
     }
 }
 
-impl Authority {
+impl CaFixture {
     fn listen(&self, listener: Listener, stop: CancellationToken) {
-        self.listen_as(&self._node.security, listener, stop);
+        self.listen_as(&self.manager.security, listener, stop);
     }
 
     /// Serves on another listener with another manager's credentials.
@@ -105,7 +105,7 @@ impl Authority {
 
 #[tokio::test]
 async fn worker_joins_and_persists_identity() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let credentials = security.current();
@@ -126,7 +126,7 @@ async fn worker_joins_and_persists_identity() {
 
 #[tokio::test]
 async fn joining_manager_fetches_unlock_key() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let lock = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         spec.encryption_config = Some(EncryptionConfig {
@@ -155,7 +155,7 @@ async fn joining_manager_fetches_unlock_key() {
 
 #[tokio::test]
 async fn token_of_another_cluster_is_rejected() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let other = TestCluster::new();
     let token = JoinToken::generate(other.root.digest(), false).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -179,7 +179,7 @@ async fn token_of_another_cluster_is_rejected() {
 
 #[tokio::test]
 async fn failed_join_does_not_block_joining_another_cluster() {
-    let (first, second) = (Remote::new().await, Remote::new().await);
+    let (first, second) = (ListeningCa::new().await, ListeningCa::new().await);
     let dir = tempfile::tempdir().unwrap();
     let digest = first.authority.cluster.root.digest();
     let wrong = JoinToken::generate(digest, false).unwrap();
@@ -192,7 +192,7 @@ async fn failed_join_does_not_block_joining_another_cluster() {
 // Skew within the backdating is tolerated. More fails immediately and reports both times.
 #[tokio::test]
 async fn join_with_clock_skew() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     const MINUTE: i64 = 60;
     for (offset_secs, expected_error) in [
         (-3 * MINUTE, None),
@@ -224,7 +224,7 @@ async fn join_with_clock_skew() {
 
 #[tokio::test]
 async fn changed_root_bundle_invalidates_old_digest() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let both = [
         remote.authority.cluster.root.roots_pem(),
         TestCluster::new().root.roots_pem(),
@@ -233,7 +233,7 @@ async fn changed_root_bundle_invalidates_old_digest() {
     let stored = both.clone();
     remote
         .authority
-        .change_cluster(|cluster| root(cluster).ca_cert = stored)
+        .change_cluster(|cluster| root_mut(cluster).ca_cert = stored)
         .await;
     let clock = Clock::system();
     let manager = Address::tcp(&remote.address);
@@ -254,15 +254,15 @@ async fn changed_root_bundle_invalidates_old_digest() {
 
 #[tokio::test]
 async fn failed_request_reports_reason() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let node_id = security.current().node_id().to_owned();
-    let gone = node_id.clone();
+    let removed_id = node_id.clone();
     remote
         .authority
         .store
-        .update(move |tx| tx.delete::<Node>(&gone))
+        .update(move |tx| tx.delete::<Node>(&removed_id))
         .await
         .unwrap();
     let manager = Address::tcp(&remote.address);
@@ -295,7 +295,7 @@ impl join::Managers for FailsOnce {
 
 #[tokio::test]
 async fn retried_join_creates_one_node() {
-    let mut remote = Remote::new().await;
+    let mut remote = ListeningCa::new().await;
     let managers = Arc::new(FailsOnce {
         address: Address::tcp(&remote.address),
         dials: AtomicU32::new(0),
@@ -318,7 +318,7 @@ async fn retried_join_creates_one_node() {
 
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = key)
+        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
     authority.start().await;
     let joined = tokio::time::timeout(TIMEOUT, joining).await.unwrap();
@@ -328,7 +328,7 @@ async fn retried_join_creates_one_node() {
 
 #[tokio::test]
 async fn join_fails_if_node_is_removed_while_pending() {
-    let mut remote = Remote::new().await;
+    let mut remote = ListeningCa::new().await;
     remote.remove_ca_key().await;
     let store = &remote.authority.store;
     let mut nodes = store.watch(&[Interest::Table(Table::Node)]);
@@ -351,7 +351,7 @@ async fn join_fails_if_node_is_removed_while_pending() {
 
 #[tokio::test]
 async fn member_renews_certificate() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let before = security.key_file().read().unwrap();
@@ -375,7 +375,7 @@ async fn member_renews_certificate() {
 
 #[tokio::test]
 async fn renewal_repeats_until_expected_role_is_issued() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
@@ -420,20 +420,24 @@ async fn renewal_repeats_until_expected_role_is_issued() {
 
 #[tokio::test]
 async fn manager_renews_through_control_socket() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("control.sock");
     let socket = crate::services::server::control_socket::ControlSocket::bind(&path, None);
     let stop = CancellationToken::new();
     let authority = &remote.authority;
     authority.listen(Listener::Control(socket.unwrap()), stop.clone());
-    let own = Node {
+    let manager_node = Node {
         id: "manager".into(),
         role: NodeRole::Manager as i32,
         ..Default::default()
     };
-    authority.store.update(|tx| tx.create(own)).await.unwrap();
-    let security = authority._node.security.clone();
+    authority
+        .store
+        .update(|tx| tx.create(manager_node))
+        .await
+        .unwrap();
+    let security = authority.manager.security.clone();
     let credential = join::JoinCredential::Member(security.clone());
     let root = security.current().root().clone();
     let manager = Address::Unix(path);

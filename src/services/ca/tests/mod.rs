@@ -32,11 +32,12 @@ const MANAGER_TOKEN: &str = "SWMTKN-1-manager";
 /// A generous timeout, for loaded machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Authority {
+/// A CA service with its store, the cluster's root and the credentials of its manager.
+struct CaFixture {
     service: CaService,
     cluster: TestCluster,
     store: TestStore,
-    _node: TestNode,
+    manager: TestNode,
     run: Option<SigningRun>,
 }
 
@@ -45,17 +46,17 @@ struct SigningRun {
     task: JoinHandle<anyhow::Result<()>>,
 }
 
-impl Authority {
+impl CaFixture {
     /// Stores a cluster object without starting the signing loop.
-    async fn stopped() -> Authority {
+    async fn stopped() -> CaFixture {
         let cluster = TestCluster::new();
         let node = cluster.node("manager", Role::Manager);
         let store = TestStore::new();
         let service = CaService::new(store.store(), node.security.clone());
-        let authority = Authority {
+        let authority = CaFixture {
             service,
             store,
-            _node: node,
+            manager: node,
             run: None,
             cluster,
         };
@@ -68,8 +69,8 @@ impl Authority {
         authority
     }
 
-    async fn running() -> Authority {
-        let mut authority = Authority::stopped().await;
+    async fn running() -> CaFixture {
+        let mut authority = CaFixture::stopped().await;
         authority.start().await;
         authority
     }
@@ -123,22 +124,22 @@ impl Authority {
 
     async fn change_cluster(&self, change: impl FnOnce(&mut Cluster) + Send) {
         let id = self.cluster.id.clone();
-        let changed = self.store.update(move |tx| {
+        let update = self.store.update(move |tx| {
             let mut cluster = Cluster::clone(&*tx.get::<Cluster>(&id)?.unwrap());
             change(&mut cluster);
             tx.update(cluster).map(drop)
         });
-        changed.await.unwrap();
+        update.await.unwrap();
     }
 
     async fn change_node(&self, node_id: &str, change: impl FnOnce(&mut Node) + Send) {
         let id = node_id.to_owned();
-        let changed = self.store.update(move |tx| {
+        let update = self.store.update(move |tx| {
             let mut node = Node::clone(&*tx.get::<Node>(&id)?.unwrap());
             change(&mut node);
             tx.update(node).map(drop)
         });
-        changed.await.unwrap();
+        update.await.unwrap();
     }
 
     async fn issue(
@@ -172,12 +173,15 @@ impl Authority {
 
     /// Joins a node and returns its ID and certificate.
     async fn join(&self, token: &str) -> (String, X509) {
-        let csr = request();
+        let csr = new_csr();
         let node_id = self.issue(anonymous(), &csr, token).await.unwrap().node_id;
-        (node_id.clone(), self.issued(&node_id, &csr).await)
+        (
+            node_id.clone(),
+            self.wait_for_certificate(&node_id, &csr).await,
+        )
     }
 
-    async fn issued(&self, node_id: &str, csr: &[u8]) -> X509 {
+    async fn wait_for_certificate(&self, node_id: &str, csr: &[u8]) -> X509 {
         let response = self.status(node_id).await.unwrap();
         assert_eq!(response.status.unwrap().state(), State::Issued);
         let record = response.certificate.unwrap();
@@ -199,7 +203,7 @@ impl Authority {
     }
 }
 
-fn request() -> Vec<u8> {
+fn new_csr() -> Vec<u8> {
     signing_request(&PrivateKey::generate().unwrap()).unwrap()
 }
 
@@ -226,7 +230,7 @@ fn member(node_id: &str, role: NodeRole) -> Caller {
     }
 }
 
-fn state(state: State) -> Option<IssuanceStatus> {
+fn issuance_status(state: State) -> Option<IssuanceStatus> {
     Some(IssuanceStatus {
         state: state as i32,
         err: String::new(),
@@ -235,7 +239,7 @@ fn state(state: State) -> Option<IssuanceStatus> {
 
 #[tokio::test]
 async fn token_determines_role() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     for (token, role, unit) in [
         (WORKER_TOKEN, NodeRole::Worker, "swarm-worker"),
         (MANAGER_TOKEN, NodeRole::Manager, "swarm-manager"),
@@ -257,18 +261,18 @@ async fn token_determines_role() {
 
 #[tokio::test]
 async fn invalid_requests_are_rejected() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let before = authority.store.len(Table::Node);
     for (csr, token, text) in [
         (Vec::new(), WORKER_TOKEN, "request is missing"),
         (vec![b'x'; CSR_BYTES_MAX + 1], WORKER_TOKEN, "at most 16384"),
         (
-            request(),
+            new_csr(),
             "",
             "A valid join token is necessary to join this cluster",
         ),
         (
-            request(),
+            new_csr(),
             "SWMTKN-1-other",
             "A valid join token is necessary to join this cluster",
         ),
@@ -282,15 +286,15 @@ async fn invalid_requests_are_rejected() {
 
 #[tokio::test]
 async fn renewal_uses_stored_role() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let (node_id, _) = authority.join(WORKER_TOKEN).await;
-    let csr = request();
+    let csr = new_csr();
     let caller = member(&node_id, NodeRole::Worker);
     let response = authority.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(response.node_id, node_id);
     assert_eq!(response.node_membership, Membership::Accepted as i32);
     assert_eq!(
-        authority.issued(&node_id, &csr).await.units,
+        authority.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
 
@@ -304,14 +308,14 @@ async fn renewal_uses_stored_role() {
         .await
         .unwrap();
     assert_eq!(
-        authority.issued(&node_id, &csr).await.units,
+        authority.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
     let promoted = |node: &mut Node| node.role = NodeRole::Manager as i32;
     authority.change_node(&node_id, promoted).await;
     authority.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(
-        authority.issued(&node_id, &csr).await.units,
+        authority.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-manager"]
     );
 
@@ -329,7 +333,7 @@ async fn renewal_uses_stored_role() {
 
 #[tokio::test]
 async fn malformed_csr_fails_asynchronously() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let accepted = authority
         .issue(anonymous(), b"random garbage", WORKER_TOKEN)
         .await
@@ -340,19 +344,21 @@ async fn malformed_csr_fails_asynchronously() {
     assert!(status.err.contains("CSR Decode failed"), "{}", status.err);
     assert!(response.certificate.unwrap().certificate.is_empty());
     // The node may retry after a failure.
-    let csr = request();
+    let csr = new_csr();
     let caller = member(&accepted.node_id, NodeRole::Worker);
     authority.issue(caller, &csr, "").await.unwrap();
-    authority.issued(&accepted.node_id, &csr).await;
+    authority
+        .wait_for_certificate(&accepted.node_id, &csr)
+        .await;
 }
 
-fn root(cluster: &mut Cluster) -> &mut StoredRoot {
+fn root_mut(cluster: &mut Cluster) -> &mut StoredRoot {
     cluster.root_ca.get_or_insert_default()
 }
 
 #[tokio::test]
 async fn status_call_waits_for_final_state() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let error = authority.status("").await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     let error = authority.status("nobody").await.unwrap_err();
@@ -362,9 +368,9 @@ async fn status_call_waits_for_final_state() {
     let node = Node {
         id: "waiting".into(),
         certificate: Some(crate::api::types::Certificate {
-            csr: request(),
+            csr: new_csr(),
             cn: "waiting".into(),
-            status: state(State::Pending),
+            status: issuance_status(State::Pending),
             ..Default::default()
         }),
         spec: Some(NodeSpec::default()),
@@ -380,14 +386,14 @@ async fn status_call_waits_for_final_state() {
         response.map(|response| (response.into_inner(), std::time::Instant::now()))
     });
     // An unrelated change does not end the wait.
-    let label = |node: &mut Node| node.vxlanudp_port = 1;
-    authority.change_node("waiting", label).await;
+    let unrelated_change = |node: &mut Node| node.vxlanudp_port = 1;
+    authority.change_node("waiting", unrelated_change).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!waiting.is_finished());
     let accept = |node: &mut Node| {
         node.spec.get_or_insert_default().membership = Membership::Accepted as i32;
     };
-    let changed = std::time::Instant::now();
+    let accepted_at = std::time::Instant::now();
     authority.change_node("waiting", accept).await;
     let response = tokio::time::timeout(TIMEOUT, waiting)
         .await
@@ -396,12 +402,12 @@ async fn status_call_waits_for_final_state() {
     let (response, returned_at) = response.unwrap();
     assert_eq!(response.status.unwrap().state(), State::Issued);
     // The target is 100 ms; allow for a loaded machine.
-    assert!(returned_at - changed < Duration::from_secs(1));
+    assert!(returned_at - accepted_at < Duration::from_secs(1));
 
     // ROTATE asks the node to renew. The existing certificate is still returned.
     let before = response.certificate.unwrap().certificate;
     let rotate = |node: &mut Node| {
-        node.certificate.get_or_insert_default().status = state(State::Rotate);
+        node.certificate.get_or_insert_default().status = issuance_status(State::Rotate);
     };
     authority.change_node("waiting", rotate).await;
     let response = authority.status("waiting").await.unwrap();
@@ -411,13 +417,13 @@ async fn status_call_waits_for_final_state() {
 
 #[tokio::test]
 async fn rotated_token_is_rejected_immediately() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let replace = |cluster: &mut Cluster| {
-        root(cluster).join_tokens.get_or_insert_default().worker = "SWMTKN-1-new".into();
+        root_mut(cluster).join_tokens.get_or_insert_default().worker = "SWMTKN-1-new".into();
     };
     authority.change_cluster(replace).await;
     let error = authority
-        .issue(anonymous(), &request(), WORKER_TOKEN)
+        .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
@@ -427,9 +433,9 @@ async fn rotated_token_is_rejected_immediately() {
 
 #[tokio::test]
 async fn token_guessing_is_rate_limited() {
-    let authority = Authority::running().await;
-    let csr = request();
-    for _ in 0..attempts::FAILURES_MAX {
+    let authority = CaFixture::running().await;
+    let csr = new_csr();
+    for _ in 0..rate_limit::FAILURES_MAX {
         let error = authority
             .issue(anonymous(), &csr, "guess")
             .await
@@ -449,7 +455,7 @@ async fn token_guessing_is_rate_limited() {
 
 #[tokio::test]
 async fn unlock_key_is_returned_only_with_autolock() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let call = || async {
         let response = authority
             .service

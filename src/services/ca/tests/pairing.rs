@@ -3,7 +3,8 @@
 use super::*;
 use crate::api::pair;
 
-async fn exchange(authority: &Authority, caller: Caller, token: &str) -> Option<String> {
+/// Exchanges a join token for a single-use alias. Returns `None` if the CA refuses.
+async fn exchange(authority: &CaFixture, caller: Caller, token: &str) -> Option<String> {
     let mut request = Request::new(IssueNodeCertificateRequest {
         token: token.into(),
         ..Default::default()
@@ -29,7 +30,7 @@ async fn exchange(authority: &Authority, caller: Caller, token: &str) -> Option<
 
 #[tokio::test]
 async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let generate = || crate::identity::JoinToken::generate(authority.cluster.root.digest(), false);
     let [token, wrong] = [generate(), generate()].map(|token| token.unwrap().as_str().to_owned());
     let set_token = |cluster: &mut Cluster| {
@@ -40,11 +41,12 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     let (worker_id, _) = authority.join(&token).await;
     let (manager_id, _) = authority.join(MANAGER_TOKEN).await;
     let worker = member(&worker_id, NodeRole::Worker);
+    // Returns the ID of the new node's partner, "unpaired", or `None` if the join is rejected.
     let partner_after_join = async |token: &str| {
-        let joined = authority.issue(anonymous(), &request(), token).await.ok()?;
+        let joined = authority.issue(anonymous(), &new_csr(), token).await.ok()?;
         Some(
             pair::swarmd_id(&authority.node(&joined.node_id))
-                .unwrap_or("none")
+                .unwrap_or("unpaired")
                 .to_owned(),
         )
     };
@@ -53,13 +55,15 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     let alias = exchange(&authority, worker.clone(), &wrong).await.unwrap();
     assert_eq!(partner_after_join(&alias).await, None);
 
+    // Only the alias pairs, and it works once.
     let alias = exchange(&authority, worker.clone(), &token).await.unwrap();
-    assert_eq!(partner_after_join(&token).await.unwrap(), "none");
+    assert_eq!(partner_after_join(&token).await.unwrap(), "unpaired");
     assert_eq!(partner_after_join(&alias).await.unwrap(), worker_id);
     assert_eq!(partner_after_join(&alias).await, None);
 
+    // Neither a worker that is already paired nor a manager gets a partner.
     for ineligible in [worker, member(&manager_id, NodeRole::Manager)] {
         let alias = exchange(&authority, ineligible, &token).await.unwrap();
-        assert_eq!(partner_after_join(&alias).await.unwrap(), "none");
+        assert_eq!(partner_after_join(&alias).await.unwrap(), "unpaired");
     }
 }

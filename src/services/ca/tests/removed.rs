@@ -1,6 +1,6 @@
 //! Node removal, restoration and forced certificate renewal.
 
-use super::joining::Remote;
+use super::joining::ListeningCa;
 use super::tokens::control;
 use super::*;
 use crate::api::admin::nodes_server::Nodes as _;
@@ -13,7 +13,7 @@ use crate::identity::enroll::join::{self, JoinCredential};
 use crate::identity::tls::connect::Address;
 use crate::services::control::ControlService;
 
-async fn removed(control: &ControlService) -> Vec<RemovedNode> {
+async fn list_removed(control: &ControlService) -> Vec<RemovedNode> {
     let request = Request::new(ListRemovedNodesRequest {});
     let listed = control.list_removed_nodes(request).await;
     listed.unwrap().into_inner().nodes
@@ -38,7 +38,7 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
 
 #[tokio::test]
 async fn removed_node_is_listed_and_restored() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let authority = &remote.authority;
     let control = control(authority);
     let dir = tempfile::tempdir().unwrap();
@@ -63,9 +63,10 @@ async fn removed_node_is_listed_and_restored() {
         .await;
     renew().await.unwrap();
 
+    // Removal is recorded and prevents renewal.
     let before = Clock::system().unix_secs();
     remove(&control, &id).await;
-    let listed = removed(&control).await;
+    let listed = list_removed(&control).await;
     assert_eq!(listed.len(), 1);
     assert!((before..before + 60).contains(&listed[0].removed_unix_seconds));
     let expires = listed[0].certificate_expires_unix_seconds;
@@ -83,8 +84,9 @@ async fn removed_node_is_listed_and_restored() {
     let error = renew().await.unwrap_err().to_string();
     assert!(error.contains("join token"), "{error}");
 
+    // A restored node keeps its labels and can renew again.
     restore(&control, &id).await.unwrap();
-    assert!(removed(&control).await.is_empty());
+    assert!(list_removed(&control).await.is_empty());
     let node = authority.node(&id);
     let annotations = node.spec.as_ref().unwrap().annotations.as_ref().unwrap();
     assert_eq!(annotations.labels["zone"], "a");
@@ -99,17 +101,17 @@ async fn removed_node_is_listed_and_restored() {
 
     // A node with an expired certificate cannot be restored.
     remove(&control, &id).await;
-    let clock = authority._node.security.clock();
+    let clock = authority.manager.security.clock();
     clock.set_offset(100 * 86_400);
     let error = restore(&control, &id).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("expired"), "{error}");
-    assert_eq!(removed(&control).await.len(), 1);
+    assert_eq!(list_removed(&control).await.len(), 1);
 }
 
 #[tokio::test]
 async fn operator_requests_renewal() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let control = control(&authority);
     let (id, _) = authority.join(WORKER_TOKEN).await;
     let issued = authority.node(&id).certificate.clone().unwrap();

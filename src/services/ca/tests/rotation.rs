@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
-use super::joining::Remote;
+use super::joining::ListeningCa;
 use super::*;
-use crate::api::types::{NodeDescription, NodeTlsInfo, RootRotation as Next};
+use crate::api::types::{NodeDescription, NodeTlsInfo, RootRotation};
 use crate::identity::enroll::join;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::tls::connect::{Address, TransportSecurity, connect};
@@ -17,19 +17,19 @@ use crate::services::server::bind_remote;
 use crate::storage::{By, Subscription};
 
 /// A manually stepped rotation reconciler.
-pub(super) struct Steps<'a> {
-    authority: &'a Authority,
+pub(super) struct RotationStepper<'a> {
+    authority: &'a CaFixture,
     reconciler: Rotation,
     events: Subscription,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> RotationStepper<'a> {
     /// Creates a reconciler whose interval is so long that it runs only one batch.
-    pub(super) fn new(authority: &'a Authority) -> Steps<'a> {
-        Steps::at(authority, Clock::system())
+    pub(super) fn new(authority: &'a CaFixture) -> RotationStepper<'a> {
+        RotationStepper::at(authority, Clock::system())
     }
 
-    fn at(authority: &'a Authority, clock: Clock) -> Steps<'a> {
+    fn at(authority: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
         let hours = Duration::from_secs(100 * 3600);
         let mut reconciler = Rotation::new(authority.cluster.id.clone(), clock, hours);
         let store = authority.store.store();
@@ -37,7 +37,7 @@ impl<'a> Steps<'a> {
         let (loaded, events) =
             store.view_and_watch(&interests, |view| reconciler.load(view, Now::system()));
         loaded.unwrap();
-        Steps {
+        RotationStepper {
             authority,
             reconciler,
             events,
@@ -62,7 +62,7 @@ impl<'a> Steps<'a> {
     }
 }
 
-impl Authority {
+impl CaFixture {
     pub(super) fn stored_root(&self) -> StoredRoot {
         let id = &self.cluster.id;
         let cluster = self.store.view(|view| view.get::<Cluster>(id));
@@ -70,7 +70,7 @@ impl Authority {
     }
 
     /// Starts a rotation to a new root, as `UpdateCluster` does.
-    pub(super) async fn rotate(&self) -> Next {
+    pub(super) async fn rotate(&self) -> RootRotation {
         let id = &self.cluster.id;
         let cluster = self.store.view(|view| view.get::<Cluster>(id));
         let cluster = cluster.unwrap().unwrap();
@@ -78,7 +78,7 @@ impl Authority {
             force_rotate: self.stored_root().last_forced_rotation + 1,
             ..Default::default()
         };
-        let root = plan_root_change(&cluster, &config, &self._node.security).await;
+        let root = plan_root_change(&cluster, &config, &self.manager.security).await;
         let root = root.unwrap().unwrap();
         let next = root.root_rotation.clone().unwrap();
         self.change_cluster(|cluster| cluster.root_ca = Some(root))
@@ -86,14 +86,14 @@ impl Authority {
         next
     }
 
-    /// Counts the nodes whose certificate is in `state`.
+    /// Counts the nodes whose certificate is in `issuance_status`.
     fn count(&self, state: State) -> usize {
         let nodes = self.store.view(|view| view.find::<Node>(By::All)).unwrap();
         let in_state = |node: &&Arc<Node>| certificate_state(node) == state;
         nodes.iter().filter(in_state).count()
     }
 
-    /// Reports `root` as the issuer of the node's certificate.
+    /// Reports `root_mut` as the issuer of the node's certificate.
     async fn report_issuer(&self, node_id: &str, root: &[u8]) {
         let root = X509::parse_bundle(root).unwrap().swap_remove(0);
         let info = NodeTlsInfo {
@@ -110,7 +110,7 @@ impl Authority {
                 tls_info: Some(info),
                 ..Default::default()
             });
-            node.certificate.get_or_insert_default().status = state(State::Issued);
+            node.certificate.get_or_insert_default().status = issuance_status(State::Issued);
         };
         self.change_node(node_id, change).await;
     }
@@ -123,7 +123,7 @@ fn certificate_state(node: &Node) -> State {
 
 #[tokio::test]
 async fn renews_thirty_nodes_per_batch() {
-    let authority = Authority::stopped().await;
+    let authority = CaFixture::stopped().await;
     let ids: Vec<String> = (0..63).map(|number| format!("node{number:02}")).collect();
     for (number, id) in ids.iter().enumerate() {
         let busy = [State::Renew, State::Pending, State::Rotate];
@@ -131,7 +131,7 @@ async fn renews_thirty_nodes_per_batch() {
         let node = Node {
             id: id.clone(),
             certificate: Some(crate::api::types::Certificate {
-                status: self::state(state),
+                status: issuance_status(state),
                 ..Default::default()
             }),
             ..Default::default()
@@ -139,11 +139,11 @@ async fn renews_thirty_nodes_per_batch() {
         authority.store.update(|tx| tx.create(node)).await.unwrap();
     }
     let before: Vec<_> = ids[..3].iter().map(|id| authority.node(id)).collect();
-    let mut steps = Steps::new(&authority);
-    assert!(!steps.step().await, "there is no rotation");
+    let mut stepper = RotationStepper::new(&authority);
+    assert!(!stepper.step().await, "there is no rotation");
     let first = authority.rotate().await;
-    assert!(steps.step().await);
-    assert!(!steps.step().await, "one batch per interval");
+    assert!(stepper.step().await);
+    assert!(!stepper.step().await, "one batch per interval");
     assert_eq!(authority.count(State::Rotate), 1 + 30);
     for (id, before) in ids.iter().zip(&before) {
         assert_eq!(authority.node(id), *before, "busy nodes are untouched");
@@ -154,7 +154,7 @@ async fn renews_thirty_nodes_per_batch() {
         authority.report_issuer(id, &first.ca_cert).await;
     }
     let second = authority.rotate().await;
-    assert!(steps.step().await);
+    assert!(stepper.step().await);
     assert_eq!(authority.count(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
@@ -165,12 +165,12 @@ async fn renews_thirty_nodes_per_batch() {
     for id in &ids[1..] {
         authority.report_issuer(id, &second.ca_cert).await;
     }
-    assert!(!steps.step().await);
-    let mut steps = Steps::new(&authority);
-    assert!(!steps.step().await, "renewal already requested");
+    assert!(!stepper.step().await);
+    let mut stepper = RotationStepper::new(&authority);
+    assert!(!stepper.step().await, "renewal already requested");
     assert_eq!(certificate_state(&authority.node(&ids[0])), State::Rotate);
     assert!(authority.stored_root().root_rotation.is_some());
-    let (cluster, nodes) = objects(&authority);
+    let (cluster, nodes) = cluster_and_nodes(&authority);
     let progress = Progress::of(&cluster, &nodes).unwrap();
     assert_eq!((progress.nodes, progress.rotated()), (63, 62));
     assert_eq!(progress.pending[0].node_id, ids[0]);
@@ -182,30 +182,31 @@ async fn renews_thirty_nodes_per_batch() {
         .update(move |tx| tx.delete::<Node>(&last))
         .await
         .unwrap();
-    assert!(steps.step().await);
+    assert!(stepper.step().await);
     let root = authority.stored_root();
     assert_eq!(
         (&root.ca_cert, &root.ca_key),
         (&second.ca_cert, &second.ca_key)
     );
     assert_eq!((root.root_rotation, root.last_forced_rotation), (None, 2));
-    assert!(!steps.step().await);
+    assert!(!stepper.step().await);
 }
 
 #[tokio::test]
 async fn warns_before_root_expires() {
-    let authority = Authority::stopped().await;
+    let authority = CaFixture::stopped().await;
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
-    for (days, left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
-        let steps = Steps::at(&authority, at(days));
-        assert_eq!(steps.reconciler.days_left(), left, "day {days}");
+    // A generated root is valid for 7,300 days.
+    for (days, days_left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
+        let stepper = RotationStepper::at(&authority, at(days));
+        assert_eq!(stepper.reconciler.days_left(), days_left, "day {days}");
     }
     authority.rotate().await;
-    let steps = Steps::at(&authority, at(7220));
-    assert_eq!(steps.reconciler.days_left(), None, "rotation in progress");
+    let stepper = RotationStepper::at(&authority, at(7220));
+    assert_eq!(stepper.reconciler.days_left(), None, "rotation in progress");
 }
 
-fn objects(authority: &Authority) -> (Cluster, Vec<Node>) {
+fn cluster_and_nodes(authority: &CaFixture) -> (Cluster, Vec<Node>) {
     let read = authority.store.view(|view| {
         let cluster = view.get::<Cluster>(&authority.cluster.id)?;
         Ok::<_, StoreError>((cluster, view.find::<Node>(By::All)?))
@@ -218,8 +219,8 @@ fn objects(authority: &Authority) -> (Cluster, Vec<Node>) {
 #[tokio::test]
 async fn progress_explains_pending_nodes() {
     use crate::api::types::{NodeStatus, node_status::State as Status};
-    let authority = Authority::stopped().await;
-    let described = |hostname: &str, tls_info| {
+    let authority = CaFixture::stopped().await;
+    let description = |hostname: &str, tls_info| {
         Some(NodeDescription {
             hostname: hostname.into(),
             tls_info,
@@ -229,11 +230,21 @@ async fn progress_explains_pending_nodes() {
     let old = || Some(NodeTlsInfo::default());
     for (id, description, status, certificate) in [
         ("a", None, Status::Unknown, State::Issued),
-        ("b", described("away", old()), Status::Down, State::Rotate),
-        ("c", described("old", None), Status::Ready, State::Rotate),
-        ("d", described("told", old()), Status::Ready, State::Rotate),
-        ("e", described("busy", old()), Status::Ready, State::Renew),
-        ("f", described("next", old()), Status::Ready, State::Issued),
+        ("b", description("away", old()), Status::Down, State::Rotate),
+        ("c", description("old", None), Status::Ready, State::Rotate),
+        (
+            "d",
+            description("told", old()),
+            Status::Ready,
+            State::Rotate,
+        ),
+        ("e", description("busy", old()), Status::Ready, State::Renew),
+        (
+            "f",
+            description("next", old()),
+            Status::Ready,
+            State::Issued,
+        ),
     ] {
         let node = Node {
             id: id.into(),
@@ -243,19 +254,19 @@ async fn progress_explains_pending_nodes() {
                 ..Default::default()
             }),
             certificate: Some(crate::api::types::Certificate {
-                status: state(certificate),
+                status: issuance_status(certificate),
                 ..Default::default()
             }),
             ..Default::default()
         };
         authority.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let (cluster, nodes) = objects(&authority);
+    let (cluster, nodes) = cluster_and_nodes(&authority);
     assert_eq!(Progress::of(&cluster, &nodes), None);
     authority.rotate().await;
-    let (cluster, nodes) = objects(&authority);
-    let left = Progress::of(&cluster, &nodes).unwrap().pending;
-    let reasons: Vec<_> = left.iter().map(|left| left.reason.as_str()).collect();
+    let (cluster, nodes) = cluster_and_nodes(&authority);
+    let pending = Progress::of(&cluster, &nodes).unwrap().pending;
+    let reasons: Vec<_> = pending.iter().map(|node| node.reason.as_str()).collect();
     let expected = [
         "has never registered",
         "is DOWN; start it, or remove it",
@@ -267,27 +278,27 @@ async fn progress_explains_pending_nodes() {
     for (reason, expected) in reasons.iter().zip(expected) {
         assert!(reason.contains(expected), "{reason}");
     }
-    assert_eq!(left.len(), expected.len());
+    assert_eq!(pending.len(), expected.len());
 }
 
 /// A node that has joined.
 struct Member {
     security: Arc<SecurityConfig>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Member {
-    async fn join(remote: &Remote, token: &str) -> Member {
+    async fn join(remote: &ListeningCa, token: &str) -> Member {
         let dir = tempfile::tempdir().unwrap();
         Member {
             security: remote.join(dir.path(), token).await.unwrap(),
-            _dir: dir,
+            dir,
         }
     }
 
     /// Registers the CA's own manager as a node.
-    async fn of(authority: &Authority) -> Member {
-        let security = authority._node.security.clone();
+    async fn of(authority: &CaFixture) -> Member {
+        let security = authority.manager.security.clone();
         let node = Node {
             id: security.current().node_id().to_owned(),
             role: NodeRole::Manager as i32,
@@ -296,12 +307,12 @@ impl Member {
         authority.store.update(|tx| tx.create(node)).await.unwrap();
         Member {
             security,
-            _dir: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
         }
     }
 
     /// Renews until the new root has issued the certificate, then verifies it under both roots.
-    async fn rotate(&self, remote: &Remote, roots: [&Vec<u8>; 2]) {
+    async fn rotate(&self, remote: &ListeningCa, roots: [&Vec<u8>; 2]) {
         // The signer follows the cluster a moment later.
         let both = async {
             while X509::parse_bundle(&self.chain()).unwrap().len() < 2 {
@@ -317,25 +328,25 @@ impl Member {
     }
 
     /// Renews and, as a session does, reports who issued the certificate.
-    async fn renew(&self, remote: &Remote) -> Result<(), String> {
+    async fn renew(&self, remote: &ListeningCa) -> Result<(), String> {
         let managers = Arc::new(Address::tcp(&remote.address));
         let renewer = Renewer::new(self.security.clone(), managers);
         let mut outcome = renewer.outcome();
         let cancel = CancellationToken::new();
         renewer.trigger().request();
         let running = tokio::spawn(renewer.run(cancel.clone()));
-        let ended = outcome.wait_for(|outcome| outcome.renewed + u64::from(outcome.failures) > 0);
-        let ended = tokio::time::timeout(TIMEOUT * 3, ended).await.unwrap();
-        let error = ended.unwrap().error.clone();
+        let attempt = outcome.wait_for(|outcome| outcome.renewed + u64::from(outcome.failures) > 0);
+        let attempt = tokio::time::timeout(TIMEOUT * 3, attempt).await.unwrap();
+        let error = attempt.unwrap().error.clone();
         cancel.cancel();
         running.await.unwrap();
         if let Some(error) = error {
             return Err(error.to_string());
         }
-        let now = self.security.current();
+        let credentials = self.security.current();
         let authority = &remote.authority;
         authority
-            .report_tls_info(now.node_id(), now.tls_info())
+            .report_tls_info(credentials.node_id(), credentials.tls_info())
             .await;
         Ok(())
     }
@@ -345,11 +356,11 @@ impl Member {
     }
 
     fn root_file(&self) -> Vec<u8> {
-        std::fs::read(self._dir.path().join("certificates/swarm-root-ca.crt")).unwrap()
+        std::fs::read(self.dir.path().join("certificates/swarm-root-ca.crt")).unwrap()
     }
 }
 
-async fn served_root(remote: &Remote) -> Vec<u8> {
+async fn served_root(remote: &ListeningCa) -> Vec<u8> {
     let request = Request::new(Default::default());
     let response = remote.authority.service.get_root_ca_certificate(request);
     response.await.unwrap().into_inner().certificate
@@ -357,7 +368,7 @@ async fn served_root(remote: &Remote) -> Vec<u8> {
 
 #[tokio::test]
 async fn nodes_that_miss_end_of_rotation_keep_access() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let authority = &remote.authority;
     let worker = Member::join(&remote, &remote.worker_token).await;
     let manager = Member::join(&remote, &remote.manager_token).await;
@@ -369,18 +380,18 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
 
     // This connection must survive the rotation.
     let address = Address::tcp(&remote.address);
-    let open = connect(&address, TransportSecurity::node(&worker.security));
-    let mut open = crate::api::types::ca_client::CaClient::new(open.await.unwrap());
+    let client = connect(&address, TransportSecurity::node(&worker.security));
+    let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
     let server = Member::of(authority).await;
     for member in [&worker, &manager] {
         member.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
     }
-    let mut steps = Steps::new(authority);
-    assert!(steps.step().await);
+    let mut stepper = RotationStepper::new(authority);
+    assert!(stepper.step().await);
     assert_eq!(authority.count(State::Rotate), 1);
     server.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
-    assert!(steps.step().await);
+    assert!(stepper.step().await);
     let new = authority.stored_root();
     assert_eq!(served_root(&remote).await, next.ca_cert);
     let (old_tokens, tokens) = (old.join_tokens.unwrap(), new.join_tokens.unwrap());
@@ -391,7 +402,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     // Neither node has seen the rotation end, so neither can verify new certificates. The worker
     // fetches the root. The manager fails, because it learns the root through raft.
     let signer_reloaded = async {
-        let csr = request();
+        let csr = new_csr();
         loop {
             let caller = member(manager.security.current().node_id(), NodeRole::Manager);
             let id = authority.issue(caller, &csr, "").await.unwrap().node_id;
@@ -436,17 +447,18 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     stop.cancel();
 
     // The original connection still works.
-    open.get_root_ca_certificate(Request::new(Default::default()))
+    client
+        .get_root_ca_certificate(Request::new(Default::default()))
         .await
         .unwrap();
 }
 
 #[tokio::test]
 async fn old_certificates_are_rejected_after_rotation() {
-    let remote = Remote::new().await;
+    let remote = ListeningCa::new().await;
     let authority = &remote.authority;
-    let late = Member::join(&remote, &remote.worker_token).await;
-    let server = &authority._node.security;
+    let outdated = Member::join(&remote, &remote.worker_token).await;
+    let server = &authority.manager.security;
     let next = authority.rotate().await;
     let signer = crate::identity::RootCaParts {
         roots: &next.ca_cert,
@@ -469,15 +481,15 @@ async fn old_certificates_are_rejected_after_rotation() {
         let address = address.clone();
         async move { join::fetch_current_root(&address, &security).await }
     };
-    late.security.replace_root(both.clone()).unwrap();
-    call(late.security.clone()).await.unwrap();
+    outdated.security.replace_root(both.clone()).unwrap();
+    call(outdated.security.clone()).await.unwrap();
 
     // Root and certificate are swapped while the port stays open.
     server.replace_root(both).unwrap();
     let pair = cluster.pair("manager", Role::Manager);
     server.replace_certificate(&pair).unwrap();
     server.replace_root(new_root.without_signer()).unwrap();
-    let error = call(late.security.clone()).await;
+    let error = call(outdated.security.clone()).await;
     assert!(error.is_err());
     let fresh = cluster.node("fresh", Role::Worker);
     call(fresh.security.clone()).await.unwrap();

@@ -6,13 +6,13 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 
 #[tokio::test]
 async fn status_call_ends_on_deadline_or_stop() {
-    let mut authority = Authority::stopped().await;
+    let mut authority = CaFixture::stopped().await;
     authority
-        .change_cluster(|cluster| root(cluster).ca_key.clear())
+        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
     authority.start().await;
     let joined = authority
-        .issue(anonymous(), &request(), WORKER_TOKEN)
+        .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap();
     let call = |timeout: Option<Duration>| {
@@ -32,7 +32,7 @@ async fn status_call_ends_on_deadline_or_stop() {
     assert_eq!(error.code(), Code::DeadlineExceeded);
 
     let waiting = call(None);
-    let removed = call(None);
+    let second_waiter = call(None);
     tokio::task::yield_now().await;
     authority.stop().await;
     let error = waiting.await.unwrap().unwrap_err();
@@ -41,14 +41,14 @@ async fn status_call_ends_on_deadline_or_stop() {
         matches!(error.code(), Code::Cancelled | Code::Aborted),
         "{error:?}"
     );
-    assert!(removed.await.unwrap().is_err());
+    assert!(second_waiter.await.unwrap().is_err());
 }
 
 #[tokio::test]
 async fn signer_starts_and_stops() {
-    let mut authority = Authority::stopped().await;
+    let mut authority = CaFixture::stopped().await;
     let error = authority
-        .issue(anonymous(), &request(), WORKER_TOKEN)
+        .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
     assert_eq!(
@@ -72,10 +72,10 @@ async fn signer_starts_and_stops() {
 
     for _ in 0..2 {
         authority.start().await;
-        let twice = RunGuard::start(authority.service.shared.clone())
+        let second_start = RunGuard::start(authority.service.shared.clone())
             .err()
             .unwrap();
-        assert_eq!(twice.to_string(), "CA signer is already running");
+        assert_eq!(second_start.to_string(), "CA signer is already running");
         authority.join(WORKER_TOKEN).await;
         authority.stop().await;
     }
@@ -83,10 +83,10 @@ async fn signer_starts_and_stops() {
 
 #[tokio::test]
 async fn pending_request_survives_leader_change() {
-    let mut authority = Authority::running().await;
-    let csr = request();
+    let mut authority = CaFixture::running().await;
+    let csr = new_csr();
     authority
-        .change_cluster(|cluster| root(cluster).ca_key.clear())
+        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
     let joined = authority
         .issue(anonymous(), &csr, WORKER_TOKEN)
@@ -100,45 +100,45 @@ async fn pending_request_survives_leader_change() {
             .as_ref()
             .unwrap()
             .status,
-        state(State::Pending)
+        issuance_status(State::Pending)
     );
     // The next leader has the key and signs immediately.
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = key)
+        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
     authority.start().await;
-    authority.issued(&joined.node_id, &csr).await;
+    authority.wait_for_certificate(&joined.node_id, &csr).await;
 }
 
 #[tokio::test]
 async fn pending_request_is_signed_when_key_appears() {
-    let mut authority = Authority::stopped().await;
+    let mut authority = CaFixture::stopped().await;
     authority
-        .change_cluster(|cluster| root(cluster).ca_key.clear())
+        .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
     authority.start().await;
-    let csr = request();
+    let csr = new_csr();
     let joined = authority
         .issue(anonymous(), &csr, WORKER_TOKEN)
         .await
         .unwrap();
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = key)
+        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    authority.issued(&joined.node_id, &csr).await;
+    authority.wait_for_certificate(&joined.node_id, &csr).await;
 }
 
 #[tokio::test]
 async fn unusable_root_makes_ca_unavailable() {
-    let mut authority = Authority::stopped().await;
+    let mut authority = CaFixture::stopped().await;
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = b"garbage".to_vec())
+        .change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
         .await;
     authority.start().await;
     let error = authority
-        .issue(anonymous(), &request(), WORKER_TOKEN)
+        .issue(anonymous(), &new_csr(), WORKER_TOKEN)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::Unavailable);
@@ -148,16 +148,16 @@ async fn unusable_root_makes_ca_unavailable() {
     );
     let key = authority.cluster.root.signing_pem().unwrap().1.to_vec();
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = key)
+        .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    let mut accepted = authority.issue(anonymous(), &request(), WORKER_TOKEN).await;
+    let mut accepted = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     while accepted.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        accepted = authority.issue(anonymous(), &request(), WORKER_TOKEN).await;
+        accepted = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     }
     // A later bad key leaves the loaded signer in place.
     authority
-        .change_cluster(|cluster| root(cluster).ca_key = b"garbage".to_vec())
+        .change_cluster(|cluster| root_mut(cluster).ca_key = b"garbage".to_vec())
         .await;
     authority.join(WORKER_TOKEN).await;
 }
@@ -165,16 +165,16 @@ async fn unusable_root_makes_ca_unavailable() {
 // The local clock is fixed without any change to the cluster object.
 #[tokio::test]
 async fn failed_signer_load_is_retried() {
-    let authority = Authority::stopped().await;
+    let authority = CaFixture::stopped().await;
     let shared = authority.service.shared.clone();
     let run = RunGuard::start(shared.clone()).unwrap();
     let mut signing = SigningLoop::new(shared, run.running.clone());
-    let clock = authority._node.security.clock();
+    let clock = authority.manager.security.clock();
     clock.set_offset(-24 * 3600);
     let start = Now::system();
     let store = authority.store.store();
     store.view(|view| signing.load(view, start)).unwrap();
-    let call = || async { authority.issue(anonymous(), &request(), WORKER_TOKEN).await };
+    let call = || async { authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await };
     let error = call().await.unwrap_err();
     assert_eq!(error.code(), Code::Unavailable);
     assert!(error.message().contains("not valid before"), "{error:?}");
@@ -182,9 +182,9 @@ async fn failed_signer_load_is_retried() {
     clock.set_offset(0);
     assert!(signing.plan(start).is_none());
     call().await.unwrap_err();
-    let tick = signing.next_due().expect("another attempt");
+    let retry_at = signing.next_due().expect("another attempt");
     let later = Now {
-        instant: tick,
+        instant: retry_at,
         ..start
     };
     assert!(signing.plan(later).is_none());
@@ -194,7 +194,7 @@ async fn failed_signer_load_is_retried() {
 
 #[tokio::test]
 async fn lifetime_change_applies_immediately() {
-    let authority = Authority::running().await;
+    let authority = CaFixture::running().await;
     let hours = |certificate: X509| {
         // Subtract the hour of backdating.
         (certificate.not_after - certificate.not_before) / 3600 - 1
@@ -210,19 +210,19 @@ async fn lifetime_change_applies_immediately() {
         };
         authority.change_cluster(change).await;
         // The signer reloads asynchronously.
-        let follows = async {
+        let reloaded = async {
             while hours(authority.join(WORKER_TOKEN).await.1) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, follows).await.unwrap();
+        tokio::time::timeout(TIMEOUT, reloaded).await.unwrap();
     }
 }
 
 #[tokio::test]
 async fn signs_more_than_one_batch() {
-    let mut authority = Authority::stopped().await;
-    let csr = request();
+    let mut authority = CaFixture::stopped().await;
+    let csr = new_csr();
     let count = 150;
     for number in 0..count {
         let id = format!("node{number}");
@@ -230,7 +230,7 @@ async fn signs_more_than_one_batch() {
             certificate: Some(crate::api::types::Certificate {
                 csr: csr.clone(),
                 cn: id.clone(),
-                status: state(if number % 2 == 0 {
+                status: issuance_status(if number % 2 == 0 {
                     State::Renew
                 } else {
                     State::Pending
@@ -248,6 +248,8 @@ async fn signs_more_than_one_batch() {
     }
     authority.start().await;
     for number in 0..count {
-        authority.issued(&format!("node{number}"), &csr).await;
+        authority
+            .wait_for_certificate(&format!("node{number}"), &csr)
+            .await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::rotation::Steps;
+use super::rotation::RotationStepper;
 use super::*;
 use crate::api::admin::join_tokens_server::JoinTokens as _;
 use crate::api::admin::*;
@@ -15,9 +15,9 @@ use crate::services::control::{
 use crate::storage::{By, ProposeError};
 
 /// A membership view in which the local manager is the leader.
-struct Leading;
+struct AlwaysLeader;
 
-impl MembershipView for Leading {
+impl MembershipView for AlwaysLeader {
     fn members(&self) -> Option<Vec<RaftMember>> {
         Some(Vec::new())
     }
@@ -30,16 +30,16 @@ impl MembershipView for Leading {
 }
 
 struct Fixture {
-    authority: Authority,
+    authority: CaFixture,
     control: ControlService,
 }
 
 /// Creates a control service on the CA's store.
-pub(super) fn control(authority: &Authority) -> ControlService {
+pub(super) fn control(authority: &CaFixture) -> ControlService {
     ControlService::new(
         authority.store.store(),
-        authority._node.security.clone(),
-        Arc::new(Leading),
+        authority.manager.security.clone(),
+        Arc::new(AlwaysLeader),
         ControlOptions::default(),
     )
 }
@@ -55,7 +55,7 @@ fn token_request() -> CreateJoinTokenRequest {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let authority = Authority::running().await;
+        let authority = CaFixture::running().await;
         let control = control(&authority);
         Fixture { authority, control }
     }
@@ -93,7 +93,7 @@ impl Fixture {
 
     /// Joins a node and returns its ID or the error message.
     async fn join(&self, token: &str) -> Result<String, String> {
-        match self.authority.issue(anonymous(), &request(), token).await {
+        match self.authority.issue(anonymous(), &new_csr(), token).await {
             Ok(response) => Ok(response.node_id),
             Err(status) => {
                 assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
@@ -103,7 +103,7 @@ impl Fixture {
     }
 
     fn set_clock_offset(&self, seconds: i64) {
-        self.authority._node.security.clock().set_offset(seconds);
+        self.authority.manager.security.clock().set_offset(seconds);
     }
 }
 
@@ -227,7 +227,7 @@ async fn root_rotation_invalidates_tokens() {
         .store
         .update(|tx| tx.delete::<Node>(&node));
     removal.await.unwrap();
-    assert!(Steps::new(&fixture.authority).step().await);
+    assert!(RotationStepper::new(&fixture.authority).step().await);
     assert_ne!(
         fixture.authority.stored_root().ca_cert_hash,
         first.ca_cert_hash
@@ -239,14 +239,14 @@ async fn root_rotation_invalidates_tokens() {
     );
     assert_eq!(fixture.list().await[0].state, "revoked");
 
-    let back = RootRotation {
+    let old_root = RootRotation {
         ca_cert: first.ca_cert.clone(),
         ca_key: first.ca_key.clone(),
         ..Default::default()
     };
-    let again = |cluster: &mut Cluster| root(cluster).root_rotation = Some(back);
-    fixture.authority.change_cluster(again).await;
-    assert!(Steps::new(&fixture.authority).step().await);
+    let rotate_back = |cluster: &mut Cluster| root_mut(cluster).root_rotation = Some(old_root);
+    fixture.authority.change_cluster(rotate_back).await;
+    assert!(RotationStepper::new(&fixture.authority).step().await);
     assert_eq!(
         fixture.authority.stored_root().ca_cert_hash,
         first.ca_cert_hash
@@ -390,7 +390,7 @@ async fn token_rotation_takes_effect_atomically() {
         assert_eq!(tokens.manager, MANAGER_TOKEN);
         // Use a new address each round to avoid the rate limit.
         let caller = || anonymous_at(&format!("192.0.2.{round}:5000"));
-        let csr = request();
+        let csr = new_csr();
         let joined = fixture
             .authority
             .issue(caller(), &csr, &tokens.worker)

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use prost_types::Timestamp;
 
-use super::orphans::{self, Orphaned};
+use super::orphans::{self, OrphanOutcome};
 use super::remove;
 use super::removed::{Removal, purge_expired_overflow};
 use crate::api::time;
@@ -65,10 +65,10 @@ impl LeaderService for NodeGc {
 /// expired overflow revocations.
 pub(crate) async fn sweep(
     store: &Store,
-    group: &dyn MembershipView,
+    membership: &dyn MembershipView,
     now: Timestamp,
 ) -> ControlResult<()> {
-    let Some(members) = group.members() else {
+    let Some(members) = membership.members() else {
         return Ok(());
     };
     let found = store
@@ -82,7 +82,7 @@ pub(crate) async fn sweep(
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
     for node in nodes {
         let removed = store
-            .update(|tx: &mut Tx| -> ControlResult<Option<Orphaned>> {
+            .update(|tx: &mut Tx| -> ControlResult<Option<OrphanOutcome>> {
                 let current = tx.get::<Node>(&node.id)?;
                 if !current.is_some_and(|current| is_stale(&current))
                     || has_runnable_tasks(tx, &node.id)?
@@ -93,7 +93,7 @@ pub(crate) async fn sweep(
                 remove(tx, &node.id, false, Some(&members), &removal).map(Some)
             })
             .await?;
-        if removed == Some(Orphaned::TooMany) {
+        if removed == Some(OrphanOutcome::TooMany) {
             orphans::orphan_all(store, &node.id).await?;
         }
         if removed.is_some() {

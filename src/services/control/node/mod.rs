@@ -1,7 +1,8 @@
 //! Node RPCs.
 //!
 //! Nodes are created by joining, not through this API. An update only sets the desired role, which
-//! the role manager then applies. A demotion that would lose the quorum is rejected.
+//! the role manager then applies. A demotion that would lose the quorum is rejected. A request for
+//! the merged view sees each pair of `swarmd` and Engine as one node (see [`pairs`]).
 
 pub(super) mod gc;
 pub(super) mod orphans;
@@ -27,7 +28,7 @@ use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::members::{self, Member};
 use crate::storage::{By, Tx};
-use orphans::Orphaned;
+use orphans::OrphanOutcome;
 use removed::Removal;
 
 /// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
@@ -115,14 +116,14 @@ impl ControlService {
         let store = self.store.clone();
         let allow_engines = self.options.allow_engine_managers;
         // Set the force flag before the role manager can observe the demotion.
-        let forced = (force && desired_role == NodeRole::Worker)
+        let forced_raft_id = (force && desired_role == NodeRole::Worker)
             .then(|| members::of_node(members.as_deref()?, &request.node_id))
             .flatten()
             .map(|member| member.raft_id);
-        if let Some(raft_id) = forced {
+        if let Some(raft_id) = forced_raft_id {
             self.members.set_force_removal(raft_id, true);
         }
-        let written = self
+        let result = self
             .write(async move {
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Node>> {
                     let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
@@ -156,10 +157,10 @@ impl ControlService {
                 store.update(update).await
             })
             .await;
-        if let (Some(raft_id), Err(_)) = (forced, &written) {
+        if let (Some(raft_id), Err(_)) = (forced_raft_id, &result) {
             self.members.set_force_removal(raft_id, false);
         }
-        let node = Some(Arc::unwrap_or_clone(written?));
+        let node = Some(Arc::unwrap_or_clone(result?));
         Ok(Response::new(UpdateNodeResponse { node }))
     }
 
@@ -186,7 +187,7 @@ impl ControlService {
                     remove(tx, id)
                 })
                 .await?;
-            if orphaned == Orphaned::TooMany {
+            if orphaned == OrphanOutcome::TooMany {
                 orphans::orphan_all(&store, id).await?;
             }
             Ok(())
@@ -204,7 +205,7 @@ fn check_spec(spec: &NodeSpec) -> ControlResult<NodeRole> {
     known_enum::<NodeRole>("desired role", spec.desired_role)
 }
 
-fn no_raft_access() -> ControlError {
+fn membership_unknown() -> ControlError {
     ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
 
@@ -243,13 +244,13 @@ fn check_demotion(
 ) -> ControlResult<()> {
     let managers = tx.find::<Node>(By::Role(NodeRole::Manager))?;
     // Managers with a pending demotion do not count.
-    let stays = |other: &Arc<Node>| other.id != node.id && is_desired_manager(other);
-    if !managers.iter().any(stays) {
+    let stays_manager = |other: &Arc<Node>| other.id != node.id && is_desired_manager(other);
+    if !managers.iter().any(stays_manager) {
         return Err(ControlError::precondition(
             "attempting to demote the last manager of the swarm",
         ));
     }
-    let members = members.ok_or_else(no_raft_access)?;
+    let members = members.ok_or_else(membership_unknown)?;
     let Some(member) = members::of_node(members, &node.id) else {
         // The node never joined raft, so the quorum is unaffected.
         return Ok(());
@@ -272,10 +273,10 @@ pub(super) fn remove(
     force: bool,
     members: Option<&[Member]>,
     removal: &Removal,
-) -> ControlResult<Orphaned> {
+) -> ControlResult<OrphanOutcome> {
     let mut node = fetch_mut::<Node>(tx, "node", id)?;
     if is_desired_manager(&node) {
-        let members = members.ok_or_else(no_raft_access)?;
+        let members = members.ok_or_else(membership_unknown)?;
         if members::of_node(members, id).is_some() {
             return Err(ControlError::FailedPrecondition(format!(
                 "node {id} is a cluster manager and is a member of the raft cluster. \
@@ -309,7 +310,7 @@ pub(super) fn remove(
         removed::revoke(tx, &mut cluster, &node, expiry, removal)?;
     }
     tx.update(cluster)?;
-    let orphaned = orphans::orphan_now(tx, id)?;
+    let orphaned = orphans::orphan_in_tx(tx, id)?;
     tx.delete::<Node>(id)?;
     Ok(orphaned)
 }
@@ -325,14 +326,14 @@ pub(super) fn default_cluster(tx: &Tx) -> ControlResult<Cluster> {
     }
 }
 
-/// Returns whether the node has never had a certificate. Such a node needs no revocation, and one
-/// without an expiry would never be purged.
+/// Returns whether the node has never had a certificate. Such a node needs no revocation.
 fn waits_for_first_certificate(node: &Node) -> bool {
     let status = node.certificate().status.as_ref();
     status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
-/// Returns the expiry of the node's certificate, if it has a readable one.
+/// Returns the time by which all certificates of a node have expired, including replaced ones. If
+/// the `current` one's expiry is unknown, it is assumed to have been issued just now.
 fn revocation_expiry(
     tx: &Tx,
     cluster: &Cluster,
@@ -351,12 +352,12 @@ fn revocation_expiry(
 }
 
 /// Deletes up to [`PURGED_MAX`] revocations that are past their grace period, with their removal
-/// records. Revocations without an expiry are kept.
+/// records. Revocations without an expiry are given one.
 pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
     // Version 0.1 left the expiry unset if the certificate was unknown.
-    let unknown = revocation_expiry(tx, cluster, None)?;
+    let fallback_expiry = revocation_expiry(tx, cluster, None)?;
     for revoked in cluster.blacklisted_certificates.values_mut() {
-        revoked.expiry.get_or_insert(unknown);
+        revoked.expiry.get_or_insert(fallback_expiry);
     }
     let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
     let revoked = cluster.blacklisted_certificates.iter();

@@ -25,34 +25,34 @@ const INLINE_BYTES_MAX: usize = 768 * 1024;
 
 /// The result of orphaning tasks in the node's removal transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Orphaned {
+pub(crate) enum OrphanOutcome {
     All,
     /// The tasks do not fit into one entry, and none was changed.
     TooMany,
 }
 
 /// Orphans the live tasks of a node if they are few enough for one log entry.
-pub(super) fn orphan_now(tx: &mut Tx, node_id: &str) -> ControlResult<Orphaned> {
+pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOutcome> {
     let mut live = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     live.retain(|task| is_live(task));
     let bytes: usize = live.iter().map(|task| task.encoded_len()).sum();
     if live.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
-        return Ok(Orphaned::TooMany);
+        return Ok(OrphanOutcome::TooMany);
     }
     for task in live {
         tx.update(orphan(&task))?;
     }
-    Ok(Orphaned::All)
+    Ok(OrphanOutcome::All)
 }
 
 /// Orphans any number of live tasks of a removed node.
 pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlResult<()> {
     let tasks = store.view(|tx| tx.find::<Task>(By::NodeId(node_id.to_owned())))?;
     let mut batch = store.batch();
-    for stale in tasks.iter().filter(|task| is_live(task)) {
+    for candidate in tasks.iter().filter(|task| is_live(task)) {
         batch
             .update(|tx: &mut Tx| -> Result<(), StoreError> {
-                if let Some(task) = tx.get::<Task>(&stale.id)?
+                if let Some(task) = tx.get::<Task>(&candidate.id)?
                     && task.node_id == node_id
                     && is_live(&task)
                     && tx.get::<Node>(node_id)?.is_none()
@@ -140,8 +140,8 @@ async fn sweep_until_done(store: Store) {
 }
 
 pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
-    let scanned = store.clone();
-    for node_id in blocking(move || scanned.view(missing_nodes)).await? {
+    let reader = store.clone();
+    for node_id in blocking(move || reader.view(missing_nodes)).await? {
         tracing::info!(node = %node_id, "orphaning tasks of removed node");
         orphan_in_batches(store, &node_id).await?;
     }

@@ -131,8 +131,8 @@ pub(super) fn merge(
     Ok(Some(node))
 }
 
-/// Returns the `swarmd` node that the merged view hides behind an Engine. While the Engine is itself
-/// a manager, both are raft members and are shown.
+/// Returns the `swarmd` node that the merged view hides behind an Engine. While the Engine is
+/// itself a manager, both are raft members and are shown.
 pub(super) fn hidden_swarmd(engine: &Node) -> Option<&str> {
     pair::swarmd_id(engine).filter(|_| is_worker(engine))
 }
@@ -142,7 +142,5 @@ fn is_worker(node: &Node) -> bool {
 }
 
 fn desired_role(node: &Node) -> NodeRole {
-    node.spec
-        .as_ref()
-        .map_or(NodeRole::Worker, |spec| spec.desired_role())
+    node.spec().desired_role()
 }

@@ -199,16 +199,12 @@ impl Nodes for ControlService {
     ) -> Result<Response<RenewNodeCertificateResponse>, Status> {
         let id = request.into_inner().node_id;
         required(&id)?;
-        let store = self.store.clone();
-        self.write(async move {
-            let renew = |tx: &mut Tx| -> ControlResult<()> {
-                if request_renewal(tx, &id)? {
-                    Ok(())
-                } else {
-                    Err(ControlError::not_found("node", &id))
-                }
-            };
-            store.update(renew).await
+        self.update(move |tx| {
+            if request_renewal(tx, &id)? {
+                Ok(())
+            } else {
+                Err(ControlError::not_found("node", &id))
+            }
         })
         .await?;
         Ok(Response::new(RenewNodeCertificateResponse {}))
@@ -219,7 +215,7 @@ impl Nodes for ControlService {
         _request: Request<ListRemovedNodesRequest>,
     ) -> Result<Response<ListRemovedNodesResponse>, Status> {
         let cluster_id = self.security.current().cluster_id().to_owned();
-        let listed = self.list(move |tx| {
+        let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
             let mut nodes = list_overflow(tx)?;
             for (id, revoked) in &cluster.blacklisted_certificates {
@@ -227,10 +223,10 @@ impl Nodes for ControlService {
                 let stored = resource.and_then(|resource| records::read(&resource));
                 nodes.push(describe(id, revoked, stored));
             }
-            nodes.sort_by(|a, b| order(b).cmp(&order(a)));
+            nodes.sort_by(|a, b| removal_order(b).cmp(&removal_order(a)));
             Ok(ListRemovedNodesResponse { nodes })
         });
-        Ok(listed.await?)
+        Ok(response.await?)
     }
 
     async fn restore_node(
@@ -268,7 +264,7 @@ fn describe(
     }
 }
 
-fn order(node: &RemovedNode) -> (i64, &str) {
+fn removal_order(node: &RemovedNode) -> (i64, &str) {
     (node.removed_unix_seconds, &node.node_id)
 }
 
@@ -283,8 +279,8 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
         None => resource.as_deref().and_then(read_overflow),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
-    let before = stored.as_ref().map(|stored| stored.node.as_slice());
-    let mut node = Node::decode(before.unwrap_or_default()).unwrap_or_default();
+    let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
+    let mut node = Node::decode(encoded.unwrap_or_default()).unwrap_or_default();
     id.clone_into(&mut node.id);
     check_certificate(&node, &cluster, clock)?;
     let spec = node.spec.get_or_insert_with(|| NodeSpec {

@@ -20,7 +20,7 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Change, Interest, Store, StoreError, Subscription, Table, Tx};
 
 /// A published port: protocol, number, and whether it is an ingress port.
-type Key = (i32, u32, bool);
+type PortKey = (i32, u32, bool);
 
 /// An index from ports to the services that may use them. Cheap to clone.
 #[derive(Clone)]
@@ -32,14 +32,14 @@ pub(crate) struct PortIndex {
 #[derive(Default)]
 struct State {
     /// Loaded on first use, and reloaded after the subscription lags.
-    stored: Option<Stored>,
+    stored: Option<StoredPorts>,
     /// Ports of services that are being written.
-    pending: HashMap<Key, Vec<Arc<str>>>,
+    pending: HashMap<PortKey, Vec<Arc<str>>>,
 }
 
 /// Ports of stored services.
-struct Stored {
-    owners: HashMap<Key, BTreeSet<Arc<str>>>,
+struct StoredPorts {
+    owners: HashMap<PortKey, BTreeSet<Arc<str>>>,
     events: Subscription,
 }
 
@@ -81,41 +81,33 @@ impl PortIndex {
     /// Applies queued events, so that they do not accumulate. Does nothing if the index is locked,
     /// since loading it can take long.
     pub fn catch_up(&self) {
-        let Some(mut state) = self.state.try_lock() else {
-            return;
-        };
-        if state
-            .stored
-            .as_mut()
-            .is_some_and(|stored| stored.catch_up().is_err())
-        {
-            state.stored = None;
+        if let Some(mut state) = self.state.try_lock() {
+            state.catch_up();
         }
     }
 }
 
 impl State {
+    /// Applies queued events, or discards the stored ports if events were lost.
+    fn catch_up(&mut self) {
+        self.stored.take_if(|stored| stored.catch_up().is_err());
+    }
+
     /// Returns the current ports of stored services.
-    fn stored(&mut self, store: &Store) -> Result<&Stored, StoreError> {
-        if self
-            .stored
-            .as_mut()
-            .is_some_and(|stored| stored.catch_up().is_err())
-        {
-            self.stored = None;
-        }
+    fn stored(&mut self, store: &Store) -> Result<&StoredPorts, StoreError> {
+        self.catch_up();
         match &mut self.stored {
             Some(stored) => Ok(stored),
-            empty => Ok(empty.insert(Stored::load(store)?)),
+            empty => Ok(empty.insert(StoredPorts::load(store)?)),
         }
     }
 }
 
-impl Stored {
-    fn load(store: &Store) -> Result<Stored, StoreError> {
+impl StoredPorts {
+    fn load(store: &Store) -> Result<StoredPorts, StoreError> {
         let interests = [Interest::Table(Table::Service)];
         let (services, events) = store.view_and_watch(&interests, |tx| tx.find::<Service>(By::All));
-        let mut stored = Stored {
+        let mut stored = StoredPorts {
             owners: HashMap::new(),
             events,
         };
@@ -148,14 +140,14 @@ impl Stored {
 
     fn insert(&mut self, service: &Service) {
         let mut owner: Option<Arc<str>> = None;
-        for key in published(service).map(key) {
+        for key in published_ports(service).map(key) {
             let owner = owner.get_or_insert_with(|| service.id.as_str().into());
             self.owners.entry(key).or_default().insert(owner.clone());
         }
     }
 
     fn remove(&mut self, service: &Service) {
-        for key in published(service).map(key) {
+        for key in published_ports(service).map(key) {
             if let Some(owners) = self.owners.get_mut(&key) {
                 owners.remove(service.id.as_str());
                 if owners.is_empty() {
@@ -174,8 +166,10 @@ impl PortClaim {
                 continue;
             };
             for port in &self.ports {
-                if let Some(taken) = published(&candidate).find(|other| conflicts(port, other)) {
-                    return Err(in_use(taken, &candidate));
+                if let Some(conflict) =
+                    published_ports(&candidate).find(|other| conflicts(port, other))
+                {
+                    return Err(in_use_error(conflict, &candidate));
                 }
             }
         }
@@ -222,12 +216,12 @@ impl Drop for PortClaim {
     }
 }
 
-fn key(port: &PortConfig) -> Key {
+fn key(port: &PortConfig) -> PortKey {
     (port.protocol, port.published_port, is_ingress_port(port))
 }
 
 /// Returns the keys of the ports that conflict with `port`.
-fn conflicting_keys(port: &PortConfig) -> impl Iterator<Item = Key> + use<> {
+fn conflicting_keys(port: &PortConfig) -> impl Iterator<Item = PortKey> + use<> {
     let (protocol, number, is_ingress) = key(port);
     let host = is_ingress.then_some((protocol, number, false));
     [(protocol, number, true)].into_iter().chain(host)
@@ -238,7 +232,7 @@ fn conflicts(port: &PortConfig, other: &PortConfig) -> bool {
 }
 
 /// Returns the requested and allocated ports of a service.
-fn published(service: &Service) -> impl Iterator<Item = &PortConfig> {
+fn published_ports(service: &Service) -> impl Iterator<Item = &PortConfig> {
     let requested = service
         .spec
         .iter()
@@ -250,7 +244,7 @@ fn published(service: &Service) -> impl Iterator<Item = &PortConfig> {
         .filter(|port| port.published_port != 0)
 }
 
-fn in_use(port: &PortConfig, service: &Service) -> ControlError {
+fn in_use_error(port: &PortConfig, service: &Service) -> ControlError {
     ControlError::InvalidArgument(format!(
         "port '{}' is already in use by service '{}' ({}) as {} port",
         port.published_port,
@@ -277,7 +271,7 @@ mod tests {
     fn claim_without_ports_does_not_block() {
         let store = TestStore::new();
         let index = PortIndex::new(store.store());
-        let reading = index.state.lock();
+        let index_lock = index.state.lock();
         let (done, is_done) = mpsc::channel();
         let other = index.clone();
         let calls = std::thread::spawn(move || {
@@ -285,9 +279,9 @@ mod tests {
             drop(other.claim("s", &[]));
             let _ = done.send(());
         });
-        let waited = is_done.recv_timeout(Duration::from_secs(10));
-        drop(reading);
+        let result = is_done.recv_timeout(Duration::from_secs(10));
+        drop(index_lock);
         calls.join().unwrap();
-        assert_eq!(waited, Ok(()));
+        assert_eq!(result, Ok(()));
     }
 }

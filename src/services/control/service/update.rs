@@ -22,7 +22,7 @@ use crate::services::control::{
 use crate::storage::Tx;
 
 /// A validated update request.
-struct Change {
+struct ServiceUpdate {
     id: String,
     version: Version,
     spec: ServiceSpec,
@@ -39,7 +39,7 @@ impl ControlService {
         let spec = present(request.spec)?;
         service::check(&spec)?;
         let rollback = known_enum::<Rollback>("rollback", request.rollback)?;
-        let change = Change {
+        let change = ServiceUpdate {
             id: request.service_id,
             version,
             spec,
@@ -58,7 +58,7 @@ impl ControlService {
     }
 }
 
-fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<Service>> {
+fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
     let mut service = fetch_mut::<Service>(tx, "service", &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
@@ -94,14 +94,7 @@ fn update(tx: &mut Tx, change: Change, ports: &PortClaim) -> ControlResult<Arc<S
 
 /// Rejects changes to the deprecated `ServiceSpec.networks`, except a move into the task spec.
 fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
-    let task_networks = |spec: &ServiceSpec| {
-        spec.task
-            .as_ref()
-            .map(|task| task.networks.clone())
-            .unwrap_or_default()
-    };
-    let in_use = !(old.networks.is_empty() && new.networks.is_empty());
-    if in_use && old.networks != new.networks && task_networks(old) == task_networks(new) {
+    if old.networks != new.networks && old.task().networks == new.task().networks {
         return Err(ControlError::Unimplemented(
             "networks must be migrated to TaskSpec before being changed".into(),
         ));
@@ -117,8 +110,7 @@ fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult
             "service mode change is not allowed".into(),
         ));
     }
-    let name = |spec: &ServiceSpec| spec.annotations.clone().unwrap_or_default().name;
-    if name(old) != name(new) {
+    if old.annotations().name != new.annotations().name {
         return Err(ControlError::Unimplemented(
             "renaming services is not supported".into(),
         ));

@@ -132,7 +132,7 @@ async fn network_defaults_are_shown_and_not_stored() {
         assert_eq!((stored.subnet_size, stored.vxlanudp_port), (0, 0));
         update(&env, KeyRotation::default(), |_| {}).await.unwrap();
     }
-    let own = Cluster {
+    let custom = Cluster {
         id: "c1".into(),
         default_address_pool: strings(&["192.168.0.0/16"]),
         subnet_size: 28,
@@ -140,7 +140,7 @@ async fn network_defaults_are_shown_and_not_stored() {
         ..cluster()
     };
     let env = Fixture::new();
-    env.put([own]).await;
+    env.put([custom]).await;
     let returned = get(&env).await;
     assert_eq!(returned.default_address_pool, ["192.168.0.0/16"]);
     assert_eq!((returned.subnet_size, returned.vxlanudp_port), (28, 5000));
@@ -175,15 +175,15 @@ async fn invalid_updates_are_rejected() {
     env.put([cluster()]).await;
     let stored = env.get::<Cluster>("c1").unwrap();
     let seconds = |seconds| Some(Duration { seconds, nanos: 0 });
-    let expiry = |seconds_: i64| {
+    let expiry = |lifetime: i64| {
         move |spec: &mut ClusterSpec| {
-            spec.ca_config.get_or_insert_default().node_cert_expiry = seconds(seconds_);
+            spec.ca_config.get_or_insert_default().node_cert_expiry = seconds(lifetime);
         }
     };
-    let none = KeyRotation::default();
+    let no_rotation = KeyRotation::default();
     let rejected = |text: &str| Err(text.to_owned());
     assert_eq!(
-        update(&env, none, expiry(59 * 60)).await,
+        update(&env, no_rotation, expiry(59 * 60)).await,
         rejected("InvalidArgument: minimum certificate expiry time is: 1h0m0s")
     );
     let heartbeat = |spec: &mut ClusterSpec| {
@@ -192,12 +192,12 @@ async fn invalid_updates_are_rejected() {
         });
     };
     assert_eq!(
-        update(&env, none, heartbeat).await,
+        update(&env, no_rotation, heartbeat).await,
         rejected("InvalidArgument: heartbeat time period cannot be negative")
     );
     let rename = |spec: &mut ClusterSpec| spec.annotations = named("other");
     assert!(
-        update(&env, none, rename)
+        update(&env, no_rotation, rename)
             .await
             .unwrap_err()
             .starts_with("InvalidArgument: ")
@@ -207,7 +207,7 @@ async fn invalid_updates_are_rejected() {
         *stored,
         "nothing has changed"
     );
-    assert!(update(&env, none, expiry(3_600)).await.is_ok());
+    assert!(update(&env, no_rotation, expiry(3_600)).await.is_ok());
 }
 
 #[tokio::test]
@@ -311,8 +311,8 @@ async fn unlock_key_exists_only_with_autolock() {
     }])
     .await;
     // Cases: autolock, rotation requested, new key expected.
-    let mut last = None;
-    for (lock, manager_unlock_key, is_new) in [
+    let mut previous_key = None;
+    for (autolock, manager_unlock_key, is_new) in [
         (false, true, false),
         (true, false, true),
         (true, false, false),
@@ -326,7 +326,7 @@ async fn unlock_key_exists_only_with_autolock() {
         };
         let returned = update(&env, rotation, |spec| {
             spec.encryption_config = Some(EncryptionConfig {
-                auto_lock_managers: lock,
+                auto_lock_managers: autolock,
             });
         });
         assert_redacted(&returned.await.unwrap());
@@ -335,12 +335,12 @@ async fn unlock_key_exists_only_with_autolock() {
         let key = crate::services::keys::kek_rotation::current(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
-            (lock, 1 + usize::from(lock))
+            (autolock, 1 + usize::from(autolock))
         );
-        if lock {
-            assert_eq!(key != last, is_new);
+        if autolock {
+            assert_eq!(key != previous_key, is_new);
         }
-        last = key;
+        previous_key = key;
     }
 }
 
@@ -361,10 +361,10 @@ async fn update_purges_expired_revocations() {
     }])
     .await;
     let returned = update(&env, KeyRotation::default(), |_| {}).await.unwrap();
-    let left: Vec<&str> = returned
+    let remaining: Vec<&str> = returned
         .blacklisted_certificates
         .keys()
         .map(String::as_str)
         .collect();
-    assert_eq!(left, ["recent", "valid"]);
+    assert_eq!(remaining, ["recent", "valid"]);
 }

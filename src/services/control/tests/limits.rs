@@ -8,7 +8,7 @@ use crate::services::orchestrator::restart::DELAY_MAX_LABEL;
 fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec {
         mode: Some(Mode::Replicated(ReplicatedService { replicas })),
-        ..web("web")
+        ..replicated_spec("web")
     }
 }
 
@@ -19,16 +19,16 @@ async fn excessive_numbers_are_rejected() {
             max_concurrent,
             total_completions,
         })),
-        ..web("web")
+        ..replicated_spec("web")
     };
     let mut large = replicated(100_000);
-    container_of(&mut large).env = vec!["x".repeat(20_000)];
-    let mut slow = web("web");
-    container_of(&mut slow).stop_grace_period = Some(prost_types::Duration {
+    container_mut(&mut large).env = vec!["x".repeat(20_000)];
+    let mut slow = replicated_spec("web");
+    container_mut(&mut slow).stop_grace_period = Some(prost_types::Duration {
         seconds: i64::MAX,
         nanos: 0,
     });
-    let mut delayed = web("web");
+    let mut delayed = replicated_spec("web");
     delayed.annotations = labelled("web", &[(DELAY_MAX_LABEL, "500000000000y")]);
 
     let env = Fixture::new();

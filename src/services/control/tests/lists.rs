@@ -2,7 +2,12 @@
 
 use super::*;
 
-fn described(id: &str, hostname: &str, engine: &[(&str, &str)], own: &[(&str, &str)]) -> Node {
+fn node_with_labels(
+    id: &str,
+    hostname: &str,
+    engine: &[(&str, &str)],
+    node_labels: &[(&str, &str)],
+) -> Node {
     Node {
         description: Some(NodeDescription {
             hostname: hostname.into(),
@@ -13,7 +18,7 @@ fn described(id: &str, hostname: &str, engine: &[(&str, &str)], own: &[(&str, &s
             ..Default::default()
         }),
         spec: Some(NodeSpec {
-            annotations: labelled("", own),
+            annotations: labelled("", node_labels),
             ..Default::default()
         }),
         ..node(id, NodeRole::Worker, node_status::State::Ready)
@@ -38,26 +43,26 @@ async fn nodes(env: &Fixture, f: impl FnOnce(&mut list_nodes_request::Filters)) 
 #[tokio::test]
 async fn node_filters() {
     let env = Fixture::new();
-    let mut manager = described(
+    let mut manager = node_with_labels(
         "b2",
         "Beta",
         &[("disk", "ssd")],
         &[("zone", "1"), ("x", "")],
     );
     manager.role = NodeRole::Manager as i32;
-    let mut pending = described("c3", "beta2", &[], &[("disk", "hdd")]);
+    let mut pending = node_with_labels("c3", "beta2", &[], &[("disk", "hdd")]);
     pending.spec.as_mut().unwrap().membership = node_spec::Membership::Pending as i32;
     let blank = Node {
         id: "d4".into(),
         ..Default::default()
     };
-    let first = described(
+    let mut first = node_with_labels(
         "a1",
         "alpha",
         &[("disk", "hdd"), ("cpu", "old")],
         &[("zone", "2")],
     );
-    let mut first = first;
+
     first.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
     manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
     env.put([first, manager, pending, blank]).await;
@@ -154,7 +159,7 @@ async fn tasks(env: &Fixture, f: impl FnOnce(&mut list_tasks_request::Filters)) 
 async fn stack_filter_includes_tasks_of_removed_services() {
     let env = Fixture::new();
     let label = |stack: &'static str| [("com.docker.stack.namespace", stack)];
-    let mut spec = web("web");
+    let mut spec = replicated_spec("web");
     spec.annotations = labelled("web", &label("live"));
     let service = env.create(spec).await;
     let in_stack = |id: &str, service_id: &str, stack| Task {
@@ -177,8 +182,8 @@ async fn stack_filter_includes_tasks_of_removed_services() {
 #[tokio::test]
 async fn task_filters() {
     let env = Fixture::new();
-    let service = env.create(web("web")).await;
-    let of_web = |id: &str, node: &str, slot| Task {
+    let service = env.create(replicated_spec("web")).await;
+    let web_task = |id: &str, node: &str, slot| Task {
         slot,
         spec: service.spec.as_ref().unwrap().task.clone(),
         service_annotations: labelled("Web", &[("tier", "front")]),
@@ -191,12 +196,12 @@ async fn task_filters() {
         })),
         ..Default::default()
     };
-    let mut outdated = of_web("t3", "n2", 2);
+    let mut outdated = web_task("t3", "n2", 2);
     outdated.spec = Some(generic("Custom"));
     outdated.desired_state = TaskState::Shutdown as i32;
     env.put([
-        of_web("t1", "n1", 1),
-        of_web("t2", "n2", 0),
+        web_task("t1", "n1", 1),
+        web_task("t2", "n2", 0),
         outdated,
         Task {
             annotations: named("own"),
@@ -354,10 +359,10 @@ async fn config_name_filters_form_a_union() {
 #[tokio::test]
 async fn service_filters() {
     let env = Fixture::new();
-    let mut labelled_service = web("web");
+    let mut labelled_service = replicated_spec("web");
     labelled_service.annotations = labelled("web", &[("tier", "front")]);
-    let mut generic = web("gen");
-    task_of(&mut generic).runtime = Some(task_spec::Runtime::Generic(GenericRuntimeSpec {
+    let mut generic = replicated_spec("gen");
+    task_mut(&mut generic).runtime = Some(task_spec::Runtime::Generic(GenericRuntimeSpec {
         kind: "Custom".into(),
         payload: Some(prost_types::Any {
             type_url: "t".into(),
@@ -366,7 +371,7 @@ async fn service_filters() {
     }));
     env.create(labelled_service).await;
     env.create(generic).await;
-    env.create(web("web2")).await;
+    env.create(replicated_spec("web2")).await;
     let list = async |f: fn(&mut list_services_request::Filters)| {
         let mut filters = list_services_request::Filters::default();
         f(&mut filters);

@@ -37,26 +37,26 @@ pub(super) use crate::api::types::*;
 pub(super) struct Fixture {
     pub store: TestStore,
     pub control: ControlService,
-    pub group: Arc<Group>,
+    pub group: Arc<FakeMembership>,
     /// The issuer of the manager's certificate.
     pub authority: TestCluster,
 }
 
 /// A fake raft group.
-pub(super) struct Group {
+pub(super) struct FakeMembership {
     pub members: Mutex<Option<Vec<Member>>>,
-    pub authority: Mutex<Result<ReadFrom, ProposeError>>,
+    pub read_authority: Mutex<Result<ReadFrom, ProposeError>>,
     /// The recorded changes of the forced-removal flag, by raft ID.
     pub forced: Mutex<Vec<(u64, bool)>>,
 }
 
-impl MembershipView for Group {
+impl MembershipView for FakeMembership {
     fn members(&self) -> Option<Vec<Member>> {
         self.members.lock().clone()
     }
 
     fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        let authority = self.authority.lock().clone();
+        let authority = self.read_authority.lock().clone();
         Box::pin(async move { authority })
     }
 
@@ -72,9 +72,9 @@ impl Fixture {
 
     pub fn with_options(options: ControlOptions) -> Fixture {
         let store = TestStore::new();
-        let group = Arc::new(Group {
+        let group = Arc::new(FakeMembership {
             members: Mutex::new(Some(Vec::new())),
-            authority: Mutex::new(Ok(ReadFrom::Leader)),
+            read_authority: Mutex::new(Ok(ReadFrom::Leader)),
             forced: Mutex::default(),
         });
         let authority = TestCluster::new();
@@ -174,7 +174,7 @@ pub(super) fn strings(texts: &[&str]) -> Vec<String> {
 }
 
 /// Returns a spec with one `busybox` replica.
-pub(super) fn web(name: &str) -> ServiceSpec {
+pub(super) fn replicated_spec(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: named(name),
         task: Some(TaskSpec {
@@ -191,12 +191,12 @@ pub(super) fn web(name: &str) -> ServiceSpec {
     }
 }
 
-pub(super) fn task_of(spec: &mut ServiceSpec) -> &mut TaskSpec {
+pub(super) fn task_mut(spec: &mut ServiceSpec) -> &mut TaskSpec {
     spec.task.get_or_insert_default()
 }
 
-pub(super) fn container_of(spec: &mut ServiceSpec) -> &mut ContainerSpec {
-    match &mut task_of(spec).runtime {
+pub(super) fn container_mut(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    match &mut task_mut(spec).runtime {
         Some(task_spec::Runtime::Container(container)) => container,
         other => panic!("not a container: {other:?}"),
     }
@@ -208,7 +208,7 @@ pub(super) fn job(name: &str) -> ServiceSpec {
             max_concurrent: 2,
             total_completions: 8,
         })),
-        ..web(name)
+        ..replicated_spec(name)
     }
 }
 
@@ -222,13 +222,13 @@ pub(super) fn port(number: u32, mode: port_config::PublishMode) -> PortConfig {
 }
 
 /// Returns a spec that publishes `ports`.
-pub(super) fn publishing(name: &str, ports: &[PortConfig]) -> ServiceSpec {
+pub(super) fn spec_with_ports(name: &str, ports: &[PortConfig]) -> ServiceSpec {
     ServiceSpec {
         endpoint: Some(EndpointSpec {
             ports: ports.to_vec(),
             ..Default::default()
         }),
-        ..web(name)
+        ..replicated_spec(name)
     }
 }
 
@@ -275,6 +275,7 @@ pub(super) fn task(id: &str, service: &str, node: &str, state: TaskState) -> Tas
     }
 }
 
+/// Returns a voter. The one with raft ID 1 is the leader.
 pub(super) fn member(raft_id: u64, node_id: &str, reachable: bool) -> Member {
     Member {
         raft_id,

@@ -134,8 +134,8 @@ async fn remove_rejects_networks_in_use() {
     host.spec.get_or_insert_default().annotations = labelled("host", &[(PREDEFINED_LABEL, "true")]);
     env.put([ingress_network(), host]).await;
     let id = ok(create(&env, spec("app")).await).network.unwrap().id;
-    let mut web = publishing("web", &[port(80, port_config::PublishMode::Ingress)]);
-    task_of(&mut web).networks.push(NetworkAttachmentConfig {
+    let mut web = spec_with_ports("web", &[port(80, port_config::PublishMode::Ingress)]);
+    task_mut(&mut web).networks.push(NetworkAttachmentConfig {
         target: id.clone(),
         ..Default::default()
     });

@@ -22,7 +22,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
     env.put([default_cluster()]).await;
     let registered = Some(NodeDescription::default());
     env.put([
-        node("given-up", None),
+        node("abandoned", None),
         node("registered", registered),
         node("member", None),
     ])
@@ -44,12 +44,12 @@ async fn unregistered_nodes_expire_unless_raft_members() {
     let mut now = time::now();
     now.seconds += 3500;
     sweep(&env.store, &*env.group, now).await.unwrap();
-    assert_eq!(ids(), ["given-up", "member", "registered"]);
+    assert_eq!(ids(), ["abandoned", "member", "registered"]);
     now.seconds += 200;
     sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["member", "registered"]);
     let cluster = env.get::<Cluster>("cluster").unwrap();
-    assert!(cluster.blacklisted_certificates.contains_key("given-up"));
+    assert!(cluster.blacklisted_certificates.contains_key("abandoned"));
 }
 
 // Managers and workers with runnable tasks are kept.
@@ -70,7 +70,7 @@ async fn down_workers_expire_if_retention_is_set() {
     manager.role = NodeRole::Manager as i32;
     manager.spec.get_or_insert_default().desired_role = NodeRole::Manager as i32;
     let ready = in_state("ready", node_status::State::Ready);
-    env.put([down("gone"), down("wanted"), manager, ready])
+    env.put([down("gone"), down("with-task"), manager, ready])
         .await;
     let task = |id: &str, node_id: &str, desired_state: TaskState| Task {
         id: id.into(),
@@ -80,7 +80,7 @@ async fn down_workers_expire_if_retention_is_set() {
     };
     env.put([
         task("replaced", "gone", TaskState::Shutdown),
-        task("waits", "wanted", TaskState::Running),
+        task("waits", "with-task", TaskState::Running),
     ])
     .await;
     let mut later = time::now();
@@ -99,13 +99,13 @@ async fn down_workers_expire_if_retention_is_set() {
     sweep(&env.store, &*env.group, sooner).await.unwrap();
     assert_eq!(env.all::<Node>().len(), 4, "not an hour yet");
     sweep(&env.store, &*env.group, later).await.unwrap();
-    let mut left: Vec<String> = env
+    let mut remaining: Vec<String> = env
         .all::<Node>()
         .iter()
         .map(|node| node.id.clone())
         .collect();
-    left.sort();
-    assert_eq!(left, ["manager", "ready", "wanted"]);
+    remaining.sort();
+    assert_eq!(remaining, ["manager", "ready", "with-task"]);
     let cluster = env.get::<Cluster>("cluster").unwrap();
     assert!(cluster.blacklisted_certificates.contains_key("gone"));
 }

@@ -23,7 +23,7 @@ async fn get(env: &Fixture, id: &str) -> Node {
 }
 
 /// Changes the spec of a node as a client would: read, change, write.
-async fn change(env: &Fixture, id: &str, f: impl FnOnce(&mut NodeSpec)) -> String {
+async fn update_spec(env: &Fixture, id: &str, f: impl FnOnce(&mut NodeSpec)) -> String {
     let node = get(env, id).await;
     let mut spec = node.spec.unwrap();
     f(&mut spec);
@@ -36,7 +36,7 @@ async fn change(env: &Fixture, id: &str, f: impl FnOnce(&mut NodeSpec)) -> Strin
 }
 
 async fn demote(env: &Fixture, id: &str) -> String {
-    change(env, id, |spec| spec.desired_role = Worker as i32).await
+    update_spec(env, id, |spec| spec.desired_role = Worker as i32).await
 }
 
 /// Demotes a node with the force metadata.
@@ -49,8 +49,8 @@ async fn force_demotion(env: &Fixture, id: &str, version: Option<Version>) -> St
         node_version: version.or(version_of(&node.meta)),
         spec: Some(spec),
     });
-    let yes = tonic::metadata::MetadataValue::from_static("true");
-    request.metadata_mut().insert(METADATA_FORCE, yes);
+    let flag = tonic::metadata::MetadataValue::from_static("true");
+    request.metadata_mut().insert(METADATA_FORCE, flag);
     status_text(&Control::update_node(&env.control, request).await)
 }
 
@@ -105,20 +105,22 @@ async fn demotion_keeps_the_quorum() {
     let env = Fixture::new();
     env.put(["m1", "m2", "m3"].map(|id| node(id, Manager, Ready)))
         .await;
-    let group = |up: &[(u64, bool)]| {
-        let members = up
+    let set_members = |reachable: &[(u64, bool)]| {
+        let members = reachable
             .iter()
-            .map(|(id, up)| member(*id, &format!("m{id}"), *up));
+            .map(|(id, reachable)| member(*id, &format!("m{id}"), *reachable));
         *env.group.members.lock() = Some(members.collect());
     };
     let no_quorum = "FailedPrecondition: \
         can't remove member from the raft: this would result in a loss of quorum \
         (without it 1 managers are reachable, 2 are needed)";
 
-    group(&[(1, true), (2, true), (3, false)]);
+    // With m3 unreachable, the quorum needs both others.
+    set_members(&[(1, true), (2, true), (3, false)]);
     assert_eq!(demote(&env, "m1").await, no_quorum);
     assert_eq!(demote(&env, "m2").await, no_quorum);
     assert!(env.group.forced.lock().is_empty());
+    // Force skips the check. A failed update clears the force flag again.
     let old = Some(Version { index: 1 });
     let rejected = force_demotion(&env, "m2", old).await;
     assert_ne!(rejected, "OK", "the version is stale");
@@ -128,22 +130,22 @@ async fn demotion_keeps_the_quorum() {
     );
     assert_eq!(force_demotion(&env, "m2", None).await, "OK");
     assert_eq!(*env.group.forced.lock(), [(2, true)]);
-    let stay = |spec: &mut NodeSpec| spec.desired_role = Manager as i32;
-    assert_eq!(change(&env, "m2", stay).await, "OK");
+    let promote = |spec: &mut NodeSpec| spec.desired_role = Manager as i32;
+    assert_eq!(update_spec(&env, "m2", promote).await, "OK");
     assert_eq!(demote(&env, "m3").await, "OK");
 
     // Simulate the role manager.
-    group(&[(1, true), (2, true)]);
+    set_members(&[(1, true), (2, true)]);
     set_role(&env, "m3", Worker).await;
     assert_eq!(demote(&env, "m2").await, "OK");
-    group(&[(1, true)]);
+    set_members(&[(1, true)]);
     set_role(&env, "m2", Worker).await;
     assert_eq!(
         demote(&env, "m1").await,
         "FailedPrecondition: attempting to demote the last manager of the swarm"
     );
     let drain = |spec: &mut NodeSpec| spec.availability = node_spec::Availability::Drain as i32;
-    assert_eq!(change(&env, "m1", drain).await, "OK");
+    assert_eq!(update_spec(&env, "m1", drain).await, "OK");
 }
 
 // Demotions can arrive faster than the role manager applies them.
@@ -191,7 +193,7 @@ async fn bad_updates_change_nothing() {
     let version = version_of(&stored.meta);
     let stale = Some(Version { index: 12_345 });
     let spec = stored.spec.clone();
-    let with = |f: fn(&mut NodeSpec)| {
+    let spec_with = |f: fn(&mut NodeSpec)| {
         let mut spec = spec.clone();
         f(spec.as_mut().unwrap());
         spec
@@ -215,19 +217,19 @@ async fn bad_updates_change_nothing() {
         (
             "w1",
             version,
-            with(|s| s.availability = 9),
+            spec_with(|s| s.availability = 9),
             "InvalidArgument: availability: unknown value 9",
         ),
         (
             "w1",
             version,
-            with(|s| s.membership = 9),
+            spec_with(|s| s.membership = 9),
             "InvalidArgument: membership: unknown value 9",
         ),
         (
             "w1",
             version,
-            with(|s| s.desired_role = 9),
+            spec_with(|s| s.desired_role = 9),
             "InvalidArgument: desired role: unknown value 9",
         ),
     ] {
@@ -297,20 +299,20 @@ async fn removal_of_a_demoted_member_keeps_the_quorum() {
     let mut demoted = node("m3", Manager, Ready);
     demoted.spec.get_or_insert_default().desired_role = Worker as i32;
     env.put([demoted]).await;
-    let group = |is_second_up| {
+    let set_members = |is_second_up| {
         let members = [("m1", true), ("m2", is_second_up), ("m3", true)];
         let members = (1..).zip(members);
-        let members = members.map(|(raft_id, (id, up))| member(raft_id, id, up));
+        let members = members.map(|(raft_id, (id, reachable))| member(raft_id, id, reachable));
         *env.group.members.lock() = Some(members.collect());
     };
-    group(false);
+    set_members(false);
     assert_eq!(
         remove(&env, "m3", true).await,
         "FailedPrecondition: node m3 is still a member of the raft cluster, which needs it for its \
          quorum (without it 1 managers are reachable, 2 are needed)"
     );
     assert!(env.get::<Node>("m3").is_some());
-    group(true);
+    set_members(true);
     assert_eq!(remove(&env, "m3", true).await, "OK");
 }
 
@@ -322,6 +324,7 @@ async fn removal_needs_the_cluster() {
     assert!(env.get::<Node>("w1").is_some());
 }
 
+/// Returns a revocation that expires `seconds` from now, if given.
 fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
     let expiry = seconds.map(|seconds| Timestamp {
         seconds: time::now().seconds + seconds,
@@ -369,6 +372,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         "the removal is atomic"
     );
 
+    // Only the live tasks of the removed node are orphaned.
     let states: Vec<_> = [
         "running",
         "new",
@@ -405,6 +409,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         "the expiry comes from the certificate"
     );
 
+    // An unknown expiry defaults to the certificate lifetime of 90 days.
     assert_eq!(remove(&env, "n2", false).await, "OK");
     let cluster = env.get::<Cluster>("cluster").unwrap();
     for id in ["n2", "never"] {
@@ -419,15 +424,15 @@ async fn removal_record_is_purged_with_its_revocation() {
     let thirty_years = std::time::Duration::from_secs(30 * 365 * 86_400);
     let long_ago = std::time::SystemTime::now() - thirty_years;
     let root = crate::identity::pki::root_ca::RootCa::generate(long_ago).unwrap();
-    let mut ended = node("ended", Worker, Down);
-    ended.certificate = Some(Certificate {
+    let mut expired = node("expired", Worker, Down);
+    expired.certificate = Some(Certificate {
         certificate: root.roots_pem().to_vec(),
         ..Default::default()
     });
     env.put([default_cluster()]).await;
-    env.put([ended, node("other", Worker, Down)]).await;
+    env.put([expired, node("other", Worker, Down)]).await;
     // Each removal purges earlier expired revocations.
-    for id in ["ended", "other"] {
+    for id in ["expired", "other"] {
         assert_eq!(remove(&env, id, false).await, "OK");
         let cluster = env.get::<Cluster>("cluster").unwrap();
         let listed = cluster.blacklisted_certificates.keys();
@@ -517,7 +522,7 @@ async fn orphaning_is_retried_after_transient_errors() {
         .await;
     let proposer = env.store.proposer();
     env.store.hold();
-    let meanwhile = async {
+    let reject_first_batch = async {
         while proposer.waiting() == 0 {
             tokio::task::yield_now().await;
         }
@@ -528,7 +533,7 @@ async fn orphaning_is_retried_after_transient_errors() {
         assert!(!env.all::<Task>().iter().any(|task| is_orphaned(task)));
         proposer.refuse(None);
     };
-    let (removed, ()) = tokio::join!(remove(&env, "n1", false), meanwhile);
+    let (removed, ()) = tokio::join!(remove(&env, "n1", false), reject_first_batch);
     assert_eq!(removed, "OK");
     assert!(env.all::<Task>().iter().all(|task| is_orphaned(task)));
 }

@@ -9,7 +9,7 @@ use NodeRole::{Manager, Worker};
 use node_status::State::Ready;
 
 /// Creates managers `m1` and `m2` and workers `e1` and `e2`, and pairs `m1` with `e1`.
-async fn cluster() -> Fixture {
+async fn paired_cluster() -> Fixture {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
     env.put(["m1", "m2"].map(|id| node(id, Manager, Ready)))
@@ -37,7 +37,7 @@ async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
     status_text(&Nodes::pair_engine(&env.control, request).await)
 }
 
-fn merged<T>(message: T) -> Request<T> {
+fn merged_request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
@@ -50,7 +50,8 @@ async fn list(env: &Fixture, role: NodeRole) -> Vec<String> {
         roles: vec![role as i32],
         ..Default::default()
     });
-    let response = Control::list_nodes(&env.control, merged(ListNodesRequest { filters })).await;
+    let response =
+        Control::list_nodes(&env.control, merged_request(ListNodesRequest { filters })).await;
     ok(response).nodes.into_iter().map(|node| node.id).collect()
 }
 
@@ -58,7 +59,7 @@ fn stored_spec(env: &Fixture, id: &str) -> NodeSpec {
     env.get::<Node>(id).unwrap().spec.clone().unwrap()
 }
 
-fn update(env: &Fixture, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
+fn update_request(env: &Fixture, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
     let node_version = version_of(&env.get::<Node>(id).unwrap().meta);
     UpdateNodeRequest {
         node_id: id.into(),
@@ -69,7 +70,7 @@ fn update(env: &Fixture, id: &str, spec: NodeSpec) -> UpdateNodeRequest {
 
 #[tokio::test]
 async fn pairs_are_one_to_one() {
-    let env = cluster().await;
+    let env = paired_cluster().await;
     assert_eq!(list(&env, Manager).await, ["e1", "m2"]);
     assert_eq!(list(&env, Worker).await, ["e2"]);
     assert_eq!(pair_engine(&env, "m1", "e2").await, "OK");
@@ -87,23 +88,23 @@ async fn pairs_are_one_to_one() {
 
 #[tokio::test]
 async fn engine_manager_pairs_without_losing_its_role() {
-    let env = cluster().await;
+    let env = paired_cluster().await;
     let mut engine = node("e3", Manager, Ready);
     let description = engine.description.get_or_insert_default();
     description.engine.get_or_insert_default().engine_version = "26.1.5".into();
     env.put([engine]).await;
     assert_eq!(pair_engine(&env, "m2", "e3").await, "OK");
-    let unchanged = update(&env, "e3", stored_spec(&env, "e3"));
-    ok(Control::update_node(&env.control, merged(unchanged)).await);
+    let unchanged = update_request(&env, "e3", stored_spec(&env, "e3"));
+    ok(Control::update_node(&env.control, merged_request(unchanged)).await);
     assert_eq!(stored_spec(&env, "e3").desired_role(), Manager);
     assert_eq!(list(&env, Manager).await, ["e1", "e3", "m2"]);
 }
 
 #[tokio::test]
 async fn node_update_cannot_forge_or_drop_a_pair() {
-    let env = cluster().await;
-    let forged = update(&env, "e2", stored_spec(&env, "e1"));
-    for request in [forged, update(&env, "e1", NodeSpec::default())] {
+    let env = paired_cluster().await;
+    let forged = update_request(&env, "e2", stored_spec(&env, "e1"));
+    for request in [forged, update_request(&env, "e1", NodeSpec::default())] {
         ok(Control::update_node(&env.control, Request::new(request)).await);
     }
     let roles = ["e1", "e2"].map(|id| pair::role(&env.get::<Node>(id).unwrap()));
@@ -112,19 +113,23 @@ async fn node_update_cannot_forge_or_drop_a_pair() {
 
 #[tokio::test]
 async fn merged_update_sends_the_role_to_swarmd_atomically() {
-    let env = cluster().await;
+    let env = paired_cluster().await;
     let roles = || ["m1", "e1"].map(|id| stored_spec(&env, id).desired_role());
-    let stale_demotion = update(&env, "e1", NodeSpec::default());
+    let stale_demotion = update_request(&env, "e1", NodeSpec::default());
     for role in [Manager, Worker, Manager] {
         let spec = NodeSpec {
             desired_role: role as i32,
             ..Default::default()
         };
-        ok(Control::update_node(&env.control, merged(update(&env, "e1", spec))).await);
+        ok(Control::update_node(
+            &env.control,
+            merged_request(update_request(&env, "e1", spec)),
+        )
+        .await);
         assert_eq!(roles(), [role, Worker]);
     }
     assert!(
-        Control::update_node(&env.control, merged(stale_demotion))
+        Control::update_node(&env.control, merged_request(stale_demotion))
             .await
             .is_err()
     );
@@ -133,9 +138,9 @@ async fn merged_update_sends_the_role_to_swarmd_atomically() {
 
 #[tokio::test]
 async fn merged_removal_revokes_both_nodes() {
-    let env = cluster().await;
+    let env = paired_cluster().await;
     let request = || {
-        merged(RemoveNodeRequest {
+        merged_request(RemoveNodeRequest {
             node_id: "e1".into(),
             force: true,
         })

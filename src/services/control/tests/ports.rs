@@ -22,7 +22,7 @@ async fn conflicts_depend_on_publish_mode() {
     ] {
         let env = setup().await;
         let first = env
-            .create(publishing("first", &[port(8080, existing)]))
+            .create(spec_with_ports("first", &[port(8080, existing)]))
             .await;
         let expected = match conflict {
             None => "OK".to_owned(),
@@ -31,7 +31,7 @@ async fn conflicts_depend_on_publish_mode() {
                 first.id
             ),
         };
-        let second = publishing("second", &[port(8080, new)]);
+        let second = spec_with_ports("second", &[port(8080, new)]);
         assert_eq!(
             env.try_create(second).await,
             expected,
@@ -43,7 +43,7 @@ async fn conflicts_depend_on_publish_mode() {
 #[tokio::test]
 async fn distinct_and_dynamic_ports_do_not_conflict() {
     let env = setup().await;
-    env.create(publishing(
+    env.create(spec_with_ports(
         "first",
         &[port(8080, Ingress), port(0, Ingress)],
     ))
@@ -60,7 +60,7 @@ async fn distinct_and_dynamic_ports_do_not_conflict() {
         ("none", vec![]),
     ] {
         assert_eq!(
-            env.try_create(publishing(name, &ports)).await,
+            env.try_create(spec_with_ports(name, &ports)).await,
             "OK",
             "{name}"
         );
@@ -71,9 +71,11 @@ async fn distinct_and_dynamic_ports_do_not_conflict() {
 async fn update_detects_conflicts() {
     let env = setup().await;
     let first = env
-        .create(publishing("first", &[port(8080, Ingress)]))
+        .create(spec_with_ports("first", &[port(8080, Ingress)]))
         .await;
-    let second = env.create(publishing("second", &[port(8081, Host)])).await;
+    let second = env
+        .create(spec_with_ports("second", &[port(8081, Host)]))
+        .await;
     let update = async |service: &Service, ports: &[PortConfig], replicas| {
         let mut spec = service.spec.clone().unwrap();
         spec.endpoint = Some(EndpointSpec {
@@ -94,35 +96,37 @@ async fn update_detects_conflicts() {
     // A service does not conflict with itself.
     assert_eq!(update(&first, &[port(8080, Ingress)], 3).await, "OK");
     for mode in [Host, Ingress] {
-        let taken = update(&second, &[port(8080, mode)], 1).await;
+        let conflict = update(&second, &[port(8080, mode)], 1).await;
         assert!(
-            taken.starts_with("InvalidArgument: port '8080' is already in use"),
-            "{taken}"
+            conflict.starts_with("InvalidArgument: port '8080' is already in use"),
+            "{conflict}"
         );
     }
     assert_eq!(update(&second, &[port(9000, Ingress)], 1).await, "OK");
-    let taken = update(&first, &[port(9000, Ingress)], 1).await;
-    assert!(taken.starts_with("InvalidArgument: port '9000' is already in use"));
+    let conflict = update(&first, &[port(9000, Ingress)], 1).await;
+    assert!(conflict.starts_with("InvalidArgument: port '9000' is already in use"));
 }
 
 #[tokio::test]
 async fn removed_and_allocated_ports() {
     let env = setup().await;
     let first = env
-        .create(publishing("first", &[port(8080, Ingress)]))
+        .create(spec_with_ports("first", &[port(8080, Ingress)]))
         .await;
     let request = Request::new(RemoveServiceRequest {
         service_id: first.id,
     });
     ok(Control::remove_service(&env.control, request).await);
     assert_eq!(
-        env.try_create(publishing("second", &[port(8080, Ingress)]))
+        env.try_create(spec_with_ports("second", &[port(8080, Ingress)]))
             .await,
         "OK"
     );
 
     // Dynamically allocated ports conflict too.
-    let mut allocated = env.create(publishing("third", &[port(0, Ingress)])).await;
+    let mut allocated = env
+        .create(spec_with_ports("third", &[port(0, Ingress)]))
+        .await;
     allocated.endpoint = Some(Endpoint {
         ports: vec![port(30_000, Ingress)],
         ..Default::default()
@@ -130,7 +134,10 @@ async fn removed_and_allocated_ports() {
     let store: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(allocated)).await;
     store.unwrap();
     let conflict = env
-        .try_create(publishing("fourth", &[port(30_000, PublishMode::Ingress)]))
+        .try_create(spec_with_ports(
+            "fourth",
+            &[port(30_000, PublishMode::Ingress)],
+        ))
         .await;
     assert!(
         conflict.starts_with("InvalidArgument: port '30000' is already in use"),
@@ -142,13 +149,13 @@ async fn removed_and_allocated_ports() {
 #[tokio::test]
 async fn only_one_concurrent_create_gets_the_port() {
     let env = setup().await;
-    env.try_create(publishing("warm-up", &[port(1, Ingress)]))
+    env.try_create(spec_with_ports("warm-up", &[port(1, Ingress)]))
         .await;
     env.store.hold();
     let creates: Vec<_> = (0..4)
         .map(|n| {
             let control = env.control.clone();
-            let spec = publishing(&format!("web{n}"), &[port(8080, Ingress)]);
+            let spec = spec_with_ports(&format!("web{n}"), &[port(8080, Ingress)]);
             tokio::spawn(async move {
                 let request = Request::new(CreateServiceRequest { spec: Some(spec) });
                 status_text(&Control::create_service(&control, request).await)
@@ -179,13 +186,13 @@ async fn wait_until_blocked(store: &TestStore, creates: usize) {
 #[tokio::test]
 async fn index_reloads_after_lagging() {
     let env = setup().await;
-    env.create(publishing("first", &[port(8080, Ingress)]))
+    env.create(spec_with_ports("first", &[port(8080, Ingress)]))
         .await;
-    let kept = env
-        .create(publishing("second", &[port(8081, Ingress)]))
+    let second = env
+        .create(spec_with_ports("second", &[port(8081, Ingress)]))
         .await;
     // Overflow the index's subscription.
-    let mut service = (*env.get::<Service>(&kept.id).unwrap()).clone();
+    let mut service = (*env.get::<Service>(&second.id).unwrap()).clone();
     for _ in 0..10_100 {
         let written: Result<_, StoreError> = env
             .store
@@ -195,12 +202,12 @@ async fn index_reloads_after_lagging() {
     }
     for number in [8080, 8081] {
         let conflict = env
-            .try_create(publishing("late", &[port(number, Host)]))
+            .try_create(spec_with_ports("late", &[port(number, Host)]))
             .await;
         assert!(conflict.starts_with("InvalidArgument: port"), "{conflict}");
     }
     assert_eq!(
-        env.try_create(publishing("late", &[port(8082, Host)]))
+        env.try_create(spec_with_ports("late", &[port(8082, Host)]))
             .await,
         "OK"
     );

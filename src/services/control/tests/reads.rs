@@ -5,12 +5,12 @@ use super::*;
 /// Calls every Get RPC with `id` and returns the status texts.
 #[allow(clippy::field_reassign_with_default)] // Some of the requests have more fields.
 async fn get_everything(env: &Fixture, id: &str) -> Vec<(&'static str, String)> {
-    let c = &env.control;
+    let control = &env.control;
     macro_rules! get {
         ($method:ident, $request:ident, $field:ident) => {{
             let mut request = $request::default();
             request.$field = id.into();
-            let result = Control::$method(c, Request::new(request)).await;
+            let result = Control::$method(control, Request::new(request)).await;
             (stringify!($method), status_text(&result))
         }};
     }
@@ -45,7 +45,7 @@ async fn empty_and_unknown_ids() {
 }
 
 #[tokio::test]
-async fn known_ids() {
+async fn existing_objects_are_found() {
     let env = Fixture::new();
     let id = || "known".to_owned();
     env.put([Node {
@@ -120,7 +120,7 @@ async fn reads_report_applied_index_and_consistency() {
     }])
     .await;
     for (authority, returned) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
-        *env.group.authority.lock() = Ok(authority);
+        *env.group.read_authority.lock() = Ok(authority);
         let get = Request::new(GetTaskRequest {
             task_id: "t1".into(),
         });
@@ -144,7 +144,7 @@ async fn deposed_leader_fails_reads() {
         ..Default::default()
     }])
     .await;
-    *env.group.authority.lock() = Err(ProposeError::LostLeadership);
+    *env.group.read_authority.lock() = Err(ProposeError::LostLeadership);
     let get = Request::new(GetTaskRequest {
         task_id: "t1".into(),
     });
@@ -165,7 +165,7 @@ async fn writes_without_leadership_change_nothing() {
     let env = Fixture::new();
     env.store.lose_leadership();
     assert_eq!(
-        env.try_create(web("web")).await,
+        env.try_create(replicated_spec("web")).await,
         "Unknown: raft: failed to process the request: node lost leader status"
     );
     assert!(env.all::<Service>().is_empty());
@@ -174,10 +174,10 @@ async fn writes_without_leadership_change_nothing() {
 #[tokio::test]
 async fn volume_creation_is_unimplemented() {
     let env = Fixture::new();
-    let c = &env.control;
+    let control = &env.control;
     let create_volume = Request::new(CreateVolumeRequest::default());
     assert_eq!(
-        status_text(&Control::create_volume(c, create_volume).await),
+        status_text(&Control::create_volume(control, create_volume).await),
         "Unimplemented: creating volumes: not available yet"
     );
 }
@@ -193,7 +193,7 @@ async fn deposed_leader_returns_no_state_dependent_errors() {
     };
     let rejected = Control::remove_task(&env.control, remove()).await;
     assert_eq!(rejected.unwrap_err().code(), tonic::Code::NotFound);
-    *env.group.authority.lock() = Ok(ReadFrom::Local);
+    *env.group.read_authority.lock() = Ok(ReadFrom::Local);
     let rejected = Control::remove_task(&env.control, remove()).await;
     let rejected = rejected.unwrap_err();
     assert!(rejected.message().ends_with("node lost leader status"));

@@ -58,20 +58,23 @@ async fn setup() -> Fixture {
 
 #[tokio::test]
 async fn secret_references() {
-    fn put(spec: &mut ServiceSpec, references: &[SecretReference]) {
-        container_of(spec).secrets = references.to_vec();
+    fn set_refs(spec: &mut ServiceSpec, references: &[SecretReference]) {
+        container_mut(spec).secrets = references.to_vec();
     }
     let env = setup().await;
     let conflict = "InvalidArgument: secret references 'secret-s";
     let cases: &[Case] = &[
-        (|s| put(s, &[secret_file("s1", "secret-s1", "f")]), "OK"),
         (
-            |s| put(s, &[secret_file("s9", "b", "f")]),
+            |s| set_refs(s, &[secret_file("s1", "secret-s1", "f")]),
+            "OK",
+        ),
+        (
+            |s| set_refs(s, &[secret_file("s9", "b", "f")]),
             "InvalidArgument: secret not found: b",
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[secret_file("s9", "b", "f"), secret_file("s1", "c", "g")],
                 )
@@ -79,20 +82,20 @@ async fn secret_references() {
             "InvalidArgument: secrets not found: b, c",
         ),
         (
-            |s| put(s, &[secret_file("s1", "secret-s2", "f")]),
+            |s| set_refs(s, &[secret_file("s1", "secret-s2", "f")]),
             "InvalidArgument: secret not found: secret-s2",
         ),
         (
-            |s| put(s, &[secret_file("", "secret-s1", "f")]),
+            |s| set_refs(s, &[secret_file("", "secret-s1", "f")]),
             "InvalidArgument: malformed secret reference",
         ),
         (
-            |s| put(s, &[secret_file("s1", "", "f")]),
+            |s| set_refs(s, &[secret_file("s1", "", "f")]),
             "InvalidArgument: malformed secret reference",
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[SecretReference {
                         target: None,
@@ -103,12 +106,12 @@ async fn secret_references() {
             "InvalidArgument: malformed secret reference, no target provided",
         ),
         (
-            |s| put(s, &[secret_file("s1", "secret-s1", "")]),
+            |s| set_refs(s, &[secret_file("s1", "secret-s1", "")]),
             "InvalidArgument: malformed secret reference, invalid target file name",
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[
                         secret_file("s1", "secret-s1", "f"),
@@ -120,7 +123,7 @@ async fn secret_references() {
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[
                         secret_file("s1", "secret-s1", "f"),
@@ -132,7 +135,7 @@ async fn secret_references() {
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[
                         secret_file("s1", "secret-s1", "f"),
@@ -142,34 +145,40 @@ async fn secret_references() {
             },
             "OK",
         ),
-        (|s| put(s, &[secret_file("s1", "secret-s1", "../x")]), "OK"),
+        (
+            |s| set_refs(s, &[secret_file("s1", "secret-s1", "../x")]),
+            "OK",
+        ),
     ];
     check(&env, cases).await;
 }
 
 #[tokio::test]
 async fn config_references() {
-    fn put(spec: &mut ServiceSpec, references: &[ConfigReference]) {
-        container_of(spec).configs = references.to_vec();
+    fn set_refs(spec: &mut ServiceSpec, references: &[ConfigReference]) {
+        container_mut(spec).configs = references.to_vec();
     }
     let env = setup().await;
     let cases: &[Case] = &[
-        (|s| put(s, &[config_file("c1", "config-c1", "f")]), "OK"),
         (
-            |s| put(s, &[config_file("c9", "b", "f")]),
+            |s| set_refs(s, &[config_file("c1", "config-c1", "f")]),
+            "OK",
+        ),
+        (
+            |s| set_refs(s, &[config_file("c9", "b", "f")]),
             "InvalidArgument: config not found: b",
         ),
         (
-            |s| put(s, &[config_file("c1", "config-c2", "f")]),
+            |s| set_refs(s, &[config_file("c1", "config-c2", "f")]),
             "InvalidArgument: config not found: config-c2",
         ),
         (
-            |s| put(s, &[config_file("c1", "config-c1", "")]),
+            |s| set_refs(s, &[config_file("c1", "config-c1", "")]),
             "InvalidArgument: malformed config reference",
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[ConfigReference {
                         target: None,
@@ -181,7 +190,7 @@ async fn config_references() {
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[
                         config_file("c1", "config-c1", "f"),
@@ -193,7 +202,7 @@ async fn config_references() {
         ),
         (
             |s| {
-                put(
+                set_refs(
                     s,
                     &[
                         config_runtime("c1", "config-c1"),
@@ -209,8 +218,8 @@ async fn config_references() {
 
 #[tokio::test]
 async fn credential_specs() {
-    fn put(spec: &mut ServiceSpec, references: &[ConfigReference]) {
-        let container = container_of(spec);
+    fn set_refs(spec: &mut ServiceSpec, references: &[ConfigReference]) {
+        let container = container_mut(spec);
         container.configs = references.to_vec();
         container.privileges = Some(Privileges {
             credential_spec: Some(privileges::CredentialSpec {
@@ -222,10 +231,16 @@ async fn credential_specs() {
     let env = setup().await;
     let missing = "InvalidArgument: CredentialSpec: config c1 is not among the config references";
     let cases: &[Case] = &[
-        (|s| put(s, &[]), missing),
-        (|s| put(s, &[config_file("c1", "config-c1", "f")]), missing),
-        (|s| put(s, &[config_runtime("c2", "config-c2")]), missing),
-        (|s| put(s, &[config_runtime("c1", "config-c1")]), "OK"),
+        (|s| set_refs(s, &[]), missing),
+        (
+            |s| set_refs(s, &[config_file("c1", "config-c1", "f")]),
+            missing,
+        ),
+        (
+            |s| set_refs(s, &[config_runtime("c2", "config-c2")]),
+            missing,
+        ),
+        (|s| set_refs(s, &[config_runtime("c1", "config-c1")]), "OK"),
     ];
     check(&env, cases).await;
 }
@@ -242,7 +257,7 @@ async fn secret_of_previous_spec_is_kept_while_an_update_may_roll_back() {
         let env = setup().await;
         let mut service = crate::services::testutil::objects::service("web");
         let mut previous = service.spec.clone().unwrap();
-        container_of(&mut previous).secrets = vec![secret_file("s1", "secret-s1", "f")];
+        container_mut(&mut previous).secrets = vec![secret_file("s1", "secret-s1", "f")];
         service.previous_spec = Some(previous);
         service
             .update_status

@@ -6,9 +6,9 @@ use super::clusters::{get, update};
 use super::*;
 use crate::api::roles::Role;
 use crate::identity::keys::ca_key::Protection;
-use crate::identity::pki::cert::Certificate as Parsed;
+use crate::identity::pki::cert::Certificate as X509;
 use crate::identity::pki::pem::normalize_bundle;
-use crate::identity::pki::root_ca::RootCa as Loaded;
+use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::identity::testutil::authority::{Behavior, TestAuthority};
 use crate::identity::testutil::openssl_ok;
 use crate::identity::{CaPassphrases, Clock, Kek, KeyFile, PrivateKey};
@@ -86,7 +86,7 @@ impl Fixture {
     }
 
     /// Forces a rotation to a generated root.
-    async fn force(&self, force_rotate: u64) -> Result<Cluster, String> {
+    async fn force_rotation(&self, force_rotate: u64) -> Result<Cluster, String> {
         let change = |spec: &mut ClusterSpec| {
             spec.ca_config.get_or_insert_default().force_rotate = force_rotate;
         };
@@ -94,8 +94,9 @@ impl Fixture {
     }
 }
 
-fn generated() -> (Pem, Pem) {
-    let root = Loaded::generate(SystemTime::now()).unwrap();
+/// Returns the certificate and key of a new root CA.
+fn generate_root() -> (Pem, Pem) {
+    let root = LoadedRootCa::generate(SystemTime::now()).unwrap();
     let (certificate, key) = root.signing_pem().unwrap();
     (certificate.to_vec(), key.to_vec())
 }
@@ -107,9 +108,9 @@ fn certificate_for(key: &[u8], days: &str) -> Pem {
     let arguments = ["req", "-x509", "-new", "-key", "key", "-subj", "/CN=other"];
     openssl_ok(
         dir.path(),
-        &[&arguments[..], &["-days", days, "-out", "made"]].concat(),
+        &[&arguments[..], &["-days", days, "-out", "cert"]].concat(),
     );
-    std::fs::read(dir.path().join("made")).unwrap()
+    std::fs::read(dir.path().join("cert")).unwrap()
 }
 
 fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
@@ -123,7 +124,7 @@ fn external(url: &str, ca_cert: &[u8]) -> ExternalCa {
 #[tokio::test]
 async fn invalid_roots_are_rejected() {
     let env = setup().await;
-    let ((one, one_key), (two, two_key)) = (generated(), generated());
+    let ((one, one_key), (two, two_key)) = (generate_root(), generate_root());
     let original = env.root();
     let same_key = certificate_for(&original.ca_key, "500");
     let unreachable = [external("https://localhost:1/", &one)];
@@ -191,7 +192,7 @@ async fn invalid_roots_are_rejected() {
 
 /// Asserts that the current root has cross-signed the next one.
 fn assert_cross_signed(root: &RootCa) {
-    let first = |pem: &[u8]| Parsed::parse_bundle(pem).unwrap().swap_remove(0);
+    let first = |pem: &[u8]| X509::parse_bundle(pem).unwrap().swap_remove(0);
     let next = root.root_rotation.as_ref().unwrap();
     let (original, cross) = (first(&root.ca_cert), first(&next.cross_signed_ca_cert));
     assert!(cross.is_signed_by(&original));
@@ -203,7 +204,7 @@ fn assert_cross_signed(root: &RootCa) {
 async fn rotation_can_be_started_retargeted_and_cancelled() {
     let env = setup().await;
     let original = env.root();
-    let returned = env.force(6).await.unwrap();
+    let returned = env.force_rotation(6).await.unwrap();
     let started = env.root();
     assert_cross_signed(&started);
     assert_eq!(started.last_forced_rotation, 6);
@@ -225,7 +226,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     assert_eq!(env.root(), started);
 
     // A new target replaces the rotation in progress.
-    let (next, next_key) = generated();
+    let (next, next_key) = generate_root();
     assert_eq!(env.request_root(&next, &next_key, &[]).await, "OK");
     let replaced = env.root();
     assert_cross_signed(&replaced);
@@ -251,14 +252,14 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
             .await,
         "OK"
     );
-    let settled = RootCa {
+    let expected = RootCa {
         last_forced_rotation: 6,
         ..original.clone()
     };
-    assert_eq!(env.root(), settled);
+    assert_eq!(env.root(), expected);
 
     // The abort metadata cancels it without the root key.
-    env.force(7).await.unwrap();
+    env.force_rotation(7).await.unwrap();
     let cluster = get(&env).await;
     let mut request = Request::new(UpdateClusterRequest {
         cluster_id: "c1".into(),
@@ -266,16 +267,16 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
         spec: cluster.spec,
         rotation: None,
     });
-    let yes = MetadataValue::from_static("true");
-    request.metadata_mut().insert(METADATA_ABORT_ROTATION, yes);
+    let flag = MetadataValue::from_static("true");
+    request.metadata_mut().insert(METADATA_ABORT_ROTATION, flag);
     ok(Control::update_cluster(&env.control, request).await);
-    let settled = RootCa {
+    let expected = RootCa {
         last_forced_rotation: 7,
-        ..settled
+        ..expected
     };
-    assert_eq!(env.root(), settled);
+    assert_eq!(env.root(), expected);
     assert_eq!(env.request_root(&[], &[], &[]).await, "OK");
-    assert_eq!(env.root(), settled);
+    assert_eq!(env.root(), expected);
 }
 
 #[tokio::test]
@@ -293,10 +294,10 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let original = passphrases.protect(&env.root().ca_key).unwrap();
     env.set_root(|root| root.ca_key = original.to_vec()).await;
 
-    let (given, given_key) = generated();
-    env.force(6).await.unwrap();
+    let (supplied, supplied_key) = generate_root();
+    env.force_rotation(6).await.unwrap();
     let rotated = env.root();
-    assert_eq!(env.request_root(&given, &given_key, &[]).await, "OK");
+    assert_eq!(env.request_root(&supplied, &supplied_key, &[]).await, "OK");
     for root in [rotated, env.root()] {
         assert_cross_signed(&root);
         assert_eq!(root.ca_key, *original);
@@ -305,7 +306,7 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     }
     let key = passphrases.open(&env.root().root_rotation.unwrap().ca_key);
     let public = |key: &[u8]| PrivateKey::from_pem(key).unwrap().public_key_info();
-    assert_eq!(public(&key.unwrap()), public(&given_key));
+    assert_eq!(public(&key.unwrap()), public(&supplied_key));
 }
 
 #[tokio::test]
@@ -314,7 +315,7 @@ async fn roots_with_external_keys() {
     let original = env.root();
     let server = TestAuthority::start(&env.authority.root).await;
     let current = [external(&server.url, b"")];
-    let (next, next_key) = generated();
+    let (next, next_key) = generate_root();
 
     // The key can be dropped if an external CA signs.
     assert_eq!(
@@ -333,7 +334,7 @@ async fn roots_with_external_keys() {
     );
 
     // Rotation between two external CAs is not supported.
-    let other = Loaded::generate(SystemTime::now()).unwrap();
+    let other = LoadedRootCa::generate(SystemTime::now()).unwrap();
     let other_server = TestAuthority::start_for(&other, &env.authority.root).await;
     let both = [
         current[0].clone(),
@@ -372,10 +373,10 @@ async fn roots_with_external_keys() {
     assert_eq!(env.root(), original);
 
     // A rotation to a root without a key needs an external CA for its entire duration.
-    env.force(6).await.unwrap();
+    env.force_rotation(6).await.unwrap();
     env.set_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
         .await;
-    let outcome = env.force(6).await.unwrap_err();
+    let outcome = env.force_rotation(6).await.unwrap_err();
     assert!(
         outcome.contains("corresponding to the next CA certificate"),
         "{outcome}"
@@ -406,7 +407,7 @@ async fn rotation_with_old_engines_requires_force() {
     env.put([node("old", None), node("new", Some(NodeTlsInfo::default()))])
         .await;
     let before = env.root();
-    let outcome = env.force(6).await.unwrap_err();
+    let outcome = env.force_rotation(6).await.unwrap_err();
     assert!(outcome.starts_with("FailedPrecondition: "), "{outcome}");
     assert!(
         outcome.contains("host-of-old (old, engine 17.05.0-ce)"),
@@ -429,12 +430,12 @@ async fn rotation_with_old_engines_requires_force() {
         spec: Some(spec),
         rotation: None,
     });
-    let yes = MetadataValue::from_static("true");
-    request.metadata_mut().insert(METADATA_FORCE, yes);
+    let flag = MetadataValue::from_static("true");
+    request.metadata_mut().insert(METADATA_FORCE, flag);
     ok(Control::update_cluster(&env.control, request).await);
     let cluster = env.get::<Cluster>("c1").unwrap();
     let nodes = ["old", "new"].map(|id| Node::clone(&env.get::<Node>(id).unwrap()));
-    let left = Progress::of(&cluster, &nodes).expect("a rotation").pending;
-    assert!(left[0].reason.contains("too old"), "{left:?}");
-    assert_eq!(left.len(), 2);
+    let pending = Progress::of(&cluster, &nodes).expect("a rotation").pending;
+    assert!(pending[0].reason.contains("too old"), "{pending:?}");
+    assert_eq!(pending.len(), 2);
 }

@@ -31,7 +31,7 @@ async fn create_config(env: &Fixture, name: &str, bytes: usize) -> Result<Config
 }
 
 #[tokio::test]
-async fn creation() {
+async fn create_validates_name_and_size() {
     let env = Fixture::new();
     let secret = create_secret(&env, "s1", 511_999).await.unwrap();
     assert!(secret.spec.unwrap().data.is_empty(), "the data is redacted");
@@ -262,13 +262,18 @@ async fn only_labels_of_a_config_can_be_changed() {
     );
 }
 
-fn using(name: &str, secret: Option<(&str, &str)>, config: Option<(&str, &str)>) -> ServiceSpec {
-    let mut spec = web(name);
+/// Returns a spec that references a secret and a config, each given as ID and name.
+fn spec_using(
+    name: &str,
+    secret: Option<(&str, &str)>,
+    config: Option<(&str, &str)>,
+) -> ServiceSpec {
+    let mut spec = replicated_spec(name);
     let file = || FileTarget {
         name: "file".into(),
         ..Default::default()
     };
-    container_of(&mut spec).secrets = secret
+    container_mut(&mut spec).secrets = secret
         .map(|(id, name)| SecretReference {
             secret_id: id.into(),
             secret_name: name.into(),
@@ -276,7 +281,7 @@ fn using(name: &str, secret: Option<(&str, &str)>, config: Option<(&str, &str)>)
         })
         .into_iter()
         .collect();
-    container_of(&mut spec).configs = config
+    container_mut(&mut spec).configs = config
         .map(|(id, name)| ConfigReference {
             config_id: id.into(),
             config_name: name.into(),
@@ -288,7 +293,7 @@ fn using(name: &str, secret: Option<(&str, &str)>, config: Option<(&str, &str)>)
 }
 
 #[tokio::test]
-async fn removal() {
+async fn removal_is_rejected_while_in_use() {
     let env = Fixture::new();
     let secret = create_secret(&env, "s1", 1).await.unwrap().id;
     let config = create_config(&env, "c1", 1).await.unwrap().id;
@@ -306,7 +311,7 @@ async fn removal() {
     };
     let mut users = Vec::new();
     for name in ["web", "db"] {
-        let spec = using(name, Some((&secret, "s1")), Some((&config, "c1")));
+        let spec = spec_using(name, Some((&secret, "s1")), Some((&config, "c1")));
         users.push((env.create(spec).await.id, name));
     }
     // Services are listed in the order of their IDs.

@@ -16,8 +16,8 @@ fn seconds(seconds: i64) -> Option<Duration> {
 }
 
 /// Modifies a valid spec, tries to create the service and returns the status text.
-async fn created(env: &Fixture, change: fn(&mut ServiceSpec)) -> String {
-    let mut spec = web("web");
+async fn create_modified(env: &Fixture, change: fn(&mut ServiceSpec)) -> String {
+    let mut spec = replicated_spec("web");
     change(&mut spec);
     let outcome = env.try_create(spec).await;
     if outcome == "OK" {
@@ -29,11 +29,12 @@ async fn created(env: &Fixture, change: fn(&mut ServiceSpec)) -> String {
     outcome
 }
 
+/// A change to a valid spec, and the expected prefix of the status text.
 pub(super) type Case = (fn(&mut ServiceSpec), &'static str);
 
 pub(super) async fn check(env: &Fixture, cases: &[Case]) {
     for (index, (change, expected)) in cases.iter().enumerate() {
-        let outcome = created(env, *change).await;
+        let outcome = create_modified(env, *change).await;
         assert!(
             outcome.starts_with(expected),
             "case {index}: {outcome}\nexpected: {expected}"
@@ -42,7 +43,7 @@ pub(super) async fn check(env: &Fixture, cases: &[Case]) {
 }
 
 fn limits(spec: &mut ServiceSpec) -> &mut Resources {
-    task_of(spec)
+    task_mut(spec)
         .resources
         .get_or_insert_default()
         .limits
@@ -50,7 +51,7 @@ fn limits(spec: &mut ServiceSpec) -> &mut Resources {
 }
 
 fn reservations(spec: &mut ServiceSpec) -> &mut Resources {
-    task_of(spec)
+    task_mut(spec)
         .resources
         .get_or_insert_default()
         .reservations
@@ -58,11 +59,11 @@ fn reservations(spec: &mut ServiceSpec) -> &mut Resources {
 }
 
 fn restart(spec: &mut ServiceSpec) -> &mut RestartPolicy {
-    task_of(spec).restart.get_or_insert_default()
+    task_mut(spec).restart.get_or_insert_default()
 }
 
 fn health(spec: &mut ServiceSpec) -> &mut HealthConfig {
-    container_of(spec).healthcheck.get_or_insert_default()
+    container_mut(spec).healthcheck.get_or_insert_default()
 }
 
 fn update(spec: &mut ServiceSpec) -> &mut UpdateConfig {
@@ -85,7 +86,7 @@ fn replicated_job(spec: &mut ServiceSpec, max_concurrent: u64, total_completions
 }
 
 fn mounts(spec: &mut ServiceSpec, targets: &[&str]) {
-    container_of(spec).mounts = targets
+    container_mut(spec).mounts = targets
         .iter()
         .map(|target| Mount {
             target: (*target).into(),
@@ -95,14 +96,14 @@ fn mounts(spec: &mut ServiceSpec, targets: &[&str]) {
 }
 
 fn constrain(spec: &mut ServiceSpec, constraint: &str) {
-    task_of(spec).placement = Some(Placement {
+    task_mut(spec).placement = Some(Placement {
         constraints: strings(&[constraint]),
         ..Default::default()
     });
 }
 
 fn generic_runtime(spec: &mut ServiceSpec, kind: &str, payload: Option<(&str, &[u8])>) {
-    task_of(spec).runtime = Some(task_spec::Runtime::Generic(GenericRuntimeSpec {
+    task_mut(spec).runtime = Some(task_spec::Runtime::Generic(GenericRuntimeSpec {
         kind: kind.into(),
         payload: payload.map(|(type_url, value)| Any {
             type_url: type_url.into(),
@@ -181,10 +182,10 @@ async fn resources_and_policies() {
         ),
         // Too large to be updated or restarted later.
         (
-            |s| container_of(s).env = vec!["x".repeat(800_000)],
+            |s| container_mut(s).env = vec!["x".repeat(800_000)],
             "InvalidArgument: the service spec has 800",
         ),
-        (|s| container_of(s).env = vec!["x".repeat(700_000)], "OK"),
+        (|s| container_mut(s).env = vec!["x".repeat(700_000)], "OK"),
         (
             |s| limits(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: ",
@@ -296,7 +297,7 @@ async fn jobs_have_no_update_config() {
         let spec = ServiceSpec {
             update: Some(UpdateConfig::default()),
             mode,
-            ..web("job")
+            ..replicated_spec("job")
         };
         assert_eq!(env.try_create(spec).await, rejected);
     }
@@ -311,18 +312,18 @@ async fn containers() {
             "InvalidArgument: TaskSpec: missing runtime",
         ),
         (
-            |s| task_of(s).runtime = None,
+            |s| task_mut(s).runtime = None,
             "InvalidArgument: TaskSpec: missing runtime",
         ),
         (
-            |s| container_of(s).image.clear(),
+            |s| container_mut(s).image.clear(),
             "InvalidArgument: ContainerSpec: image reference must be",
         ),
         (
-            |s| container_of(s).image = "busybox###".into(),
+            |s| container_mut(s).image = "busybox###".into(),
             "InvalidArgument: ContainerSpec: \"busybox###\" is not a valid repository/tag",
         ),
-        (|s| container_of(s).image = "host:5000/a/b:1".into(), "OK"),
+        (|s| container_mut(s).image = "host:5000/a/b:1".into(), "OK"),
         (|s| mounts(s, &["/a", "/b"]), "OK"),
         (
             |s| mounts(s, &["/a", "/a"]),
@@ -368,7 +369,7 @@ async fn containers() {
         ),
         (|s| health(s).interval = seconds(0), "OK"),
         (
-            |s| task_of(s).runtime = Some(task_spec::Runtime::Attachment(Default::default())),
+            |s| task_mut(s).runtime = Some(task_spec::Runtime::Attachment(Default::default())),
             "Unimplemented: RuntimeSpec: ",
         ),
     ];
@@ -415,42 +416,42 @@ async fn generic_runtimes() {
 #[tokio::test]
 async fn templates() {
     let env = Fixture::new();
-    let wrong = "InvalidArgument: ContainerSpec: invalid template: ";
+    let invalid = "InvalidArgument: ContainerSpec: invalid template: ";
     let cases: &[Case] = &[
         (
-            |s| container_of(s).hostname = "{{.Service.Name}}-{{.Task.Slot}}".into(),
+            |s| container_mut(s).hostname = "{{.Service.Name}}-{{.Task.Slot}}".into(),
             "OK",
         ),
         (
-            |s| container_of(s).hostname = "{{.Nothing.here}}".into(),
-            wrong,
+            |s| container_mut(s).hostname = "{{.Nothing.here}}".into(),
+            invalid,
         ),
         (
-            |s| container_of(s).env = strings(&["A={{.Nothing.here}}"]),
-            wrong,
+            |s| container_mut(s).env = strings(&["A={{.Nothing.here}}"]),
+            invalid,
         ),
         (
-            |s| container_of(s).env = strings(&["{{.Nothing.here}}=a", "{{.NotExpanded}}"]),
+            |s| container_mut(s).env = strings(&["{{.Nothing.here}}=a", "{{.NotExpanded}}"]),
             "OK",
         ),
-        (|s| mounts(s, &["/{{.Task.Nope}}"]), wrong),
+        (|s| mounts(s, &["/{{.Task.Nope}}"]), invalid),
         (
-            |s| container_of(s).env = strings(&["A={{printf \"%q\" .Task.Name}}"]),
+            |s| container_mut(s).env = strings(&["A={{printf \"%q\" .Task.Name}}"]),
             "OK",
         ),
         (
             |s| {
                 s.annotations = labelled("web", &[("x", "1")]);
-                container_of(s).env = strings(&["A={{.Service.Labels.x}}"]);
+                container_mut(s).env = strings(&["A={{.Service.Labels.x}}"]);
             },
             "OK",
         ),
         (
             |s| {
                 s.annotations = labelled("web", &[("x", "1")]);
-                container_of(s).env = strings(&["A={{.Service.Labels.y}}"]);
+                container_mut(s).env = strings(&["A={{.Service.Labels.y}}"]);
             },
-            wrong,
+            invalid,
         ),
     ];
     check(&env, cases).await;
@@ -548,10 +549,10 @@ async fn endpoints() {
 #[tokio::test]
 async fn template_error_names_the_variable_and_a_working_escape() {
     let env = Fixture::new();
-    let mut spec = web("web");
-    container_of(&mut spec).env = strings(&["Q={{index .env 0}}"]);
+    let mut spec = replicated_spec("web");
+    container_mut(&mut spec).env = strings(&["Q={{index .env 0}}"]);
     let status = env.try_create(spec.clone()).await;
     assert!(status.contains(r#"variable Q; write {{"{{"}}"#), "{status}");
-    container_of(&mut spec).env = strings(&[r#"Q={{"{{"}}index .env 0}}"#]);
+    container_mut(&mut spec).env = strings(&[r#"Q={{"{{"}}index .env 0}}"#]);
     assert_eq!(env.try_create(spec).await, "OK");
 }

@@ -39,7 +39,7 @@ const STALE: Option<Version> = Some(Version { index: 98_765 });
 #[tokio::test]
 async fn scaling_keeps_the_previous_spec() {
     let env = Fixture::new();
-    let created = env.create(web("web")).await;
+    let created = env.create(replicated_spec("web")).await;
     let request = request(&env, &created.id, scale(5));
     let response = Control::update_service(&env.control, Request::new(request.clone())).await;
     let updated = ok(response).service.unwrap();
@@ -77,13 +77,13 @@ async fn scaling_keeps_the_previous_spec() {
 #[tokio::test]
 async fn invalid_updates_are_rejected() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
-    let with = |change: fn(&mut ServiceSpec)| request(&env, &id, change);
+    let id = env.create(replicated_spec("web")).await.id;
+    let request_with = |change: fn(&mut ServiceSpec)| request(&env, &id, change);
     let stale = |request| UpdateServiceRequest {
         service_version: STALE,
         ..request
     };
-    let unchanged = || with(|_| {});
+    let unchanged = || request_with(|_| {});
     for (request, expected) in [
         (
             UpdateServiceRequest {
@@ -121,34 +121,37 @@ async fn invalid_updates_are_rejected() {
             "InvalidArgument: rollback: unknown value 7",
         ),
         (
-            with(|s| s.mode = None),
+            request_with(|s| s.mode = None),
             "InvalidArgument: service mode must be set",
         ),
-        (stale(with(|_| {})), "Unknown: update out of sequence"),
         (
-            with(rename),
+            stale(request_with(|_| {})),
+            "Unknown: update out of sequence",
+        ),
+        (
+            request_with(rename),
             "Unimplemented: renaming services is not supported",
         ),
         (
-            stale(with(rename)),
+            stale(request_with(rename)),
             "Unimplemented: renaming services is not supported",
         ),
         (
-            with(|s| s.mode = Some(service_spec::Mode::Global(GlobalService {}))),
+            request_with(|s| s.mode = Some(service_spec::Mode::Global(GlobalService {}))),
             "Unimplemented: service mode change is not allowed",
         ),
     ] {
         assert_eq!(update(&env, request).await, expected);
     }
     let service = env.get::<Service>(&id).unwrap();
-    assert_eq!(service.spec, Some(web("web")));
+    assert_eq!(service.spec, Some(replicated_spec("web")));
     assert_eq!(service.previous_spec, None);
 }
 
 #[tokio::test]
 async fn valid_updates_replace_the_spec() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
+    let id = env.create(replicated_spec("web")).await.id;
     let changes: [fn(&mut ServiceSpec); 8] = [
         |_| {},
         |s| s.annotations = labelled("web", &[("tier", "front")]),
@@ -164,9 +167,9 @@ async fn valid_updates_replace_the_spec() {
                 ..Default::default()
             })
         },
-        |s| container_of(s).image = "busybox:2".into(),
-        |s| task_of(s).force_update += 1,
-        |s| *s = publishing("web", &[port(80, port_config::PublishMode::Host)]),
+        |s| container_mut(s).image = "busybox:2".into(),
+        |s| task_mut(s).force_update += 1,
+        |s| *s = spec_with_ports("web", &[port(80, port_config::PublishMode::Host)]),
         |s| s.endpoint = Some(EndpointSpec::default()),
     ];
     for change in changes {
@@ -187,7 +190,7 @@ async fn deprecated_networks_can_only_be_migrated() {
             ..Default::default()
         }]
     };
-    let mut spec = web("web");
+    let mut spec = replicated_spec("web");
     spec.networks = networks();
     let id = env.create(spec).await.id;
     let rejected = "Unimplemented: networks must be migrated to TaskSpec before being changed";
@@ -197,7 +200,7 @@ async fn deprecated_networks_can_only_be_migrated() {
     assert_eq!(update(&env, changed).await, rejected);
     assert_eq!(update(&env, request(&env, &id, scale(2))).await, "OK");
     let moved = request(&env, &id, |spec| {
-        task_of(spec).networks = std::mem::take(&mut spec.networks);
+        task_mut(spec).networks = std::mem::take(&mut spec.networks);
     });
     assert_eq!(update(&env, moved).await, "OK");
 }
@@ -205,20 +208,20 @@ async fn deprecated_networks_can_only_be_migrated() {
 #[tokio::test]
 async fn rollback() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
-    let back = || UpdateServiceRequest {
+    let id = env.create(replicated_spec("web")).await.id;
+    let rollback_request = || UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
         ..request(&env, &id, |_| {})
     };
     assert_eq!(
-        update(&env, back()).await,
+        update(&env, rollback_request()).await,
         format!("FailedPrecondition: service {id} does not have a previous spec")
     );
     assert_eq!(update(&env, request(&env, &id, scale(5))).await, "OK");
     let before = env.get::<Service>(&id).unwrap();
 
     let started = time::now().seconds;
-    assert_eq!(update(&env, back()).await, "OK");
+    assert_eq!(update(&env, rollback_request()).await, "OK");
     let after = env.get::<Service>(&id).unwrap();
     assert_eq!(after.spec, before.previous_spec);
     assert_eq!(after.previous_spec, before.spec);
@@ -250,7 +253,7 @@ async fn rollback_to_a_removed_secret_is_rejected() {
         ..Default::default()
     };
     env.put([secret("old"), secret("new")]).await;
-    let uses = |id: &str| {
+    let use_secret = |id: &str| {
         let reference = SecretReference {
             secret_id: id.into(),
             secret_name: id.into(),
@@ -259,24 +262,27 @@ async fn rollback_to_a_removed_secret_is_rejected() {
                 ..Default::default()
             })),
         };
-        move |spec: &mut ServiceSpec| container_of(spec).secrets = vec![reference]
+        move |spec: &mut ServiceSpec| container_mut(spec).secrets = vec![reference]
     };
-    let mut spec = web("web");
-    uses("old")(&mut spec);
+    let mut spec = replicated_spec("web");
+    use_secret("old")(&mut spec);
     let id = env.create(spec).await.id;
-    assert_eq!(update(&env, request(&env, &id, uses("new"))).await, "OK");
+    assert_eq!(
+        update(&env, request(&env, &id, use_secret("new"))).await,
+        "OK"
+    );
     let removal = Request::new(RemoveSecretRequest {
         secret_id: "old".into(),
     });
     ok(Control::remove_secret(&env.control, removal).await);
 
     let before = env.get::<Service>(&id).unwrap();
-    let back = UpdateServiceRequest {
+    let rollback_request = UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
         ..request(&env, &id, |_| {})
     };
     assert_eq!(
-        update(&env, back).await,
+        update(&env, rollback_request).await,
         "InvalidArgument: secret not found: old"
     );
     assert_eq!(env.get::<Service>(&id).unwrap(), before);
@@ -307,13 +313,13 @@ async fn every_update_of_a_job_is_a_new_iteration() {
 async fn job_rollback_starts_a_new_iteration() {
     let env = Fixture::new();
     let id = env.create(job("job")).await.id;
-    let other = request(&env, &id, |spec| task_of(spec).force_update += 1);
+    let other = request(&env, &id, |spec| task_mut(spec).force_update += 1);
     assert_eq!(update(&env, other).await, "OK");
-    let back = UpdateServiceRequest {
+    let rollback_request = UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
         ..request(&env, &id, |_| {})
     };
-    assert_eq!(update(&env, back).await, "OK");
+    assert_eq!(update(&env, rollback_request).await, "OK");
     let service = env.get::<Service>(&id).unwrap();
     assert_eq!(service.spec, Some(job("job")));
     assert_eq!(service.update_status, None);
@@ -324,13 +330,13 @@ async fn job_rollback_starts_a_new_iteration() {
 #[tokio::test]
 async fn rollback_to_a_removed_network_is_rejected() {
     let env = Fixture::new();
-    let mut spec = web("web");
-    task_of(&mut spec).networks.push(NetworkAttachmentConfig {
+    let mut spec = replicated_spec("web");
+    task_mut(&mut spec).networks.push(NetworkAttachmentConfig {
         target: "removed".into(),
         ..Default::default()
     });
     let id = env.create(spec).await.id;
-    let detach = request(&env, &id, |spec| task_of(spec).networks.clear());
+    let detach = request(&env, &id, |spec| task_mut(spec).networks.clear());
     assert_eq!(update(&env, detach).await, "OK");
     let mut rollback = request(&env, &id, |_| {});
     rollback.set_rollback(Rollback::Previous);

@@ -8,24 +8,24 @@ use crate::api::time;
 #[tokio::test]
 async fn names_are_unique_ignoring_case() {
     let env = Fixture::new();
-    env.create(web("web")).await;
+    env.create(replicated_spec("web")).await;
     for name in ["web", "WEB"] {
         assert_eq!(
-            env.try_create(web(name)).await,
+            env.try_create(replicated_spec(name)).await,
             format!(
                 "AlreadyExists: name conflicts with an existing object: service {name} already exists"
             )
         );
     }
-    assert_eq!(env.try_create(web("web2")).await, "OK");
+    assert_eq!(env.try_create(replicated_spec("web2")).await, "OK");
 }
 
 #[tokio::test]
 async fn create_initializes_service() {
     let env = Fixture::new();
-    let service = env.create(web("web")).await;
+    let service = env.create(replicated_spec("web")).await;
     assert!(crate::api::ids::is_valid_id(&service.id));
-    assert_eq!(service.spec, Some(web("web")));
+    assert_eq!(service.spec, Some(replicated_spec("web")));
     assert_eq!(service.spec_version, Some(Version { index: 0 }));
     assert_eq!(service.job_status, None);
     assert!(service.meta.unwrap().created_at.is_some());
@@ -47,12 +47,12 @@ async fn explicit_ingress_attachment_is_rejected() {
     let env = Fixture::new();
     env.put([ingress_network()]).await;
     let attached = |target: &str| {
-        let mut spec = web("web");
+        let mut spec = replicated_spec("web");
         let network = NetworkAttachmentConfig {
             target: target.into(),
             ..Default::default()
         };
-        task_of(&mut spec).networks = vec![network];
+        task_mut(&mut spec).networks = vec![network];
         spec
     };
     let rejected = "InvalidArgument: Service cannot be explicitly attached to the ingress network";
@@ -72,7 +72,7 @@ async fn explicit_ingress_attachment_is_rejected() {
 #[tokio::test]
 async fn ingress_ports_need_the_network() {
     let env = Fixture::new();
-    let spec = publishing("web", &[port(8080, Ingress)]);
+    let spec = spec_with_ports("web", &[port(8080, Ingress)]);
     assert_eq!(
         env.try_create(spec.clone()).await,
         "FailedPrecondition: service needs ingress network, but no ingress network is present"
@@ -96,7 +96,7 @@ async fn ingress_network_may_have_any_name() {
     network.spec.as_mut().unwrap().annotations = named("my-ingress");
     env.put([network]).await;
     assert_eq!(
-        env.try_create(publishing("web", &[port(8080, Ingress)]))
+        env.try_create(spec_with_ports("web", &[port(8080, Ingress)]))
             .await,
         "OK"
     );
@@ -105,7 +105,7 @@ async fn ingress_network_may_have_any_name() {
 #[tokio::test]
 async fn defaults_are_shown_on_request_only() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
+    let id = env.create(replicated_spec("web")).await.id;
     let get = async |insert_defaults| {
         let request = GetServiceRequest {
             service_id: id.clone(),
@@ -114,17 +114,21 @@ async fn defaults_are_shown_on_request_only() {
         let response = ok(Control::get_service(&env.control, Request::new(request)).await);
         response.service.unwrap().spec.unwrap()
     };
-    let mut completed = web("web");
-    crate::api::defaults::service_spec(&mut completed);
-    assert_ne!(completed, web("web"));
-    assert_eq!(get(true).await, completed);
-    assert_eq!(get(false).await, web("web"), "the stored spec is untouched");
+    let mut with_defaults = replicated_spec("web");
+    crate::api::defaults::service_spec(&mut with_defaults);
+    assert_ne!(with_defaults, replicated_spec("web"));
+    assert_eq!(get(true).await, with_defaults);
+    assert_eq!(
+        get(false).await,
+        replicated_spec("web"),
+        "the stored spec is untouched"
+    );
 }
 
 #[tokio::test]
-async fn removal() {
+async fn service_removal_leaves_tasks() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
+    let id = env.create(replicated_spec("web")).await.id;
     env.put([task("t1", &id, "", TaskState::Running)]).await;
     let remove = async |service_id: &str| {
         let request = Request::new(RemoveServiceRequest {
@@ -147,7 +151,7 @@ async fn removal() {
 #[tokio::test]
 async fn task_removal() {
     let env = Fixture::new();
-    let id = env.create(web("web")).await.id;
+    let id = env.create(replicated_spec("web")).await.id;
     env.put([
         task("t1", &id, "", TaskState::Running),
         task("t2", "", "", TaskState::New),
@@ -173,7 +177,7 @@ async fn write_completes_after_caller_is_cancelled() {
     let control = env.control.clone();
     let create = tokio::spawn(async move {
         let request = Request::new(CreateServiceRequest {
-            spec: Some(web("web")),
+            spec: Some(replicated_spec("web")),
         });
         Control::create_service(&control, request).await
     });

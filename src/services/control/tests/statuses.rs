@@ -121,6 +121,7 @@ async fn counts_depend_on_service_mode() {
     )
     .await;
 
+    // The service, then its desired, running and completed tasks.
     let expected = [
         ("full", 3, 3, 0),
         ("part", 7, 4, 0),

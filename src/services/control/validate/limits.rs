@@ -12,10 +12,12 @@ use crate::storage::{By, Tx};
 pub const MAX_REPLICAS_LABEL: &str = "swarmmanager.max-replicas";
 const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 
-/// Job completions allowed per allowed replica. A job retains all its completed tasks.
+/// The limit on job completions, as a multiple of the replica limit. A job retains all its
+/// completed tasks.
 const COMPLETIONS_PER_REPLICA: u64 = 10;
 
-/// Task bytes allowed per allowed replica. Every task holds a copy of the spec.
+/// The limit on the total size of a service's tasks, as a multiple of the replica limit. Every task
+/// holds a copy of the spec.
 const BYTES_PER_REPLICA: u64 = 16 << 10;
 
 /// The tasks that a spec creates.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Value, json};
 
-use super::checks::{self, duration};
+use super::checks::{self, format_duration};
 use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
@@ -37,7 +37,8 @@ const GROUPS_PER_NODE_MAX: usize = 36;
 /// Task counts by node ID, then by phase and service ID.
 pub(super) type Grid = HashMap<String, BTreeMap<(Phase, String), u64>>;
 
-/// The colour of a task. Unusual phases come first, so that truncation keeps them.
+/// The state of a task, which the page shows as a colour. Unusual phases come first, so that
+/// truncation keeps them.
 #[derive(PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Phase {
@@ -85,7 +86,10 @@ pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
             "fix": finding.fix,
         })
     });
-    let managers = group.members.iter().map(|member| manager(facts, member));
+    let managers = group
+        .members
+        .iter()
+        .map(|member| manager_json(facts, member));
     json!({
         "cluster": local.cluster_id,
         "servedBy": facts.node_name(&local.node_id),
@@ -94,12 +98,12 @@ pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
         "quorum": facts.quorum(),
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),
-        "services": Value::from_iter(facts.workload.services.values().map(service)),
-        "nodes": nodes(facts, grid),
+        "services": Value::from_iter(facts.workload.services.values().map(service_json)),
+        "nodes": nodes_json(facts, grid),
     })
 }
 
-fn manager(facts: &Facts, member: &MemberStatus) -> Value {
+fn manager_json(facts: &Facts, member: &MemberStatus) -> Value {
     let role = match member {
         MemberStatus {
             reachable: false, ..
@@ -115,21 +119,21 @@ fn manager(facts: &Facts, member: &MemberStatus) -> Value {
         "role": role,
         "lag": facts.lag(member),
         "diskFree": manager.and_then(|manager| manager.disk_free_bytes),
-        "backup": manager.and_then(backup),
+        "backup": manager.and_then(backup_json),
     })
 }
 
-fn backup(manager: &Manager) -> Option<Value> {
+fn backup_json(manager: &Manager) -> Option<Value> {
     let backups = manager.status.backups.as_ref()?;
     let interval = backups.interval_seconds as i64;
     Some(json!({
-        "age": manager.backup_age().map(duration),
-        "interval": (interval > 0).then(|| duration(interval)),
+        "age": manager.backup_age().map(format_duration),
+        "interval": (interval > 0).then(|| format_duration(interval)),
         "failed": !backups.error.is_empty(),
     }))
 }
 
-fn service(service: &ServiceFacts) -> Value {
+fn service_json(service: &ServiceFacts) -> Value {
     let pending = service.pending.iter().map(|(reason, pending)| {
         json!({ "reason": reason, "count": pending.count, "error": pending.error })
     });
@@ -145,7 +149,7 @@ fn service(service: &ServiceFacts) -> Value {
     })
 }
 
-fn nodes(facts: &Facts, grid: &Grid) -> Value {
+fn nodes_json(facts: &Facts, grid: &Grid) -> Value {
     let workload = &facts.workload;
     let nodes = workload.nodes.iter().filter(|(_, node)| !node.has_engine);
     Value::from_iter(nodes.map(|(id, node)| {

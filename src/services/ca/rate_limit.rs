@@ -19,33 +19,27 @@ pub const WINDOW: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).unwrap();
 
 struct Failures {
-    first: Instant,
+    first_at: Instant,
     count: u32,
 }
 
 /// Recent failures by address. Callers without an address share one counter.
-pub struct Attempts {
+pub struct TokenRateLimiter {
     by_address: LruCache<Option<IpAddr>, Failures>,
 }
 
-impl Default for Attempts {
-    fn default() -> Attempts {
-        Attempts::new()
-    }
-}
-
-impl Attempts {
-    pub fn new() -> Attempts {
-        Attempts {
+impl TokenRateLimiter {
+    pub fn new() -> TokenRateLimiter {
+        TokenRateLimiter {
             by_address: LruCache::new(ADDRESSES_MAX),
         }
     }
 
     /// Returns whether `address` may present a token.
-    pub fn allowed(&mut self, address: Option<IpAddr>, now: Instant) -> bool {
+    pub fn is_allowed(&mut self, address: Option<IpAddr>, now: Instant) -> bool {
         let key = address.map(network);
         match self.by_address.peek(&key) {
-            Some(failures) if now.duration_since(failures.first) >= WINDOW => {
+            Some(failures) if now.duration_since(failures.first_at) >= WINDOW => {
                 self.by_address.pop(&key);
                 true
             }
@@ -56,15 +50,15 @@ impl Attempts {
 
     /// Records an invalid token.
     pub fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {
-        let fresh = || Failures {
-            first: now,
+        let new_window = || Failures {
+            first_at: now,
             count: 0,
         };
         let failures = self
             .by_address
-            .get_or_insert_mut(address.map(network), fresh);
-        if now.duration_since(failures.first) >= WINDOW {
-            *failures = fresh();
+            .get_or_insert_mut(address.map(network), new_window);
+        if now.duration_since(failures.first_at) >= WINDOW {
+            *failures = new_window();
         }
         failures.count = failures.count.saturating_add(1);
     }
@@ -81,31 +75,31 @@ mod tests {
     #[test]
     fn blocks_after_ten_failures_per_minute() {
         let start = Instant::now();
-        let mut attempts = Attempts::new();
+        let mut limiter = TokenRateLimiter::new();
         let guesser = address("192.0.2.1");
         for _ in 0..FAILURES_MAX {
-            assert!(attempts.allowed(guesser, start));
-            attempts.record_failure(guesser, start);
+            assert!(limiter.is_allowed(guesser, start));
+            limiter.record_failure(guesser, start);
         }
-        let almost = start + WINDOW - Duration::from_millis(1);
-        assert!(!attempts.allowed(guesser, almost));
-        assert!(attempts.allowed(address("192.0.2.2"), almost));
-        assert!(attempts.allowed(None, almost));
-        assert!(attempts.allowed(guesser, start + WINDOW));
-        attempts.record_failure(guesser, start + WINDOW);
-        assert!(attempts.allowed(guesser, start + WINDOW));
+        let before_window_end = start + WINDOW - Duration::from_millis(1);
+        assert!(!limiter.is_allowed(guesser, before_window_end));
+        assert!(limiter.is_allowed(address("192.0.2.2"), before_window_end));
+        assert!(limiter.is_allowed(None, before_window_end));
+        assert!(limiter.is_allowed(guesser, start + WINDOW));
+        limiter.record_failure(guesser, start + WINDOW);
+        assert!(limiter.is_allowed(guesser, start + WINDOW));
     }
 
     #[test]
     fn ipv6_prefix_counts_as_one_address() {
         let start = Instant::now();
-        let mut attempts = Attempts::new();
+        let mut limiter = TokenRateLimiter::new();
         for host in 0..FAILURES_MAX {
-            attempts.record_failure(address(&format!("2001:db8::{host:x}")), start);
-            attempts.record_failure(address(&format!("::ffff:192.0.2.{host}")), start);
+            limiter.record_failure(address(&format!("2001:db8::{host:x}")), start);
+            limiter.record_failure(address(&format!("::ffff:192.0.2.{host}")), start);
         }
-        assert!(!attempts.allowed(address("2001:db8::ffff"), start));
-        assert!(attempts.allowed(address("2001:db8:0:1::1"), start));
-        assert!(attempts.allowed(address("192.0.2.3"), start));
+        assert!(!limiter.is_allowed(address("2001:db8::ffff"), start));
+        assert!(limiter.is_allowed(address("2001:db8:0:1::1"), start));
+        assert!(limiter.is_allowed(address("192.0.2.3"), start));
     }
 }
