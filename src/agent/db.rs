@@ -5,7 +5,7 @@
 //! | `meta` | `version`, `salt` | `1`, salt for deriving the row key |
 //! | `task` | task ID | sealed protobuf `Task` without status |
 //! | `status` | task ID | sealed protobuf `TaskStatus` |
-//! | `assigned_task` | task ID | `0xFF` |
+//! | `assigned` | task ID | `0xFF` |
 //!
 //! Each assignment message is one synced write, completed before the agent acts on it. Statuses are
 //! synced in batches and then reported. If that write fails they are reported anyway and retried,

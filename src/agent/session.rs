@@ -163,7 +163,9 @@ impl Session {
             reason = receive_assignments(context, self.client.clone(), self.id.clone()) => reason,
             reason = serve_log_subscriptions(context, self.connection.channel.clone()) => reason,
             reason = watch_description(context, &self.description) => reason,
-            Some(status) = reports_failed.recv() => rpc_failure("cannot report task statuses", &status),
+            Some(status) = reports_failed.recv() => {
+                rpc_failure("cannot report task statuses", &status)
+            }
         };
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not lower its weight.

@@ -70,8 +70,8 @@ pub fn join_addr(engine: &Node) -> Option<&str> {
 
 /// Sets or removes the [`join_addr`] of a paired Engine.
 pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
-    let others =
-        entries(engine).filter(|entry| entry.key.starts_with(KEY_PREFIX) && entry.key != JOIN_ADDR_KEY);
+    let others = entries(engine)
+        .filter(|entry| entry.key.starts_with(KEY_PREFIX) && entry.key != JOIN_ADDR_KEY);
     let record: Vec<_> = others
         .cloned()
         .chain(addr.map(|addr| entry(JOIN_ADDR_KEY, addr)))

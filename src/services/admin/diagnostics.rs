@@ -72,10 +72,7 @@ impl Group for Diagnostics {
             let fault = if member.raft_id == status.raft_id {
                 status.storage_error.as_deref()
             } else if member.reachable {
-                member
-                    .capabilities
-                    .as_ref()
-                    .map(|peer| peer.fault.as_str())
+                member.capabilities.as_ref().map(|peer| peer.fault.as_str())
             } else if !other_side.contains(&member.addr) && self.autolock() == Some(true) {
                 // A locked manager has no usable TLS key, so it looks like one that is down.
                 Some(MAYBE_LOCKED_SUFFIX)

@@ -27,8 +27,8 @@ pub(super) fn services_using(
 ) -> ControlResult<Vec<Arc<Service>>> {
     let mut users = tx.find::<Service>(index(id.to_owned()))?;
     for service in tx.find::<Service>(By::All)? {
-        if references(service.previous_spec.as_ref(), id)
-            && !references(service.spec.as_ref(), id)
+        if references(service.previous_spec(), id)
+            && !references(service.spec(), id)
             && updater::may_roll_back(tx, &service)?
         {
             users.push(service);
@@ -37,27 +37,16 @@ pub(super) fn services_using(
     Ok(users)
 }
 
-fn references(spec: Option<&ServiceSpec>, id: &str) -> bool {
-    let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_ref()?))) else {
-        return false;
-    };
+fn references(spec: &ServiceSpec, id: &str) -> bool {
+    let Some(task) = &spec.task else { return false };
     let in_container = match &task.runtime {
         Some(task_spec::Runtime::Container(container)) => {
-            container
-                .secrets
-                .iter()
-                .any(|secret| secret.secret_id == id)
-                || container
-                    .configs
-                    .iter()
-                    .any(|config| config.config_id == id)
+            let (secrets, configs) = (&container.secrets, &container.configs);
+            secrets.iter().any(|secret| secret.secret_id == id)
+                || configs.iter().any(|config| config.config_id == id)
         }
         _ => false,
     };
-    in_container
-        || spec
-            .networks
-            .iter()
-            .chain(&task.networks)
-            .any(|network| network.target == id)
+    let mut networks = spec.networks.iter().chain(&task.networks);
+    in_container || networks.any(|network| network.target == id)
 }

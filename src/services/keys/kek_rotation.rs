@@ -18,7 +18,7 @@ use crate::api::types::{Cluster, EncryptionKey};
 use crate::identity::enroll::renewal::RenewalTrigger;
 use crate::identity::keys::key_file::{KekChange, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKeyError;
-use crate::identity::{Kek, KeyFile, SecurityConfig, UnlockKey};
+use crate::identity::{Kek, SecurityConfig, UnlockKey};
 use crate::runtime::blocking;
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 

@@ -101,10 +101,7 @@ fn rotate_if_due(
     let stored = tx.get::<Resource>(RECORD_ID)?;
     let rotated_at = match stored.as_deref().and_then(records::read::<Rotation>) {
         Some(rotation) => rotation.unix_seconds,
-        None => cluster
-            .meta
-            .and_then(|meta| meta.created_at)
-            .map_or(0, |created| created.seconds),
+        None => cluster.meta().created_at.unwrap_or_default().seconds,
     };
     // A time in the future came from a wrong clock; `waited` keeps it from suspending rotation.
     let age = u64::try_from(now.saturating_sub(rotated_at)).unwrap_or(0);

@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a broker and one running task of the service `web_selector` on each node.
+    /// Creates a broker and one running task of the service `web` on each node.
     async fn new(nodes: &[&str]) -> Fixture {
         let (store, term) = (TestStore::new(), CancellationToken::new());
         let fixture = Fixture {

@@ -170,11 +170,8 @@ impl ProcessController {
 
     fn new_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
         let plan = self.plan()?.clone();
-        let (shared, workspace, task) = (
-            self.shared.clone(),
-            self.workspace.clone(),
-            self.task.clone(),
-        );
+        let (shared, task) = (self.shared.clone(), self.task.clone());
+        let workspace = self.workspace.clone();
         Ok(spawn_shared(move || {
             launch::launch(&shared, &workspace, &task, &plan)
         }))
@@ -407,7 +404,7 @@ fn prepare(
 fn is_prepared(workspace: &Workspace, plan: &Plan) -> bool {
     workspace.dir.exists()
         && payload::files(plan)
-            .all_warnings(|(kind, file)| files_dir(workspace, kind).join(&file.path).exists())
+            .all(|(kind, file)| files_dir(workspace, kind).join(&file.path).exists())
 }
 
 fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {

@@ -1,6 +1,6 @@
 //! The `process` executor, which runs tasks as host processes without a container engine.
 //!
-//! It accepts only tasks whose image is `host`. Each task has a [`read_shim`], a small supervisor
+//! It accepts only tasks whose image is `host`. Each task has a [`shim`], a small supervisor
 //! process that outlives the agent. Stopping, upgrading or killing `swarmd` therefore does not
 //! affect tasks, and the next agent reattaches to them.
 //!

@@ -211,14 +211,11 @@ fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
     if let Some((field, _)) = unsupported.iter().find(|(_, requested)| *requested) {
         return Err(rejected(format!("host processes do not support {field}")));
     }
-    let overlay = task.networks.iter().find(|attachment| {
-        let name = attachment.network().spec().annotations.as_ref();
-        name.is_none_or(|annotations| annotations.name != "host")
-    });
-    match overlay {
-        Some(_) => Err(rejected("networks other than \"host\" are not supported")),
-        None => Ok(()),
+    let mut networks = task.networks.iter().map(|attachment| attachment.network());
+    if networks.any(|network| network.spec().annotations().name != "host") {
+        return Err(rejected("networks other than \"host\" are not supported"));
     }
+    Ok(())
 }
 
 fn check_mounts(
@@ -301,14 +298,9 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
     }
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let by_name = SIGNALS.iter().find(|(candidate, _)| *candidate == name);
-    let by_number = || {
-        SIGNALS
-            .iter()
-            .find(|(_, number)| number.to_string() == text)
-    };
-    by_name
-        .or_else(by_number)
+    SIGNALS
+        .iter()
+        .find(|(candidate, number)| *candidate == name || number.to_string() == text)
         .map(|(_, number)| *number)
         .ok_or_else(|| rejected(format!("unknown stop signal {text:?}")))
 }
@@ -377,13 +369,10 @@ fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
 }
 
 fn ports(task: &Task) -> Result<Vec<PortPlan>, TaskError> {
-    let ports = task.endpoint.as_ref().map_or(&[][..], |endpoint| {
-        let allocated = &endpoint.ports[..];
-        match (&endpoint.spec, allocated) {
-            (Some(spec), []) => &spec.ports[..],
-            _ => allocated,
-        }
-    });
+    let ports = match task.endpoint().ports.as_slice() {
+        [] => task.endpoint().spec().ports.as_slice(),
+        allocated => allocated,
+    };
     ports
         .iter()
         .map(|port| {

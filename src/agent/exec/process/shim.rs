@@ -243,10 +243,8 @@ impl Shim {
         };
         let pid = child.id() as i32;
         record.program = ProcessId::of(pid).ok();
-        if control.write_shim(&record).is_err() {
-            // Not fatal: the agent only lacks the PID.
-            record.program = None;
-        }
+        // A failure is not fatal: the agent only lacks the PID.
+        let _ = control.write_shim(&record);
         let program = Pid::from_raw(pid)
             .ok_or_else(|| LaunchResponse::SetupFailed("no process".to_owned()))?;
         Ok(Shim {

@@ -50,8 +50,8 @@ pub fn back_up_stopped(
     observe: Observer<'_>,
 ) -> Result<StoppedBackup, BackupFailure> {
     require_outside(dir, plan.directory)?;
-    let stores = ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default())
-        .map_err(BackupError::Open)?;
+    let stores =
+        ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default()).map_err(BackupError::Open)?;
     if let (Err(error), false) = (&stores.status, plan.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }

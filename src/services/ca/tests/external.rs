@@ -93,10 +93,7 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
     // The remaining requests are deferred too, to spare the CA.
-    assert_eq!(
-        (wait_for_certificate().len(), server.requests().len()),
-        (0, 16)
-    );
+    assert_eq!((issued().len(), server.requests().len()), (0, 16));
     assert!(signing.plan(Now::system()).is_none());
     let retry_at = signing.next_due().unwrap();
     assert_eq!(retry_at - start.instant, Duration::from_secs(10));
@@ -110,10 +107,10 @@ async fn transient_failures_are_retried() {
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, later);
     // Nodes that were not tried go first.
-    assert!(wait_for_certificate().ends_with(&[16, 17, 18, 19]));
+    assert!(issued().ends_with(&[16, 17, 18, 19]));
     let work = signing.plan(later).unwrap();
     SigningLoop::perform(store.clone(), work).await.unwrap();
-    assert_eq!(wait_for_certificate().len(), 20);
+    assert_eq!(issued().len(), 20);
 }
 
 #[tokio::test]

@@ -86,14 +86,14 @@ impl CaFixture {
         next
     }
 
-    /// Counts the nodes whose certificate is in `issuance_status`.
+    /// Counts the nodes whose certificate is in `state`.
     fn count(&self, state: State) -> usize {
         let nodes = self.store.view(|view| view.find::<Node>(By::All)).unwrap();
         let in_state = |node: &&Arc<Node>| certificate_state(node) == state;
         nodes.iter().filter(in_state).count()
     }
 
-    /// Reports `root_mut` as the issuer of the node's certificate.
+    /// Reports `root` as the issuer of the node's certificate.
     async fn report_issuer(&self, node_id: &str, root: &[u8]) {
         let root = X509::parse_bundle(root).unwrap().swap_remove(0);
         let info = NodeTlsInfo {

@@ -47,12 +47,7 @@ pub(super) fn create(
         .transpose()?
         .flatten();
     if request.activate {
-        let source = previous
-            .as_deref()
-            .unwrap_or(&swarmd)
-            .spec
-            .clone()
-            .unwrap_or_default();
+        let source = previous.as_deref().unwrap_or(&swarmd).spec().clone();
         let spec = engine.spec.get_or_insert_default();
         spec.availability = source.availability;
         spec.annotations
@@ -125,7 +120,7 @@ pub(super) fn merge(
         node.role = swarmd.role;
         node.spec
             .get_or_insert_default()
-            .set_desired_role(desired_role(&swarmd));
+            .set_desired_role(swarmd.spec().desired_role());
         node.manager_status = swarmd.manager_status;
     }
     Ok(Some(node))
@@ -138,9 +133,5 @@ pub(super) fn hidden_swarmd(engine: &Node) -> Option<&str> {
 }
 
 fn is_worker(node: &Node) -> bool {
-    node.role() == NodeRole::Worker && desired_role(node) == NodeRole::Worker
-}
-
-fn desired_role(node: &Node) -> NodeRole {
-    node.spec().desired_role()
+    node.role() == NodeRole::Worker && node.spec().desired_role() == NodeRole::Worker
 }

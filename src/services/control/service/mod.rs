@@ -197,20 +197,14 @@ pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()>
     let mut missing = Vec::new();
     for reference in &container.secrets {
         let secret = tx.get::<Secret>(&reference.secret_id)?;
-        let name = secret
-            .as_ref()
-            .and_then(|s| s.spec.as_ref()?.annotations.as_ref());
-        if name.map(|annotations| &annotations.name) != Some(&reference.secret_name) {
+        if secret.is_none_or(|secret| secret.spec().annotations().name != reference.secret_name) {
             missing.push(reference.secret_name.as_str());
         }
     }
     reject_missing("secret", &missing)?;
     for reference in &container.configs {
         let config = tx.get::<Config>(&reference.config_id)?;
-        let name = config
-            .as_ref()
-            .and_then(|c| c.spec.as_ref()?.annotations.as_ref());
-        if name.map(|annotations| &annotations.name) != Some(&reference.config_name) {
+        if config.is_none_or(|config| config.spec().annotations().name != reference.config_name) {
             missing.push(reference.config_name.as_str());
         }
     }

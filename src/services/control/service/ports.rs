@@ -233,14 +233,9 @@ fn conflicts(port: &PortConfig, other: &PortConfig) -> bool {
 
 /// Returns the requested and allocated ports of a service.
 fn published_ports(service: &Service) -> impl Iterator<Item = &PortConfig> {
-    let requested = service
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.endpoint)
-        .flat_map(|e| &e.ports);
-    let allocated = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let requested = service.spec().endpoint().ports.iter();
     requested
-        .chain(allocated)
+        .chain(&service.endpoint().ports)
         .filter(|port| port.published_port != 0)
 }
 

@@ -62,9 +62,7 @@ fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
 
 /// Checks that the election timeout exceeds the heartbeat interval, after applying defaults.
 fn check_raft(spec: &ClusterSpec) -> ControlResult<()> {
-    let Some(raft) = &spec.raft else {
-        return Ok(());
-    };
+    let raft = spec.raft();
     let or_default = |ticks, default| if ticks == 0 { default } else { ticks };
     let heartbeat = or_default(raft.heartbeat_tick, DEFAULT_HEARTBEAT_TICK);
     let election = or_default(raft.election_tick, DEFAULT_ELECTION_TICK);

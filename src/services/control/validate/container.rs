@@ -24,7 +24,7 @@ pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> Control
     if let Some(grace) = &container.stop_grace_period {
         validate::duration_nanos("ContainerSpec: StopGracePeriod", grace)?;
     }
-    check_health(container.healthcheck.as_ref())
+    check_health(container.healthcheck())
 }
 
 fn check_secrets(references: &[SecretReference]) -> ControlResult<()> {
@@ -141,10 +141,7 @@ fn check_mounts(mounts: &[Mount]) -> ControlResult<()> {
     Ok(())
 }
 
-fn check_health(health: Option<&HealthConfig>) -> ControlResult<()> {
-    let Some(health) = health else {
-        return Ok(());
-    };
+fn check_health(health: &HealthConfig) -> ControlResult<()> {
     for (field, duration) in [
         ("Interval", &health.interval),
         ("Timeout", &health.timeout),

@@ -35,17 +35,17 @@ const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 const PORT_MAX: u32 = u16::MAX as u32;
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
-    let annotations = spec.annotations.clone().unwrap_or_default();
-    let task = spec.task.as_ref();
+    let (annotations, task) = (spec.annotations(), spec.task());
     validate::dns_name(&annotations.name)?;
-    check_resources(task.and_then(|task| task.resources.as_ref()))?;
-    check_restart(task.and_then(|task| task.restart.as_ref()))?;
-    check_placement(task.and_then(|task| task.placement.as_ref()))?;
-    check_runtime(task.and_then(|task| task.runtime.as_ref()), &annotations)?;
+    check_resources(task.resources())?;
+    check_restart(task.restart())?;
+    constraint::parse_all(&task.placement().constraints)
+        .map_err(|error| ControlError::invalid(error.to_string()))?;
+    check_runtime(task.runtime.as_ref(), annotations)?;
     check_mode(spec)?;
     check_updates(spec)?;
-    check_endpoint(spec.endpoint.as_ref())?;
-    validate::duration_label(Some(&annotations), DELAY_MAX_LABEL)?;
+    check_endpoint(spec.endpoint())?;
+    validate::duration_label(Some(annotations), DELAY_MAX_LABEL)?;
     check_size(spec)
 }
 
@@ -60,11 +60,9 @@ fn check_size(spec: &ServiceSpec) -> ControlResult<()> {
     }
 }
 
-fn check_resources(resources: Option<&ResourceRequirements>) -> ControlResult<()> {
-    let limits = resources.and_then(|resources| resources.limits.as_ref());
-    let reservations = resources.and_then(|resources| resources.reservations.as_ref());
+fn check_resources(resources: &ResourceRequirements) -> ControlResult<()> {
+    let (limits, reservations) = (resources.limits(), resources.reservations());
     for (field, amount) in [("limits", limits), ("reservations", reservations)] {
-        let Some(amount) = amount else { continue };
         if amount.nano_cpus != 0 && amount.nano_cpus < NANO_CPUS_MIN {
             return Err(ControlError::InvalidArgument(format!(
                 "invalid cpu value {} in the {field}: must be at least 0.001",
@@ -82,22 +80,11 @@ fn check_resources(resources: Option<&ResourceRequirements>) -> ControlResult<()
     Ok(())
 }
 
-fn check_restart(restart: Option<&RestartPolicy>) -> ControlResult<()> {
-    let Some(restart) = restart else {
-        return Ok(());
-    };
+fn check_restart(restart: &RestartPolicy) -> ControlResult<()> {
     known_enum::<restart_policy::RestartCondition>("restart condition", restart.condition)?;
     validate::non_negative_duration("TaskSpec: restart-delay", restart.delay.as_ref())?;
     validate::non_negative_duration("TaskSpec: restart-window", restart.window.as_ref())?;
     Ok(())
-}
-
-fn check_placement(placement: Option<&Placement>) -> ControlResult<()> {
-    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
-    match constraint::parse_all(constraints) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(ControlError::InvalidArgument(error.to_string())),
-    }
 }
 
 fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) -> ControlResult<()> {
@@ -202,10 +189,7 @@ fn check_updates(spec: &ServiceSpec) -> ControlResult<()> {
     Ok(())
 }
 
-fn check_endpoint(endpoint: Option<&EndpointSpec>) -> ControlResult<()> {
-    let Some(endpoint) = endpoint else {
-        return Ok(());
-    };
+fn check_endpoint(endpoint: &EndpointSpec) -> ControlResult<()> {
     let mode = known_enum::<endpoint_spec::ResolutionMode>("endpoint mode", endpoint.mode)?;
     let mut published = HashSet::new();
     for port in &endpoint.ports {
