@@ -16,6 +16,8 @@ use crate::storage::state_dir::StateDirError;
 /// An error that prevents a node from starting or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    #[error("this node was demoted and has no worker certificate yet")]
+    Demoted,
     #[error(transparent)]
     StateDir(#[from] StateDirError),
     #[error(transparent)]

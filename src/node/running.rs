@@ -90,7 +90,7 @@ impl Node {
         };
         supervisor.release_raft_data().await?;
         let manager = match security.current().role() {
-            Role::Manager => Some(supervisor.start_first().await?),
+            Role::Manager => supervisor.start_first().await?,
             Role::Worker => None,
         };
         fail::fail_point!("node::agent");
