@@ -15,8 +15,8 @@ use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_k
 use super::{AllocError, metrics};
 use crate::api::admin::NetworkStatus;
 use crate::api::network;
-use crate::api::types::{Cluster, Network, Node, Service, Task, TaskState};
-use crate::services::orchestrator::task::{NEW, RUNNING};
+use crate::api::types::{Cluster, Network, Node, Service};
+use crate::services::orchestrator::task::RUNNING;
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, StoreObject};
 
 /// Maximum number of objects per plan, which bounds its memory and the time to compute it.
@@ -59,7 +59,10 @@ impl State {
         view.each::<Network>(By::All, |network| state.restore(network, now))?;
         view.each::<Node>(By::All, |node| state.restore(node, now))?;
         view.each::<Service>(By::All, |service| state.restore(service, now))?;
-        view.each::<Task>(live_tasks(view), |task| state.restore(task, now))?;
+        view.each_task_in_states(
+            |_, observed| observed <= RUNNING,
+            |task| state.restore(task, now),
+        )?;
         Ok(state)
     }
 
@@ -468,15 +471,4 @@ impl State {
         }
         self.queue.park(key, wait);
     }
-}
-
-/// Returns a selector that covers all non-terminal tasks. A table scan is faster than index lookups
-/// unless most tasks are terminal.
-fn live_tasks(view: &ReadTx) -> By {
-    let totals = view.task_totals();
-    if totals.sum(|_, observed| observed <= RUNNING) * 2 >= totals.total() {
-        return By::All;
-    }
-    let states = (NEW..=RUNNING).filter_map(|state| TaskState::try_from(state).ok());
-    By::Or(states.map(By::TaskState).collect())
 }

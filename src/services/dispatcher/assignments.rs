@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use prost::Message as _;
-use ring::digest::{SHA256, digest};
+use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
 use super::batching::Batching;
@@ -61,7 +61,12 @@ enum PendingChange {
 }
 
 /// A hash of a task without `meta` and `status`.
-pub type Fingerprint = [u8; 16];
+pub type Fingerprint = u64;
+
+/// Maximum encoded size of the stopped tasks in a complete set. An Engine keeps a task's container
+/// and logs only while the task is assigned, so recent history is sent. All of it could exceed the
+/// 4 MiB that older Engines accept.
+const HISTORY_BYTES_MAX: usize = 1 << 20;
 
 /// A task that has been sent to the agent.
 struct SentTask {
@@ -288,11 +293,7 @@ pub fn fingerprint(task: &Task) -> Fingerprint {
         status: None,
         ..task.clone()
     };
-    let mut fingerprint = Fingerprint::default();
-    let digest = digest(&SHA256, &content.encode_to_vec());
-    let (head, _) = digest.as_ref().split_at(fingerprint.len());
-    fingerprint.copy_from_slice(head);
-    fingerprint
+    XxHash3_64::oneshot(&content.encode_to_vec())
 }
 
 fn to_wire_change(key: Key, pending: PendingChange) -> AssignmentChange {
@@ -481,8 +482,28 @@ fn view_and_watch<R>(
     let interests = [Interest::TaskNode(node_id.to_owned())];
     store.view_and_watch(&interests, |tx| {
         let tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-        work(tx, tasks)
+        work(tx, without_old_history(tasks))
     })
+}
+
+/// Returns true if a task was told to stop and has stopped, so its agent has nothing left to do.
+fn is_history(task: &Task) -> bool {
+    task.desired_state >= TaskState::Shutdown as i32
+        && observed_state(task) > TaskState::Running as i32
+}
+
+/// Drops the oldest stopped tasks beyond [`HISTORY_BYTES_MAX`].
+fn without_old_history(mut tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
+    tasks.sort_by_key(|task| std::cmp::Reverse(task.meta().version().index));
+    let mut history_bytes = 0;
+    tasks.retain(|task| {
+        if !is_history(task) {
+            return true;
+        }
+        history_bytes += task.encoded_len();
+        history_bytes <= HISTORY_BYTES_MAX
+    });
+    tasks
 }
 
 impl DependencySource for ReadTx {
@@ -978,5 +999,36 @@ mod tests {
         set.remove("new");
         take_changes(&mut set);
         assert!(!set.resync(&settled, &FakeSource).unwrap());
+    }
+
+    #[test]
+    fn complete_set_has_all_live_tasks_and_the_newest_history() {
+        // Two of these tasks fit into the history limit.
+        let large_task = |index: u64, desired: TaskState, observed: TaskState| {
+            Arc::new(Task {
+                id: index.to_string(),
+                meta: Some(Meta {
+                    version: Some(Version { index }),
+                    ..Default::default()
+                }),
+                desired_state: desired as i32,
+                status: Some(TaskStatus {
+                    state: observed as i32,
+                    message: "x".repeat(HISTORY_BYTES_MAX / 3),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            })
+        };
+        let mut tasks = vec![
+            large_task(1, TaskState::Running, TaskState::Running),
+            large_task(2, TaskState::Shutdown, TaskState::Running),
+        ];
+        tasks.extend((3..9).map(|index| large_task(index, TaskState::Shutdown, TaskState::Failed)));
+        let sent = without_old_history(tasks);
+        assert_eq!(
+            Vec::from_iter(sent.iter().map(|task| task.id.as_str())),
+            ["8", "7", "2", "1"]
+        );
     }
 }

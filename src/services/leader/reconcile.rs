@@ -97,8 +97,8 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 /// Maximum retry delay, reached on a full disk or an overloaded group.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum event batches buffered during a load: about a minute of writes on a fast disk.
-const BUFFERED_BATCHES_MAX: usize = 100_000;
+/// Maximum number of changes buffered during a load. Each keeps two versions of its object alive.
+const BUFFERED_CHANGES_MAX: usize = 100_000;
 
 /// Time to wait for the term to end after a write fails for lack of leadership.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -171,24 +171,33 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
             });
             loaded.map(|applied| (reconciler, applied))
         });
-        let mut buffered = Ok(Vec::new());
+        let mut buffered = Vec::new();
+        let mut buffered_changes = 0;
+        let mut watch_error = None;
         let loaded = loop {
             tokio::select! {
                 loaded = &mut loading => break loaded,
-                event = events.recv(), if buffered.is_ok() => buffer_event(&mut buffered, event),
+                event = events.recv(), if watch_error.is_none() => match event {
+                    Ok(batch) if buffered_changes < BUFFERED_CHANGES_MAX => {
+                        buffered_changes += batch.changes.len();
+                        buffered.push(batch);
+                    }
+                    Ok(batch) => watch_error = Some(RecvError::Lagged(batch.index)),
+                    Err(error) => watch_error = Some(error),
+                },
             }
         };
         let (loaded, applied) = loaded
             .with_context(|| format!("{name}: load was interrupted"))?
             .with_context(|| format!("{name}: cannot load state from the store"))?;
         reconciler = loaded;
-        if let Err(RecvError::Closed) = buffered {
+        if watch_error == Some(RecvError::Closed) {
             bail!("{name}: store closed during load");
         }
-        let Ok(buffered) = buffered else {
+        if watch_error.is_some() {
             debug!(service = name, "too many changes during load; reloading");
             continue;
-        };
+        }
         events.since = applied;
         for batch in buffered {
             if batch.index > applied {
@@ -196,21 +205,6 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
             }
         }
         return Ok((reconciler, events));
-    }
-}
-
-/// Buffers an event received during a load, or records that the buffer overflowed.
-fn buffer_event(
-    buffered: &mut Result<Vec<EventBatch>, RecvError>,
-    event: Result<EventBatch, RecvError>,
-) {
-    let Ok(batches) = buffered else {
-        return;
-    };
-    match event {
-        Ok(batch) if batches.len() < BUFFERED_BATCHES_MAX => batches.push(batch),
-        Ok(batch) => *buffered = Err(RecvError::Lagged(batch.index)),
-        Err(error) => *buffered = Err(error),
     }
 }
 

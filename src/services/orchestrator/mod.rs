@@ -16,6 +16,7 @@
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader resumes from the store alone ([`repair`]).
 
+mod census;
 pub mod eligibility;
 pub(crate) mod enforcer;
 pub(crate) mod global;

@@ -10,7 +10,7 @@ use super::task::{self, TaskFactory};
 use super::updater::{UpdatePass, UpdateResults};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
-use crate::storage::{Action, By, Store, StoreError, Tx};
+use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 
 /// The mode-specific part of an orchestrator. The value holds state that is cached between passes
 /// and reset on reload.
@@ -53,8 +53,11 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     }
 
     /// Reconciles one service. Returns true if another pass is needed.
+    ///
+    /// Writes to `batch` are committed at the end of the pass, so that services share log entries.
     fn reconcile(
         store: &Store,
+        batch: &mut Batch,
         pass: &mut Pass<Self>,
         service_id: &str,
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;

@@ -17,8 +17,8 @@ use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
-/// restarts of others.
-pub const CREATIONS_MAX: u64 = 10_000;
+/// restarts of others. Unit tests use a limit that their services exceed.
+pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
 /// Runs one pass.
 pub async fn run<M: ServiceMode>(
@@ -36,11 +36,13 @@ pub async fn run<M: ServiceMode>(
     }
     waiting.extend(repair_tasks(&store, &mut pass).await?);
     let mut unfinished = Vec::new();
+    let mut batch = store.batch();
     for service_id in std::mem::take(&mut pass.pending.services) {
-        if M::reconcile(&store, &mut pass, &service_id).await? {
+        if M::reconcile(&store, &mut batch, &mut pass, &service_id).await? {
             unfinished.push(service_id);
         }
     }
+    batch.commit().await?;
 
     Ok(PassResult {
         history: pass.history,
@@ -62,9 +64,12 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
         let ids = read(store, move |view| ids_of(view, by)).await?;
         update_items(
             &mut batch,
-            "mark a removed service's task",
+            "remove a task of a removed service",
             &ids,
-            |tx, id| task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved),
+            |tx, id| match tx.get::<Task>(id)? {
+                Some(task) if task::is_inactive(&task) => tx.delete::<Task>(id),
+                _ => task::raise_desired(tx, id, REMOVE, &StopReason::ServiceRemoved).map(drop),
+            },
         )
         .await?;
         pass.history.forget(service_id);

@@ -107,22 +107,25 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.nodes = nodes
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
-        let unfinished =
+        let mut unfinished =
             repair::find_unfinished_work(view, now, M::owns, M::REMOVES_OWNERLESS_TASKS, |task| {
                 self.needs_repair(task)
                     || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
             })?;
         self.history = unfinished.history;
         self.mode = M::default();
-        self.services = unfinished.services.iter().cloned().collect();
+        self.services = unfinished.services.into_iter().collect();
         for start in unfinished.waiting {
             if !self.delays.is_delayed(&start.task_id) {
                 self.delays.schedule(start, now.instant);
             }
         }
         self.updates.reload(view, now)?;
+        unfinished
+            .to_reconcile
+            .extend(self.updates.service_ids().cloned());
         self.pending = Pending {
-            services: unfinished.services,
+            services: unfinished.to_reconcile,
             ownerless: unfinished.ownerless,
             tasks: unfinished.to_repair,
             ..Pending::default()
@@ -142,8 +145,10 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                 AnyObject::Task(task) => {
                     if self.services.contains(&task.service_id) {
                         self.updates.observe_task(task, change.action, now);
+                        self.observe_task(task, change.action, now);
+                    } else if change.action == Action::Remove {
+                        self.delays.cancel(&task.id);
                     }
-                    self.observe_task(task, change.action, now);
                 }
                 AnyObject::Node(node) => {
                     self.delays.wake(&node.id, now.instant);
@@ -238,9 +243,6 @@ impl<M: ServiceMode> Orchestrator<M> {
     }
 
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
-        if task.service_id.is_empty() {
-            return;
-        }
         M::queue_for_task(&mut self.pending, task, action);
         self.delays.wake(&task.id, now.instant);
         if action == Action::Remove {
@@ -251,7 +253,6 @@ impl<M: ServiceMode> Orchestrator<M> {
         // A restart schedules its own delay. Any other prepared task starts as soon as it can.
         if action == Action::Create
             && task.desired_state == READY
-            && self.services.contains(&task.service_id)
             && !self.delays.is_delayed(&task.id)
         {
             self.delays

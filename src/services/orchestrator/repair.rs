@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use super::census::SlotCensus;
 use super::history::{RestartHistory, RestartRecord};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, READY, SlotKey};
@@ -20,6 +21,8 @@ use crate::storage::{By, ReadTx, StoreError};
 pub struct UnfinishedWork {
     /// All services of the mode.
     pub services: BTreeSet<String>,
+    /// Services that may need to be scaled or updated.
+    pub to_reconcile: BTreeSet<String>,
     /// Tasks whose service does not exist.
     pub ownerless: BTreeSet<String>,
     /// Tasks that need repair.
@@ -51,6 +54,7 @@ pub fn find_unfinished_work(
 
     let mut waiting = Vec::new();
     let mut records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
+    let mut censuses: HashMap<&String, SlotCensus> = HashMap::new();
     let mut examine = |unfinished: &mut UnfinishedWork, task: &Task| {
         let Some(service) = services.get(&task.service_id) else {
             if !task.service_id.is_empty() {
@@ -60,6 +64,9 @@ pub fn find_unfinished_work(
         };
         if !unfinished.services.contains(&service.id) {
             return;
+        }
+        if task::is_replicated(service) {
+            censuses.entry(&service.id).or_default().add(service, task);
         }
         if let Some(record) = RestartRecord::of(task) {
             let key = SlotKey::of(task, service);
@@ -78,6 +85,14 @@ pub fn find_unfinished_work(
     } else {
         for id in unfinished.services.clone() {
             view.each::<Task>(By::ServiceId(id), |task| examine(&mut unfinished, task))?;
+        }
+    }
+    for service in services.values().filter(|service| owns(service)) {
+        let slots = censuses
+            .remove(&service.id)
+            .and_then(|census| census.into_steady_slots(service));
+        if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(service)) {
+            unfinished.to_reconcile.insert(service.id.clone());
         }
     }
     for (key, task_id, mut delay) in waiting {

@@ -41,24 +41,14 @@ use tokio::time::Instant;
 
 use super::leader::reconcile::{Now, Reconciler, drive};
 use super::leader::{LeaderService, Ready, Term};
-use crate::api::types::{Node, Service, Task, TaskState};
+use crate::api::types::{Node, Service};
+use crate::services::orchestrator::task::{PENDING, RUNNING};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
 use debounce::Debounce;
 use state::State;
 
 const NAME: &str = "scheduler";
-
-/// The states in which a task waits for a node or holds resources on one.
-const LIVE_STATES: [TaskState; 7] = [
-    TaskState::Pending,
-    TaskState::Assigned,
-    TaskState::Accepted,
-    TaskState::Preparing,
-    TaskState::Ready,
-    TaskState::Starting,
-    TaskState::Running,
-];
 
 /// The scheduler's leader service. Clones share their view.
 #[derive(Debug, Default, Clone)]
@@ -146,11 +136,10 @@ impl Reconciler for SchedulerLoop {
         view.each::<Service>(By::All, |service| {
             state.observe_service(service, false);
         })?;
-        for task_state in LIVE_STATES {
-            view.each::<Task>(By::TaskState(task_state), |task| {
-                state.observe_task(task, now.instant);
-            })?;
-        }
+        let is_live = |_, observed| (PENDING..=RUNNING).contains(&observed);
+        view.each_task_in_states(is_live, |task| {
+            state.observe_task(task, now.instant);
+        })?;
         view.each::<Node>(By::All, |node| {
             state.observe_node(node, false);
         })?;

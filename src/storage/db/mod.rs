@@ -54,7 +54,10 @@ pub mod meta {
 }
 
 /// The row and index format version. Increment it on every incompatible change.
-const SCHEMA_VERSION: u32 = 2;
+const SCHEMA_VERSION: u32 = 3;
+
+/// The oldest format version that can be opened.
+const SCHEMA_VERSION_MIN: u32 = 2;
 
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -67,7 +70,7 @@ pub enum ColumnFamily {
     Task,
     /// Unique names of resources.
     Uniq,
-    /// All other index entries and task digests.
+    /// All other index entries, name records and task counts.
     Idx,
 }
 
@@ -266,7 +269,7 @@ impl Db {
     ) -> Result<Db, DbError> {
         let raw = RawMeta { db: &db, path };
         let schema: Schema = raw.record(meta::SCHEMA)?;
-        if schema.version != SCHEMA_VERSION {
+        if !(SCHEMA_VERSION_MIN..=SCHEMA_VERSION).contains(&schema.version) {
             return Err(DbError::UnsupportedVersion {
                 path: path.display().to_string(),
                 found: schema.version,
@@ -306,6 +309,25 @@ impl Db {
         &self.path
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only
+    }
+
+    /// Durably records the current format version, after which older releases refuse the database.
+    pub(crate) fn set_current_layout(&self) -> Result<(), DbError> {
+        if self.schema.version == SCHEMA_VERSION {
+            return Ok(());
+        }
+        let schema = Schema {
+            version: SCHEMA_VERSION,
+            ..self.schema.clone()
+        };
+        let mut changes = self.changes();
+        changes.put_record(meta::SCHEMA, &schema)?;
+        changes.commit_synced()
+    }
+
+    /// Returns the schema as it was when the database was opened.
     pub fn schema(&self) -> &Schema {
         &self.schema
     }

@@ -1,4 +1,4 @@
-//! Verification of derived data (indexes, digests, names and counts) against the objects.
+//! Verification of derived data (indexes, names and counts) against the objects.
 //!
 //! One pass over the objects and one over the derived entries each yield a count and a sum of keyed
 //! hashes per index. Equal sums imply equal sets, so memory use does not grow with the number of
@@ -17,6 +17,7 @@ use crate::storage::store::summary;
 use crate::storage::tables::digest::{ServiceTasks, TableCounts};
 use crate::storage::tables::keys::{self, Form, Index, KeyRef, take_text};
 use crate::storage::tables::object::{AnyObject, Table};
+use crate::storage::tables::upgrade::is_obsolete;
 use crate::storage::tables::{records, rows};
 use crate::storage::{Store, StoreError};
 
@@ -195,7 +196,7 @@ fn read_objects<'a>(
         while let Some((key, sealed)) = stored.next_row()? {
             let outcome = rows::open(view.db(), key, sealed)
                 .and_then(|row| row.decode(key))
-                .and_then(|object| data.add_object(view, key, &object));
+                .and_then(|object| data.add_object(view, &object));
             if let Err(error) = outcome {
                 let id = String::from_utf8_lossy(&key[1..]);
                 let kind = FaultKind::Unreadable(error.to_string());
@@ -217,6 +218,9 @@ fn read_entries<'a>(
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[])?;
         while let Some((key, value)) = entries.next_row()? {
+            if is_obsolete(key) {
+                continue;
+            }
             report.index_entries += u64::from(!records::is_record(key));
             if index_id(family, key) == RESOURCE_NAMES {
                 let owner = String::from_utf8_lossy(value).into_owned();
@@ -260,13 +264,8 @@ impl<'a> DerivedData<'a> {
     }
 
     /// Adds an object's derived entries.
-    fn add_object(
-        &mut self,
-        view: &View,
-        row: &[u8],
-        object: &AnyObject,
-    ) -> Result<(), StoreError> {
-        for (family, key, value) in derived_entries(view, row, object)? {
+    fn add_object(&mut self, view: &View, object: &AnyObject) -> Result<(), StoreError> {
+        for (family, key, value) in derived_entries(view, object)? {
             if index_id(family, &key) == RESOURCE_NAMES {
                 let owners = self.resource_names.entry(key).or_default();
                 owners.push(object.id().to_owned());
@@ -287,7 +286,7 @@ impl<'a> DerivedData<'a> {
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
 /// Computes all entries derived from an object.
-fn derived_entries(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
+fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {
         let disk = key.disk(view.db().hasher());
@@ -305,11 +304,7 @@ fn derived_entries(view: &View, row: &[u8], object: &AnyObject) -> Result<Vec<En
             records::encode_names(&names),
         ));
     }
-    if let AnyObject::Task(task) = object
-        && let Some(digest) = records::encode_digest(task)
-    {
-        entries.push((ColumnFamily::Idx, records::digest_key(row), digest));
-    }
+
     Ok(entries)
 }
 
@@ -387,7 +382,7 @@ pub(super) fn locate_faults(
         let Some(object) = try_decode_row(view, row, sealed) else {
             continue;
         };
-        for (family, key, value) in derived_entries(view, row, &object)? {
+        for (family, key, value) in derived_entries(view, &object)? {
             if index_id(family, &key) != index {
                 continue;
             }
@@ -403,7 +398,7 @@ pub(super) fn locate_faults(
     let mut entries = view.rows_with_prefix(family, &[table_number, kind])?;
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
-        if !is_derived(view, table, &id, family, key)? {
+        if !is_obsolete(key) && !is_derived(view, table, &id, family, key)? {
             report.add(table, &id, name, FaultKind::Unexpected);
         }
     }
@@ -426,7 +421,7 @@ fn is_derived(
     let Some(object) = try_decode_row(view, &row, &sealed) else {
         return Ok(true);
     };
-    let derived_entries = derived_entries(view, &row, &object)?;
+    let derived_entries = derived_entries(view, &object)?;
     Ok(derived_entries
         .iter()
         .any(|(other, name, _)| *other == family && name == key))

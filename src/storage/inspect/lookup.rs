@@ -90,6 +90,9 @@ impl Inspection {
         let Some(view) = self.view() else {
             return Ok(());
         };
+        if tables::is_unindexed(table, &by) {
+            return Ok(scan_tasks(&view, value.map(|_| &by), f)?);
+        }
         let plain = match value {
             Some(_) => value_prefix(table, index, &by),
             None => vec![table as u8, index as u8],
@@ -137,6 +140,23 @@ impl Inspection {
     pub(super) fn view(&self) -> Option<View> {
         self.opened_database().map(|db| db.view())
     }
+}
+
+/// Calls `f` with each task that matches an unindexed selector, or with all tasks if there is none.
+fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), StoreError> {
+    let mut tasks = view.all_rows(ColumnFamily::Task)?;
+    while let Some((key, sealed)) = tasks.next_row()? {
+        let object = rows::open(view.db(), key, sealed).and_then(|row| row.decode(key));
+        if let (Ok(AnyObject::Task(task)), Some(by)) = (&object, by)
+            && !tables::task_matches(task, by)
+        {
+            continue;
+        }
+        if f(object).is_break() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the IDs whose name records match a plain key, exactly or by prefix.

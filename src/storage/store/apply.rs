@@ -8,7 +8,6 @@
 //! decoded and replayed. If one of its actions violates a rule, every manager discards the entire
 //! entry.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,7 +24,6 @@ use crate::storage::db::{Applied, ColumnFamily, Db, meta};
 use crate::storage::membership::Membership;
 use crate::storage::metrics;
 use crate::storage::tables::keys::{Id, IndexKey};
-use crate::storage::tables::object::Table;
 use crate::storage::tables::{records, rows};
 use crate::storage::{ProposeError, StoreError};
 
@@ -92,7 +90,7 @@ struct ApplyBatch {
     /// Entries with changes, in order.
     commits: Vec<Commit>,
     /// The changes of the first `commits_in_overlay` commits, visible to replayed entries.
-    overlay: Overlay,
+    overlay: Arc<Overlay>,
     commits_in_overlay: usize,
     summary: Summary,
     /// Auxiliary records that must be written with the changes.
@@ -109,7 +107,7 @@ impl ApplyBatch {
     fn new(base: Arc<State>) -> ApplyBatch {
         ApplyBatch {
             commits: Vec::new(),
-            overlay: Overlay::default(),
+            overlay: Arc::default(),
             commits_in_overlay: 0,
             summary: base.summary.clone(),
             dirty: Dirty::default(),
@@ -135,7 +133,7 @@ impl ApplyBatch {
     /// Replays an entry that was not proposed locally. Has no effect on error.
     fn replay(&mut self, index: u64, request: RawRequest) -> Result<(), ReplayError> {
         for commit in &self.commits[self.commits_in_overlay..] {
-            self.overlay.apply_all(&commit.changes, commit.index);
+            Arc::make_mut(&mut self.overlay).apply_all(&commit.changes, commit.index);
         }
         self.commits_in_overlay = self.commits.len();
         let mut tx = Tx::new(self.base.clone(), self.overlay.clone(), Mode::Apply);
@@ -152,29 +150,24 @@ impl ApplyBatch {
     /// Returns the last change to each row and index entry, sorted by key because RocksDB inserts
     /// adjacent keys much faster.
     fn net_changes(&self) -> NetChanges<'_> {
-        let mut net_changes = NetChanges::default();
-        let changes = self.commits.iter().map(|commit| commit.changes.len()).sum();
-        let mut rows = HashSet::with_capacity(changes);
-        let mut entries = HashSet::with_capacity(2 * changes);
+        let mut net = NetChanges::default();
         for commit in self.commits.iter().rev() {
             for change in commit.changes.iter().rev() {
-                if rows.insert(&change.row) {
-                    net_changes.rows.push((commit.index, change));
-                }
-                for (key, owner) in &change.index {
-                    if entries.insert(&key.plain) {
-                        net_changes.index.push((key, owner.as_ref()));
-                    }
-                }
+                net.rows.push((commit.index, change));
+                net.index.extend(
+                    change
+                        .index
+                        .iter()
+                        .map(|(key, owner)| (key, owner.as_ref())),
+                );
             }
         }
-        net_changes
-            .rows
-            .sort_unstable_by(|(_, a), (_, b)| a.row.cmp(&b.row));
-        net_changes
-            .index
-            .sort_unstable_by(|(a, _), (b, _)| a.plain.cmp(&b.plain));
-        net_changes
+        // The sorts are stable, so the newest change to each key comes first and is kept.
+        net.rows.sort_by_key(|&(_, change)| &change.row);
+        net.rows.dedup_by_key(|&mut (_, change)| &change.row);
+        net.index.sort_by_key(|&(key, _)| &key.plain);
+        net.index.dedup_by_key(|&mut (key, _)| &key.plain);
+        net
     }
 
     /// Writes everything as one batch.
@@ -185,9 +178,6 @@ impl ApplyBatch {
             match change.stored() {
                 Some(_) => rows::put(&mut changes, db, row, *index, &change.payload)?,
                 None => changes.delete(rows::family_of_row(row), row),
-            }
-            if change.table() == Table::Task {
-                records::put_digest(&mut changes, row, change.stored());
             }
         }
         for (key, owner) in &net_changes.index {

@@ -156,7 +156,7 @@ impl Batch {
             result => result,
         };
         if result.is_err() {
-            tx.roll_back(savepoint);
+            tx.roll_back(&savepoint);
         }
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
         writer.open = Some(self.open_batch(tx, tx_start));

@@ -1,9 +1,10 @@
 //! The decoded object cache and the ID Bloom filter, both shared by all views.
 
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use foldhash::fast::RandomState;
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -55,7 +56,7 @@ impl ObjectCache {
             })
         };
         ObjectCache {
-            hasher: RandomState::new(),
+            hasher: RandomState::default(),
             shards: (0..2 * SHARDS).map(|_| shard()).collect(),
             shard_bytes_max: bytes_max / (2 * SHARDS),
         }

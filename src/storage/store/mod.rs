@@ -29,7 +29,9 @@ use tokio::sync::{Notify, mpsc};
 use super::crypto::seal::DekRing;
 use super::db::{ColumnFamily, Db, DbError, meta};
 use super::tables::keys::Id;
+use super::tables::upgrade::upgrade;
 use super::tables::{By, rows};
+use crate::api::types::Task;
 
 use super::membership::Membership;
 use super::tables::digest::{TaskCounts, TaskDigest};
@@ -161,9 +163,26 @@ impl ReadTx {
         self.reader().count(T::TABLE, &by)
     }
 
-    /// Returns the IDs and digests of the matching tasks without reading their rows.
+    /// Returns the IDs and digests of the matching tasks, which take far less memory than the tasks.
     pub(crate) fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
-        self.reader().task_digests(&by)
+        let mut digests = Vec::new();
+        self.each::<Task>(by, |task| {
+            digests.push((task.id.as_str().into(), TaskDigest::of(task)))
+        })?;
+        Ok(digests)
+    }
+
+    /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.
+    /// Reads only the services that have such tasks.
+    pub(crate) fn each_task_in_states(
+        &self,
+        matches: impl Fn(i32, i32) -> bool,
+        mut f: impl FnMut(&Arc<Task>),
+    ) -> Result<(), StoreError> {
+        self.reader().each_task_in_states(&matches, &mut |task| {
+            f(task);
+            Ok(ControlFlow::Continue(()))
+        })
     }
 
     /// Returns a service's task counts by state.
@@ -174,6 +193,11 @@ impl ReadTx {
     /// Returns the service IDs that tasks refer to, including those of removed services.
     pub(crate) fn task_service_ids(&self) -> impl Iterator<Item = &str> {
         self.state.summary.task_service_ids()
+    }
+
+    /// Returns the node IDs that tasks refer to, including those of removed nodes. Reads no tasks.
+    pub(crate) fn task_node_ids(&self) -> Result<Vec<String>, StoreError> {
+        rows::task_node_ids(&self.state.view)
     }
 
     /// Returns the cluster's task counts by state.
@@ -195,6 +219,7 @@ impl Store {
 
     /// Opens a store. Loads names and counts, but no objects.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
+        upgrade(&db)?;
         let state = State::load(&db, options.object_cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
         Ok(Store {

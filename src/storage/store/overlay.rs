@@ -1,13 +1,13 @@
 //! An in-memory layer of changes that are not yet in the database.
 //!
-//! The maps are persistent, so cloning an overlay for a transaction or savepoint is O(1). Each
-//! entry records the transaction that last wrote it, so an applied transaction's entries can be
-//! pruned without removing later overwrites.
+//! Each entry records the transaction that last wrote it, so an applied transaction's entries can
+//! be pruned without removing later overwrites.
 
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use foldhash::fast::RandomState;
 use prost::bytes::Bytes;
 
 use crate::storage::tables::keys::{self, Id, IndexKey, Key};
@@ -54,8 +54,8 @@ impl TxChange {
 /// Changed rows and index entries, by row key and by plain index key.
 #[derive(Debug, Clone, Default)]
 pub struct Overlay {
-    pub rows: OrdMap<Key, RowState>,
-    pub index: OrdMap<Key, IndexState>,
+    pub rows: HashMap<Key, RowState, RandomState>,
+    pub index: BTreeMap<Key, IndexState>,
 }
 
 impl Overlay {
@@ -101,12 +101,14 @@ impl Overlay {
         }
     }
 
+    /// Iterates over the rows whose key starts with `prefix`, in no particular order.
     pub(crate) fn rows_with_prefix(
         &self,
         prefix: &[u8],
     ) -> impl Iterator<Item = (&Key, &RowState)> {
         self.rows
-            .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
+            .iter()
+            .filter(move |(key, _)| key.starts_with(prefix))
     }
 
     pub(crate) fn index_with_prefix(
@@ -114,7 +116,7 @@ impl Overlay {
         prefix: &[u8],
     ) -> impl Iterator<Item = (&Key, &IndexState)> {
         self.index
-            .range::<_, [u8]>(range(&keys::prefix_range(prefix)))
+            .range::<[u8], _>(range(&keys::prefix_range(prefix)))
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Pipeline {
     /// The reason the last term ended.
     end_reason: ProposeError,
     /// The changes of all pending transactions, and of those in `applied`.
-    overlay: Overlay,
+    overlay: Arc<Overlay>,
     /// Applied transactions still in the overlay. They are pruned when the next transaction begins,
     /// because pruning while a clone is in use would force a copy.
     applied: Vec<(u64, Arc<[TxChange]>)>,
@@ -187,7 +187,7 @@ impl Pipeline {
             term: None,
             generation: 0,
             end_reason: ProposeError::LostLeadership,
-            overlay: Overlay::default(),
+            overlay: Arc::default(),
             applied: Vec::new(),
             pending: VecDeque::new(),
             committed: 0,
@@ -205,7 +205,7 @@ impl Pipeline {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         pending.sequence = sequence;
-        self.overlay.apply_all(&pending.changes, sequence);
+        Arc::make_mut(&mut self.overlay).apply_all(&pending.changes, sequence);
         self.pending_bytes += pending.bytes;
         self.pending.push_back(pending);
         sequence
@@ -231,10 +231,10 @@ impl Pipeline {
     }
 
     fn rebuild_overlay(&mut self) {
-        self.overlay = Overlay::default();
+        self.overlay = Arc::default();
         self.applied.clear();
         for pending in &self.pending {
-            self.overlay.apply_all(&pending.changes, pending.sequence);
+            Arc::make_mut(&mut self.overlay).apply_all(&pending.changes, pending.sequence);
         }
     }
 
@@ -284,9 +284,9 @@ impl Pipeline {
     }
 
     /// Returns the changes that are not yet in the published state.
-    fn overlay(&mut self) -> Overlay {
+    fn overlay(&mut self) -> Arc<Overlay> {
         for (sequence, changes) in self.applied.drain(..) {
-            self.overlay.prune(&changes, sequence);
+            Arc::make_mut(&mut self.overlay).prune(&changes, sequence);
         }
         self.overlay.clone()
     }

@@ -9,15 +9,24 @@ use super::cache::ObjectCache;
 use super::overlay::{IndexState, Overlay, RowState};
 use super::summary::Summary;
 use crate::api::naming::lower;
+use crate::api::types::Task;
 use crate::storage::db::{Db, View};
-use crate::storage::tables::digest::TaskDigest;
 use crate::storage::tables::keys::{self, Id, Index, Key, ValueBuilder};
 use crate::storage::tables::object::{AnyObject, StoreObject, Table};
-use crate::storage::tables::{self, NameRule, check_selector, records, rows};
+use crate::storage::tables::{self, NameRule, check_selector, rows};
 use crate::storage::{By, StoreError};
 
 /// Number of rows fetched per multi-get during an index lookup.
 const MULTI_GET_ROWS: usize = 128;
+
+/// Maximum number of rows that one lookup may add to the object cache, so that it cannot evict the
+/// working set.
+const CACHE_FILL_ROWS_MAX: usize = 2_000;
+
+/// The approximate number of rows that a scan reads in the time of one lookup by ID.
+const SCAN_ROWS_PER_LOOKUP: u64 = 4;
+
+type TaskVisitor<'a> = dyn FnMut(&Arc<Task>) -> Result<ControlFlow<()>, StoreError> + 'a;
 
 /// An immutable snapshot of the store at one applied index.
 pub struct State {
@@ -135,22 +144,112 @@ impl Reader<'_> {
         match by {
             By::All => self.each_row(table, "", f),
             By::IdPrefix(prefix) => self.each_row(table, prefix, f),
-            _ => {
-                for ids in self.ids(table, by)?.chunks(MULTI_GET_ROWS) {
-                    // Skip dangling index entries; `check` reports them as corruption.
-                    for object in self.multi_get(table, ids)?.into_iter().flatten() {
-                        if f(object)?.is_break() {
-                            return Ok(());
-                        }
-                    }
-                }
-                Ok(())
+            _ if tables::is_unindexed(table, by) => {
+                self.filter_tasks(by, &mut |task| f(AnyObject::Task(task.clone())))
             }
+            _ => self.each_with_id(table, &self.ids(table, by)?, f),
         }
     }
 
+    fn each_with_id(
+        &self,
+        table: Table,
+        ids: &[Id],
+        mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
+    ) -> Result<(), StoreError> {
+        let fill_cache = ids.len() <= CACHE_FILL_ROWS_MAX;
+        let chunk_rows = match table {
+            // Each of these can take a megabyte.
+            Table::Config | Table::Secret => 1,
+            _ => MULTI_GET_ROWS,
+        };
+        for ids in ids.chunks(chunk_rows) {
+            // Skip dangling index entries; `check` reports them as corruption.
+            for object in self
+                .multi_get(table, ids, fill_cache)?
+                .into_iter()
+                .flatten()
+            {
+                if f(object)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Evaluates a task selector that has no index, in ID order.
+    fn filter_tasks(&self, by: &By, f: &mut TaskVisitor<'_>) -> Result<(), StoreError> {
+        let visit = |object| match object {
+            AnyObject::Task(task) if tables::task_matches(&task, by) => f(&task),
+            _ => Ok(ControlFlow::Continue(())),
+        };
+        match by {
+            By::DesiredState(state) => {
+                self.each_task_in_states(&|desired, _| desired == *state as i32, f)
+            }
+            By::TaskState(state) => {
+                self.each_task_in_states(&|_, observed| observed == *state as i32, f)
+            }
+            By::Name(name) => {
+                let candidates = self.ids(Table::Task, &By::NamePrefix(name.clone()))?;
+                self.each_with_id(Table::Task, &candidates, visit)
+            }
+            _ => self.each_row(Table::Task, "", visit),
+        }
+    }
+
+    /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.
+    /// The per-service counts determine which services to read.
+    pub fn each_task_in_states(
+        &self,
+        matches: &dyn Fn(i32, i32) -> bool,
+        f: &mut TaskVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        let visit = |object| match object {
+            AnyObject::Task(task) if matches(task.desired_state, task.status().state) => f(&task),
+            _ => Ok(ControlFlow::Continue(())),
+        };
+        let summary = &self.state.summary;
+        let services: Vec<_> = summary
+            .task_counts_by_service()
+            .filter(|(_, counts)| counts.sum(matches) > 0)
+            .collect();
+        let candidates: u64 = services.iter().map(|(_, counts)| counts.total()).sum();
+        if candidates * SCAN_ROWS_PER_LOOKUP > summary.count(Table::Task) {
+            return self.each_row(Table::Task, "", visit);
+        }
+        let ids = self.candidate_tasks(services.iter().map(|(id, _)| *id))?;
+        self.each_with_id(Table::Task, &ids, visit)
+    }
+
+    /// Returns the sorted task IDs of services that were chosen from the summary. Adds all tasks with
+    /// unapplied changes, which the summary does not reflect.
+    fn candidate_tasks<'s>(
+        &self,
+        service_ids: impl Iterator<Item = &'s str>,
+    ) -> Result<Vec<Id>, StoreError> {
+        let mut ids = Vec::new();
+        for id in service_ids {
+            ids.extend(self.ids(Table::Task, &By::ServiceId(id.to_owned()))?);
+        }
+        for overlay in self.overlays {
+            for (key, _) in overlay.rows_with_prefix(&[Table::Task as u8]) {
+                ids.push(rows::id_of(&key[1..])?.into());
+            }
+        }
+        ids.sort();
+        ids.dedup();
+        Ok(ids)
+    }
+
     /// Fetches objects in the order of `ids`, with one multi-get for all cache misses.
-    fn multi_get(&self, table: Table, ids: &[Id]) -> Result<Vec<Option<AnyObject>>, StoreError> {
+    fn multi_get(
+        &self,
+        table: Table,
+        ids: &[Id],
+        fill_cache: bool,
+    ) -> Result<Vec<Option<AnyObject>>, StoreError> {
         let mut results = vec![None; ids.len()];
         let mut cache_misses = Vec::new();
         for (position, id) in ids.iter().enumerate() {
@@ -163,11 +262,14 @@ impl Reader<'_> {
                 cache_misses.push((key, position));
             }
         }
+        if cache_misses.is_empty() {
+            return Ok(results);
+        }
         cache_misses.sort_unstable();
         let keys = cache_misses.iter().map(|(key, _)| key.as_slice());
         let stored = self.state.view.get_many(rows::family_of(table), keys)?;
         for ((key, position), sealed) in cache_misses.iter().zip(stored) {
-            let object = sealed.map(|sealed| self.state.decode_row(key, &sealed, true));
+            let object = sealed.map(|sealed| self.state.decode_row(key, &sealed, fill_cache));
             results[*position] = object.transpose()?;
         }
         Ok(results)
@@ -186,26 +288,6 @@ impl Reader<'_> {
             return Ok(self.state.summary.count(table) as usize);
         }
         Ok(self.ids(table, by)?.len())
-    }
-
-    /// Returns the IDs and digests of the matching tasks. Not for transactions, because overlays
-    /// have no digests.
-    pub fn task_digests(&self, by: &By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
-        check_selector(Table::Task, by)?;
-        let mut results = Vec::new();
-        if matches!(by, By::All) {
-            records::each_digest(&self.state.view, |id, digest| {
-                results.push((Id::from(id), digest));
-                Ok(())
-            })?;
-            return Ok(results);
-        }
-        for id in self.ids(Table::Task, by)? {
-            if let Some(digest) = records::digest(&self.state.view, &id)? {
-                results.push((id, digest));
-            }
-        }
-        Ok(results)
     }
 
     /// Returns the owner of a unique value, given as plain `T I value`.
@@ -229,6 +311,7 @@ impl Reader<'_> {
             |index, text: &str| self.ids_with_value(value(index).text(text).bytes(), 0);
         let number = |index, number| self.ids_with_value(value(index).number(number).bytes(), 0);
         match by {
+            _ if tables::is_unindexed(table, by) => self.unindexed_ids(by),
             By::All => self.row_ids(table, ""),
             By::IdPrefix(prefix) => self.row_ids(table, prefix),
             By::Or(selectors) => {
@@ -284,12 +367,20 @@ impl Reader<'_> {
                 self.ids_with_value(slot.bytes(), 0)
             }
             By::NodeId(id) => ids_with_value(Index::Node, id),
-            By::DesiredState(state) => number(Index::DesiredState, *state as i32),
-            By::TaskState(state) => number(Index::TaskState, *state as i32),
+            By::DesiredState(_) | By::TaskState(_) => Err(StoreError::InvalidFindBy),
             By::VolumeAttachment(id) => ids_with_value(Index::Volume, id),
             By::VolumeGroup(group) => ids_with_value(Index::VolumeGroup, group),
             By::Driver(driver) => ids_with_value(Index::Driver, driver),
         }
+    }
+
+    fn unindexed_ids(&self, by: &By) -> Result<Vec<Id>, StoreError> {
+        let mut ids = Vec::new();
+        self.filter_tasks(by, &mut |task| {
+            ids.push(task.id.as_str().into());
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(ids)
     }
 
     /// Returns the IDs under a plain `T I value`, ignoring `skip` bytes before each ID.
@@ -317,8 +408,9 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Returns the owners of the plain keys that start with `prefix`, merged with `entries`.
-    fn ids_with_prefix(&self, prefix: &[u8], mut entries: BTreeMap<Key, Id>) -> Vec<Id> {
+    /// Returns the owners of the plain keys that start with `prefix`, merged with `derived`.
+    fn ids_with_prefix(&self, prefix: &[u8], mut derived: BTreeMap<Key, Id>) -> Vec<Id> {
+        let mut entries = BTreeMap::new();
         for (key, owner) in self.state.summary.prefix(prefix) {
             entries.insert(key.clone(), owner.clone());
         }
@@ -328,6 +420,7 @@ impl Reader<'_> {
                 None => entries.remove(key),
             };
         }
+        entries.append(&mut derived);
         entries.into_values().collect()
     }
 
@@ -342,23 +435,19 @@ impl Reader<'_> {
             .chain(newer.index_with_prefix(prefix))
     }
 
-    /// Computes the name entries of stored tasks whose derived name starts with `prefix`.
+    /// Computes the name entries of the tasks whose derived name starts with `prefix`.
     fn derived_names(&self, prefix: &str) -> Result<BTreeMap<Key, Id>, StoreError> {
         let mut entries = BTreeMap::new();
-        for service in self.state.summary.services_for_name_prefix(prefix) {
-            let value = ValueBuilder::new(Table::Task, Index::ServiceSlot).text(&service);
-            for suffix in self.state.suffixes(&value.bytes())? {
-                let id = suffix_id(&suffix, keys::SLOT_BYTES)?;
-                let Some(object) = self.state.get(&keys::row(Table::Task, &id))? else {
-                    continue;
-                };
-                let name = object.lower_name().unwrap_or_default();
-                if name.starts_with(prefix) {
-                    let key = ValueBuilder::new(Table::Task, Index::Name).text(&name);
-                    entries.insert(key.with_id(&id), id);
-                }
+        let services = self.state.summary.services_for_name_prefix(prefix);
+        let ids = self.candidate_tasks(services.iter().map(|id| &**id))?;
+        self.each_with_id(Table::Task, &ids, |task| {
+            let name = task.lower_name().unwrap_or_default();
+            if name.starts_with(prefix) {
+                let key = ValueBuilder::new(Table::Task, Index::Name).text(&name);
+                entries.insert(key.with_id(task.id()), task.id().into());
             }
-        }
+            Ok(ControlFlow::Continue(()))
+        })?;
         Ok(entries)
     }
 

@@ -75,6 +75,13 @@ impl Summary {
         self.service_tasks.keys().map(|id| &**id)
     }
 
+    /// Returns the task counts of every service ID that tasks refer to.
+    pub(crate) fn task_counts_by_service(&self) -> impl Iterator<Item = (&str, &TaskCounts)> {
+        self.service_tasks
+            .iter()
+            .map(|(id, tasks)| (&**id, &tasks.counts))
+    }
+
     /// Returns a service's task counts by state.
     pub fn tasks_of(&self, service_id: &str) -> TaskCounts {
         self.service_tasks
@@ -105,15 +112,14 @@ impl Summary {
 
     fn apply_names(&mut self, change: &TxChange, dirty: &mut Dirty) {
         let object = &change.change.object;
-        let has_explicit_name = has_own_name(object);
         let mut changed = false;
         for (key, owner) in &change.index {
             match owner {
-                Some(owner) if is_prefix_key(&key.plain, has_explicit_name) => {
+                Some(owner) if is_prefix_key(&key.plain) => {
                     self.prefixes.insert(key.plain.clone(), owner.clone());
                     changed = true;
                 }
-                None if is_prefix_key(&key.plain, true) => {
+                None if is_prefix_key(&key.plain) => {
                     changed |= self.prefixes.remove(&key.plain).is_some();
                 }
                 _ => {}
@@ -131,9 +137,7 @@ impl Summary {
                 // A create lists all of the object's index entries.
                 Action::Create => {
                     let keys = change.index.iter().map(|(key, _)| &key.plain);
-                    keys.filter(|key| is_prefix_key(key, has_explicit_name))
-                        .cloned()
-                        .collect()
+                    keys.filter(|key| is_prefix_key(key)).cloned().collect()
                 }
                 Action::Update => prefix_keys(object),
             };
@@ -281,7 +285,7 @@ impl Summary {
         Ok(summary)
     }
 
-    /// Writes the dirty records. Task digests are written with their rows instead.
+    /// Writes the dirty records.
     pub fn write(
         &self,
         dirty: &Dirty,
@@ -338,29 +342,17 @@ pub(crate) fn add_task(tasks: &mut ServiceTasks, task: &Task) {
     }
 }
 
-/// Returns true if the object's full name is kept for prefix lookups.
-fn has_own_name(object: &AnyObject) -> bool {
-    match object {
-        AnyObject::Task(task) => tables::service_name(task).is_none(),
-        _ => true,
-    }
-}
-
-fn is_prefix_key(plain: &[u8], has_explicit_name: bool) -> bool {
-    match plain.get(1) {
-        Some(&index) if index == Index::Name as u8 => has_explicit_name,
-        Some(&index) => index == Index::Custom as u8,
-        None => false,
-    }
+fn is_prefix_key(plain: &[u8]) -> bool {
+    let index = plain.get(1).copied().and_then(Index::from_repr);
+    matches!(index, Some(Index::Name | Index::Custom))
 }
 
 /// Returns the plain keys of an object that prefix lookups must find.
 pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
-    let has_explicit_name = has_own_name(object);
     // Objects that cannot be indexed cannot be stored.
     let keys = object.index_keys().unwrap_or_default();
     keys.iter()
-        .filter(|key| is_prefix_key(key.plain, has_explicit_name))
+        .filter(|key| is_prefix_key(key.plain))
         .map(|key| key.plain.into())
         .collect()
 }

@@ -6,7 +6,7 @@
 //! rules, because every manager must accept or discard exactly the same entries.
 
 use std::borrow::Cow;
-use std::cell::OnceCell;
+
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -44,12 +44,9 @@ const OWN_SEQUENCE: u64 = 0;
 pub struct Tx {
     state: Arc<State>,
     /// Changes of earlier pending transactions.
-    pending: Overlay,
-    /// An overlay of this transaction's first `base_len` changes.
-    base: Overlay,
-    base_len: usize,
-    /// An overlay of all of this transaction's changes, built lazily.
-    own_overlay: OnceCell<Overlay>,
+    pending: Arc<Overlay>,
+    /// The effect of `changes`.
+    own_overlay: Overlay,
     mode: Mode,
     changes: Vec<TxChange>,
     /// Encoded size of the request so far.
@@ -58,20 +55,16 @@ pub struct Tx {
 
 /// A point that a transaction can roll back to.
 pub(super) struct Savepoint {
-    base: Overlay,
-    base_len: usize,
     pub changes: usize,
     pub bytes: usize,
 }
 
 impl Tx {
-    pub(crate) fn new(state: Arc<State>, pending: Overlay, mode: Mode) -> Tx {
+    pub(crate) fn new(state: Arc<State>, pending: Arc<Overlay>, mode: Mode) -> Tx {
         Tx {
             state,
             pending,
-            base: Overlay::default(),
-            base_len: 0,
-            own_overlay: OnceCell::new(),
+            own_overlay: Overlay::default(),
             mode,
             changes: Vec::new(),
             bytes: REQUEST_ID_BYTES,
@@ -304,10 +297,7 @@ impl Tx {
             payload,
             index,
         };
-        if let Some(own_overlay) = self.own_overlay.take() {
-            self.base = own_overlay;
-            self.base_len = self.changes.len();
-        }
+        self.own_overlay.apply(&change, OWN_SEQUENCE);
         self.changes.push(change);
         self.bytes += bytes;
         Ok(())
@@ -316,33 +306,26 @@ impl Tx {
     fn reader(&self) -> Reader<'_> {
         Reader {
             state: &self.state,
-            overlays: [&self.pending, self.own_overlay()],
+            overlays: [&self.pending, &self.own_overlay],
         }
-    }
-
-    /// Returns this transaction's overlay. It is built lazily, since most never read after writing.
-    fn own_overlay(&self) -> &Overlay {
-        self.own_overlay.get_or_init(|| {
-            let mut own_overlay = self.base.clone();
-            own_overlay.apply_all(&self.changes[self.base_len..], OWN_SEQUENCE);
-            own_overlay
-        })
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
         Savepoint {
-            base: self.base.clone(),
-            base_len: self.base_len,
             changes: self.changes.len(),
             bytes: self.bytes,
         }
     }
 
-    pub(super) fn roll_back(&mut self, savepoint: Savepoint) {
-        (self.base, self.base_len) = (savepoint.base, savepoint.base_len);
-        self.own_overlay = OnceCell::new();
-        self.changes.truncate(savepoint.changes);
+    /// Undoes the changes since `savepoint` and returns them.
+    pub(super) fn roll_back(&mut self, savepoint: &Savepoint) -> Vec<TxChange> {
+        let undone = self.changes.split_off(savepoint.changes);
         self.bytes = savepoint.bytes;
+        if !undone.is_empty() {
+            self.own_overlay = Overlay::default();
+            self.own_overlay.apply_all(&self.changes, OWN_SEQUENCE);
+        }
+        undone
     }
 
     pub(crate) fn changes(&self) -> &[TxChange] {
@@ -374,20 +357,12 @@ impl Tx {
         {
             *object_version += 1;
         }
-        let own_overlay = self.own_overlay().clone();
-        (self.base, self.base_len) = (savepoint.base.clone(), savepoint.base_len);
-        self.own_overlay = OnceCell::new();
-        let rest = Tx {
-            state: self.state.clone(),
-            pending: self.pending.clone(),
-            base_len: self.changes.len() - savepoint.changes,
-            base: own_overlay,
-            own_overlay: OnceCell::new(),
-            mode,
-            changes: self.changes.split_off(savepoint.changes),
-            bytes: self.bytes - savepoint.bytes + REQUEST_ID_BYTES,
-        };
-        self.bytes = savepoint.bytes;
+        let mut pending = Overlay::clone(&self.pending);
+        pending.apply_all(first, OWN_SEQUENCE);
+        let mut rest = Tx::new(self.state.clone(), Arc::new(pending), mode);
+        rest.bytes += self.bytes - savepoint.bytes;
+        rest.changes = self.roll_back(savepoint);
+        rest.own_overlay.apply_all(&rest.changes, OWN_SEQUENCE);
         Some(rest)
     }
 }
@@ -414,22 +389,22 @@ struct ObjectInfo<'a> {
 
 impl<'a> ObjectInfo<'a> {
     fn of<T: StoreObject>(object: &'a T) -> ObjectInfo<'a> {
-        ObjectInfo::new(T::TABLE, object.id(), object.kind(), object.name())
+        ObjectInfo::new(T::TABLE, object.id(), object.kind(), || object.name())
     }
 
     fn of_any(object: &'a AnyObject) -> ObjectInfo<'a> {
-        ObjectInfo::new(object.table(), object.id(), object.kind(), object.name())
+        ObjectInfo::new(object.table(), object.id(), object.kind(), || object.name())
     }
 
     fn new(
         table: Table,
         id: &'a str,
         kind: Option<&'a str>,
-        name: Option<Cow<'_, str>>,
+        name: impl FnOnce() -> Option<Cow<'a, str>>,
     ) -> ObjectInfo<'a> {
         // Only unique names are validated; skip the long derived names of tasks.
         let exact_name = match tables::name_rule(table) {
-            NameRule::Unique => name.unwrap_or_default().into_owned(),
+            NameRule::Unique => name().unwrap_or_default().into_owned(),
             NameRule::Shared => String::new(),
         };
         ObjectInfo {

@@ -1,6 +1,6 @@
-//! Compact task summaries and table counts, which can be read without decoding any object.
+//! Compact summaries of tasks and tables.
 //!
-//! They are written in the same batch as the objects that they describe.
+//! The counts are stored, in the same batch as the objects that they describe.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +13,8 @@ pub const SERVICE_NAMES_MAX: usize = 32;
 /// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
 pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
 
-/// The most frequently read fields of a task. Contains no user strings, so it is not sealed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The most frequently read fields of a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskDigest {
     pub service_id: String,
     pub node_id: String,
@@ -27,12 +27,6 @@ pub struct TaskDigest {
     pub version: u64,
     /// Set only for jobs.
     pub job_iteration: Option<u64>,
-}
-
-impl Record for TaskDigest {
-    const KIND: &'static str = "task digest";
-    const VERSION: u8 = 1;
-    const BYTES_MAX: usize = 1 << 20;
 }
 
 impl TaskDigest {
@@ -216,8 +210,7 @@ mod tests {
     #[test]
     fn records_round_trip_and_stay_small() {
         let digest = TaskDigest::of(&task(TaskState::Running, TaskState::Pending));
-        let bytes = codec::encode(&digest).unwrap();
-        assert_eq!(codec::decode::<TaskDigest>(&bytes).unwrap(), digest);
+
         assert_eq!((digest.slot, digest.job_iteration), (7, Some(4)));
 
         let mut discarded = Discarded::default();

@@ -163,10 +163,16 @@ impl KeyRef<'_> {
         self.plain.len() == self.value_end as usize
     }
 
-    /// Returns true if the entry is stored on disk. Unique names are normally kept only in memory
-    /// and in name records. Resources can end up sharing a name, so their owner is stored.
+    /// Returns true if the entry is stored on disk. Unique names and task names are kept only in
+    /// memory and in name records. Resources can end up sharing a name, so their owner is stored.
     pub fn is_stored(&self) -> bool {
-        !self.is_unique() || self.plain.first() == Some(&(Table::Resource as u8))
+        if self.is_unique() {
+            self.plain.starts_with(&[Table::Resource as u8])
+        } else {
+            !self
+                .plain
+                .starts_with(&[Table::Task as u8, Index::Name as u8])
+        }
     }
 
     /// Converts the key to its disk form.

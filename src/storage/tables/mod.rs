@@ -10,17 +10,18 @@ pub mod object;
 pub(super) mod records;
 pub(super) mod rows;
 mod schemas;
+pub(super) mod upgrade;
 
 use std::borrow::Cow;
 
 use super::StoreError;
 use crate::api::naming::lower;
-use crate::api::types::task_spec::Runtime;
-use crate::api::types::{Annotations, NodeRole, TaskSpec, TaskState};
+use crate::api::types::{Annotations, NodeRole, TaskState};
 use keys::{Index, KeyList};
 use object::{AnyObject, StoreObject, Table};
 
 pub use schemas::service_name;
+pub(super) use schemas::{is_unindexed, task_matches};
 
 /// A selector. Using it on a table that does not support it fails with `InvalidFindBy`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,11 +75,16 @@ pub enum NameRule {
 pub trait Schema {
     const NAMES: NameRule = NameRule::Unique;
 
-    /// Returns the name in its original case, or `None` if the object is not indexed by name.
+    /// Returns the name in its original case, or `None` if the object has none.
     fn name(&self) -> Option<Cow<'_, str>> {
         Some(Cow::Borrowed(
             self.annotations().map_or("", |a| a.name.as_str()),
         ))
+    }
+
+    /// Returns the name for the name index, if the object has an entry there.
+    fn indexed_name(&self) -> Option<Cow<'_, str>> {
+        self.name()
     }
 
     fn annotations(&self) -> Option<&Annotations>;
@@ -100,7 +106,7 @@ pub trait Schema {
 }
 
 /// Typical number of index entries per object.
-const TYPICAL_KEY_COUNT: usize = 12;
+const TYPICAL_KEY_COUNT: usize = 4;
 
 fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
     let mut sink = KeySink {
@@ -108,7 +114,7 @@ fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
         id: object.id(),
         keys: KeyList::with_capacity(TYPICAL_KEY_COUNT),
     };
-    if let Some(name) = object.name() {
+    if let Some(name) = object.indexed_name() {
         let id = match T::NAMES {
             NameRule::Unique => None,
             NameRule::Shared => Some(object.id()),
@@ -153,24 +159,6 @@ impl KeySink<'_> {
             keys::put_text(value, service_id);
             keys::put_slot(value, slot);
         });
-    }
-
-    /// Indexes the runtime, secrets and configs of a task spec.
-    fn task_spec_references(&mut self, spec: &TaskSpec) {
-        match &spec.runtime {
-            Some(Runtime::Attachment(_)) => self.text(Index::Runtime, "attachment"),
-            Some(Runtime::Container(container)) => {
-                self.text(Index::Runtime, "container");
-                for secret in &container.secrets {
-                    self.text(Index::Secret, &secret.secret_id);
-                }
-                for config in &container.configs {
-                    self.text(Index::Config, &config.config_id);
-                }
-            }
-            Some(Runtime::Generic(generic)) => self.text(Index::Runtime, &lower(&generic.kind)),
-            None => {}
-        }
     }
 }
 

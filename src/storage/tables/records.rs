@@ -1,10 +1,9 @@
-//! Auxiliary records in `idx` and `meta`: task digests, names and counts.
+//! Auxiliary records in `idx` and `meta`: names and counts.
 //!
 //! Their second key byte is not used by any index, so index scans skip them. Records that contain
 //! user-supplied strings are sealed. Below, `T` is the table byte and numbers are hexadecimal.
 //!
 //! ```text
-//! task digest    T 80 id             -> TaskDigest
 //! names          T 81 created_at id  -> sealed plain keys of the name and custom indexes
 //! service tasks  T 82 service_id     -> sealed ServiceTasks
 //! ```
@@ -14,21 +13,18 @@
 
 use super::keys::Key;
 use super::rows::{ADVICE, id_of};
-use crate::api::types::Task;
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::db::{Changes, ColumnFamily, Db, View};
-use crate::storage::tables::digest::{Discarded, ServiceTasks, TableCounts, TaskDigest};
+use crate::storage::tables::digest::{Discarded, ServiceTasks, TableCounts};
 use crate::storage::tables::object::{AnyObject, Table};
 
-const DIGEST: u8 = 0x80;
 const NAMES: u8 = 0x81;
 const SERVICE_TASKS: u8 = 0x82;
 
 /// Returns a record kind's name for reports.
 pub fn kind_name(kind: u8) -> &'static str {
     match kind {
-        DIGEST => TaskDigest::KIND,
         NAMES => NAMES_KIND,
         SERVICE_TASKS => ServiceTasks::KIND,
         _ => "unknown record",
@@ -37,7 +33,7 @@ pub fn kind_name(kind: u8) -> &'static str {
 
 /// Returns true if an `idx` key is a record rather than an index entry.
 pub fn is_record(key: &[u8]) -> bool {
-    key.get(1).is_some_and(|kind| *kind >= DIGEST)
+    key.get(1).is_some_and(|kind| *kind >= NAMES)
 }
 
 pub fn is_name_record(key: &[u8]) -> bool {
@@ -129,11 +125,6 @@ fn open_sealed<R: Record>(db: &Db, key: &[u8], sealed: &[u8]) -> Result<R, Store
     decode(key, &opened.body)
 }
 
-/// Returns the digest key for a task's row key.
-pub fn digest_key(row: &[u8]) -> Vec<u8> {
-    key(Table::Task as u8, DIGEST, row.get(1..).unwrap_or_default())
-}
-
 /// Returns the key of an object's name record.
 pub fn names_key(object: &AnyObject) -> Vec<u8> {
     let created = object.meta().and_then(|meta| meta.created_at);
@@ -145,44 +136,6 @@ pub fn names_key(object: &AnyObject) -> Vec<u8> {
     key.extend_from_slice(created_at.as_flattened());
     key.extend_from_slice(object.id().as_bytes());
     key
-}
-
-/// Puts or removes the digest of the task with this row key.
-pub fn put_digest(changes: &mut Changes<'_>, row: &[u8], task: Option<&AnyObject>) {
-    let key = digest_key(row);
-    let task = match task {
-        Some(AnyObject::Task(task)) => Some(task.as_ref()),
-        _ => None,
-    };
-    match task.and_then(encode_digest) {
-        Some(digest) => changes.put(ColumnFamily::Idx, &key, &digest),
-        None => changes.delete(ColumnFamily::Idx, &key),
-    }
-}
-
-/// Encodes a task's digest. Returns `None` if its service or node ID is oversized, because user
-/// data must never make an apply fail.
-pub fn encode_digest(task: &Task) -> Option<Vec<u8>> {
-    codec::encode(&TaskDigest::of(task)).ok()
-}
-
-/// Reads a task's digest.
-pub fn digest(view: &View, id: &str) -> Result<Option<TaskDigest>, StoreError> {
-    let key = key(Table::Task as u8, DIGEST, id.as_bytes());
-    match view.get(ColumnFamily::Idx, &key)? {
-        Some(bytes) => Ok(Some(decode(&key, &bytes)?)),
-        None => Ok(None),
-    }
-}
-
-/// Calls `f` with every task's ID and digest, in the order of the IDs.
-pub fn each_digest(
-    view: &View,
-    mut f: impl FnMut(&str, TaskDigest) -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
-    each_record(view, Table::Task, DIGEST, |id, key, bytes| {
-        f(id, decode(key, bytes)?)
-    })
 }
 
 /// Writes an object's name record, or deletes it if `names` is empty.
@@ -248,7 +201,7 @@ pub fn open_names(db: &Db, key: &[u8], sealed: &[u8]) -> Result<Vec<Key>, StoreE
 /// Checks that a record decodes, or that an index entry has an empty value.
 pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     match key.get(1) {
-        Some(&DIGEST) => decode::<TaskDigest>(key, value).map(drop),
+        _ if super::upgrade::is_obsolete(key) => Ok(()),
         Some(&NAMES) => open_names(db, key, value).map(drop),
         Some(&SERVICE_TASKS) => open_service_tasks(db, key, value).map(drop),
         _ if value.is_empty() => Ok(()),

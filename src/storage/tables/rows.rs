@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::crypto::seal::Sealer;
+use crate::storage::db::view::prefix_end;
 use crate::storage::db::{Changes, ColumnFamily, Db, View, meta};
 use crate::storage::membership::Membership;
 use crate::storage::tables::keys;
@@ -131,6 +132,23 @@ pub fn each_suffix(
         f(&key[prefix.len()..])?;
     }
     Ok(())
+}
+
+/// Returns the distinct values of the tasks' node index, with one seek for each.
+pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
+    let index = || keys::ValueBuilder::new(Table::Task, keys::Index::Node);
+    let prefix = index().bytes();
+    let mut entries = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
+    let mut node_ids = Vec::new();
+    while let Some((key, _)) = entries.next_row()? {
+        if let Some((node_id, _)) = keys::take_text(&key[prefix.len()..])
+            && let Some(next_node) = prefix_end(&index().text(&node_id).bytes())
+        {
+            entries.seek(&next_node);
+            node_ids.push(node_id);
+        }
+    }
+    Ok(node_ids)
 }
 
 /// Looks up the owner of a unique value.

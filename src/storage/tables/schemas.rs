@@ -2,10 +2,13 @@
 
 use std::borrow::Cow;
 
+use super::object::Table;
 use super::{KeySink, NameRule, Schema};
-use crate::api::naming::task_name;
+use crate::api::naming::{lower, task_name};
+use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
+    Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task,
+    TaskSpec, Volume,
 };
 use crate::storage::tables::keys::Index;
 use crate::storage::{By, StoreError};
@@ -101,7 +104,17 @@ impl Schema for Service {
         for network in networks {
             keys.text(Index::Network, &network.target);
         }
-        keys.task_spec_references(spec.task());
+        if let Some(runtime) = runtime_name(spec.task()) {
+            keys.text(Index::Runtime, &runtime);
+        }
+        if let Some(Runtime::Container(container)) = &spec.task().runtime {
+            for secret in &container.secrets {
+                keys.text(Index::Secret, &secret.secret_id);
+            }
+            for config in &container.configs {
+                keys.text(Index::Config, &config.config_id);
+            }
+        }
         Ok(())
     }
 
@@ -116,11 +129,19 @@ impl Schema for Service {
     }
 }
 
+/// Tasks outnumber all other objects and change several times each, so every index entry is costly.
+/// Only fields that are set once and that the leader services look up are indexed; see
+/// [`is_unindexed`] for the rest.
 impl Schema for Task {
     const NAMES: NameRule = NameRule::Shared;
 
     fn name(&self) -> Option<Cow<'_, str>> {
         Some(Cow::Owned(task_name(self)))
+    }
+
+    fn indexed_name(&self) -> Option<Cow<'_, str>> {
+        let own_name = self.annotations.as_ref()?.name.as_str();
+        (!own_name.is_empty()).then_some(own_name.into())
     }
 
     fn annotations(&self) -> Option<&Annotations> {
@@ -129,13 +150,12 @@ impl Schema for Task {
 
     fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.service_slot(&self.service_id, self.slot);
-        keys.text(Index::Node, &self.node_id);
-        keys.number(Index::DesiredState, self.desired_state);
-        keys.number(Index::TaskState, self.status().state);
+        if !self.node_id.is_empty() {
+            keys.text(Index::Node, &self.node_id);
+        }
         for network in &self.spec().networks {
             keys.text(Index::Network, &network.target);
         }
-        keys.task_spec_references(self.spec());
         for volume in &self.volumes {
             keys.text(Index::Volume, &volume.id);
         }
@@ -165,6 +185,50 @@ pub fn service_name(task: &Task) -> Option<&str> {
         Some(own) if !own.name.is_empty() => None,
         _ => Some(task.service_annotations().name.as_str()),
     }
+}
+
+/// Returns true if a selector has no on-disk index and is evaluated with [`task_matches`].
+pub fn is_unindexed(table: Table, by: &By) -> bool {
+    table == Table::Task
+        && match by {
+            By::NodeId(id) => id.is_empty(),
+            By::Name(_)
+            | By::Runtime(_)
+            | By::ReferencedSecret(_)
+            | By::ReferencedConfig(_)
+            | By::DesiredState(_)
+            | By::TaskState(_) => true,
+            _ => false,
+        }
+}
+
+/// Returns true if a task matches a selector for which [`is_unindexed`] holds.
+pub fn task_matches(task: &Task, by: &By) -> bool {
+    match (by, &task.spec().runtime) {
+        (By::NodeId(id), _) => task.node_id == *id,
+        (By::Name(name), _) => lower(&task_name(task)) == lower(name),
+        (By::DesiredState(state), _) => task.desired_state == *state as i32,
+        (By::TaskState(state), _) => task.status().state == *state as i32,
+        (By::Runtime(name), _) => runtime_name(task.spec()) == Some(lower(name)),
+        (By::ReferencedSecret(id), Some(Runtime::Container(container))) => container
+            .secrets
+            .iter()
+            .any(|secret| secret.secret_id == *id),
+        (By::ReferencedConfig(id), Some(Runtime::Container(container))) => container
+            .configs
+            .iter()
+            .any(|config| config.config_id == *id),
+        _ => false,
+    }
+}
+
+/// Returns the lower-case name of a spec's runtime.
+fn runtime_name(spec: &TaskSpec) -> Option<String> {
+    Some(match spec.runtime.as_ref()? {
+        Runtime::Attachment(_) => "attachment".to_owned(),
+        Runtime::Container(_) => "container".to_owned(),
+        Runtime::Generic(generic) => lower(&generic.kind),
+    })
 }
 
 impl Schema for Volume {

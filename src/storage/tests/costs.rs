@@ -143,3 +143,15 @@ async fn deleted_objects_use_no_space() {
         }
     }
 }
+
+/// A task is indexed by slot and by node, whatever its state.
+#[tokio::test]
+async fn task_has_two_index_entries() {
+    let store = TestStore::new();
+    let mut task = typical_task(1);
+    task.node_id = "node".into();
+    task.spec.get_or_insert_default().networks.clear();
+    create(&store, task).await;
+    let report = crate::storage::inspect::check::check(&store.db().view()).unwrap();
+    assert_eq!(report.index_entries, 2);
+}

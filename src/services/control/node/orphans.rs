@@ -105,17 +105,6 @@ pub struct OrphanSweep;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// States of live tasks that may have a node.
-const LIVE_STATES: [TaskState; 7] = [
-    TaskState::Pending,
-    TaskState::Assigned,
-    TaskState::Accepted,
-    TaskState::Preparing,
-    TaskState::Ready,
-    TaskState::Starting,
-    TaskState::Running,
-];
-
 impl LeaderService for OrphanSweep {
     fn name(&self) -> &'static str {
         "orphan-sweep"
@@ -150,18 +139,14 @@ pub(crate) async fn sweep(store: &Store) -> ControlResult<()> {
 
 /// Returns the IDs of missing nodes that live tasks are assigned to.
 fn missing_nodes(tx: &ReadTx) -> ControlResult<BTreeSet<String>> {
-    let mut assigned = BTreeSet::new();
-    for state in LIVE_STATES {
-        tx.each::<Task>(By::TaskState(state), |task| {
-            if !task.node_id.is_empty() && !assigned.contains(&task.node_id) {
-                assigned.insert(task.node_id.clone());
-            }
-        })?;
-    }
     let mut missing = BTreeSet::new();
-    for node_id in assigned {
+    for node_id in tx.task_node_ids()? {
         if tx.get::<Node>(&node_id)?.is_none() {
-            missing.insert(node_id);
+            tx.each::<Task>(By::NodeId(node_id), |task| {
+                if task.status().state <= TaskState::Running as i32 {
+                    missing.insert(task.node_id.clone());
+                }
+            })?;
         }
     }
     Ok(missing)

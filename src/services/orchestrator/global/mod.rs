@@ -24,7 +24,7 @@ use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read};
-use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 use create::create_missing;
 
 /// The leader service.
@@ -71,6 +71,7 @@ impl ServiceMode for GlobalMode {
 
     async fn reconcile(
         store: &Store,
+        _batch: &mut Batch,
         pass: &mut Pass<GlobalMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {

@@ -23,7 +23,7 @@ use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::leader::reconcile::{each_in_batches, read, update_items};
-use crate::storage::{Action, By, ReadTx, Store, StoreError};
+use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
 pub use progress::{JobProgress, SlotState, slot_state};
 
@@ -63,6 +63,7 @@ impl ServiceMode for JobMode {
 
     async fn reconcile(
         store: &Store,
+        _batch: &mut Batch,
         pass: &mut Pass<JobMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {

@@ -132,6 +132,12 @@ fn plan_slots<'a>(
     let Some(limit) = slot_limit(&service, history_limit) else {
         return Ok(Vec::new());
     };
+    // A service without history has nothing to delete. A lower limit can be exceeded by two running
+    // tasks, whose slot must then be checked again.
+    let is_stopped = |desired, observed| desired > task::COMPLETE || observed > task::RUNNING;
+    if limit >= 2 && view.tasks_of_service(&service.id).sum(is_stopped) == 0 {
+        return Ok(Vec::new());
+    }
     let mut plans = Vec::with_capacity(slots.len());
     for (slot, mut tasks) in slots.iter().zip(tasks_of(view, &service, slots)?) {
         // Tasks of other job iterations are removed by the orchestrator.

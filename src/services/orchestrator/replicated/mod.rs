@@ -5,11 +5,14 @@
 
 mod pass;
 
+use std::collections::HashMap;
+use std::ops::Range;
+
 use super::mode::{Pass, Pending, ServiceMode};
 use super::reconciler::OrchestratorService;
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
-use crate::storage::{Action, Store, StoreError};
+use crate::storage::{Action, Batch, Store, StoreError};
 
 /// The leader service.
 pub type ReplicatedOrchestrator = OrchestratorService<ReplicatedMode>;
@@ -20,7 +23,18 @@ pub type Replicated = super::reconciler::Orchestrator<ReplicatedMode>;
 
 /// The replicated service mode.
 #[derive(Debug, Default)]
-pub struct ReplicatedMode;
+pub struct ReplicatedMode {
+    /// Scale-ups that take several passes, by service ID.
+    scale_ups: HashMap<String, ScaleUp>,
+}
+
+/// The remainder of a large scale-up. It saves rereading the service's tasks in every pass.
+#[derive(Debug)]
+struct ScaleUp {
+    /// The version of the service object for which the slots were chosen.
+    service_version: u64,
+    empty_slots: Range<u64>,
+}
 
 impl ServiceMode for ReplicatedMode {
     const NAME: &'static str = "replicated-orchestrator";
@@ -39,11 +53,16 @@ impl ServiceMode for ReplicatedMode {
         }
     }
 
+    fn forget(&mut self, service_id: &str) {
+        self.scale_ups.remove(service_id);
+    }
+
     async fn reconcile(
         store: &Store,
+        batch: &mut Batch,
         pass: &mut Pass<ReplicatedMode>,
         service_id: &str,
     ) -> Result<bool, StoreError> {
-        pass::reconcile(store, pass, service_id).await
+        pass::reconcile(store, batch, pass, service_id).await
     }
 }

@@ -4,41 +4,44 @@ use std::sync::Arc;
 
 use tracing::info;
 
-use super::ReplicatedMode;
+use super::{ReplicatedMode, ScaleUp};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
+use crate::services::orchestrator::census::SlotCensus;
 use crate::services::orchestrator::mode::Pass;
 use crate::services::orchestrator::pass::{CREATIONS_MAX, VacantSlot, create_in_slot};
 use crate::services::orchestrator::slots::{self, Slots};
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
 use crate::services::orchestrator::updater::is_rolling_back;
-use crate::storage::{Batch, By, Store, StoreError};
+use crate::storage::{Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Scales a service to its replica count. Returns true if another pass is needed.
 pub async fn reconcile(
     store: &Store,
+    batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
     service_id: &str,
 ) -> Result<bool, StoreError> {
+    if continue_scale_up(store, batch, pass, service_id).await? {
+        return Ok(true);
+    }
     let id = service_id.to_owned();
-    let loaded = read(store, move |view| {
-        // Check the mode first: a job may have many tasks.
-        let service = view.get::<Service>(&id)?;
-        let Some(service) = service.filter(|service| task::is_replicated(service)) else {
-            return Ok(None);
-        };
-        let tasks = view.find::<Task>(By::ServiceId(id))?;
-        Ok(Some((service, tasks)))
-    });
-    let Some((service, tasks)) = loaded.await? else {
+    let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
         return Ok(false);
     };
-    // A rollback also refills slots whose restart policy is exhausted.
-    let slots = slots::group(tasks, is_rolling_back(&service), |task| {
-        let key = SlotKey::of(task, &service);
-        pass.history.should_restart(task, &key, false)
-    });
+    let slots = match tasks {
+        // Scaling up looks only at the slot numbers, and the survey skips slots without tasks.
+        Tasks::Steady(slots) => Slots {
+            occupied: slots.into_iter().map(|slot| (slot, Vec::new())).collect(),
+            ..Slots::default()
+        },
+        // A rollback also refills slots whose restart policy is exhausted.
+        Tasks::All(tasks) => slots::group(tasks, is_rolling_back(&service), |task| {
+            let key = SlotKey::of(task, &service);
+            pass.history.should_restart(task, &key, false)
+        }),
+    };
 
     let desired = task::replicas(&service);
     let occupied = slots.occupied.len() as u64;
@@ -46,28 +49,44 @@ pub async fn reconcile(
     pass.update_results
         .survey(store, &service, remaining_slots)
         .await?;
-    let mut batch = store.batch();
     let unfinished = if desired > occupied {
         let missing = desired - occupied;
-        let created = scale_up(
-            &mut batch,
-            pass,
-            &service,
-            slots,
-            missing.min(CREATIONS_MAX),
-        )
-        .await?;
+        let created = scale_up(batch, pass, &service, slots, missing).await?;
         created && missing > CREATIONS_MAX
     } else {
-        clear_unused_slots(&mut batch, &slots).await?;
+        clear_unused_slots(batch, &slots).await?;
         if desired < occupied {
             // The cast is lossless, since `desired` is below a length.
-            scale_down(&mut batch, &service, &slots, desired as usize).await?;
+            scale_down(batch, &service, &slots, desired as usize).await?;
         }
         false
     };
-    batch.commit().await?;
     Ok(unfinished)
+}
+
+/// The tasks of a service, in as much detail as its reconciliation needs.
+enum Tasks {
+    /// The result of [`SlotCensus::into_steady_slots`].
+    Steady(Vec<u64>),
+    All(Vec<Arc<Task>>),
+}
+
+/// Reads a service and its tasks. Returns `None` if it was removed or has another mode.
+fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreError> {
+    let Some(service) = view
+        .get::<Service>(id)?
+        .filter(|service| task::is_replicated(service))
+    else {
+        return Ok(None);
+    };
+    let by_service = By::ServiceId(id.to_owned());
+    let mut census = SlotCensus::default();
+    view.each::<Task>(by_service.clone(), |task| census.add(&service, task))?;
+    let tasks = match census.into_steady_slots(&service) {
+        Some(slots) => Tasks::Steady(slots),
+        None => Tasks::All(view.find(by_service)?),
+    };
+    Ok(Some((service, tasks)))
 }
 
 /// Returns the tasks of the slots that remain with `desired` replicas.
@@ -82,32 +101,82 @@ fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
     remaining_slots.collect()
 }
 
-/// Creates tasks in the lowest free slots, keeping their history. Returns `false` if every creation
-/// failed.
+/// Creates tasks in the lowest free slots, keeping their history, up to [`CREATIONS_MAX`] of the
+/// `missing` ones. Returns `false` if every creation failed.
 async fn scale_up(
+    batch: &mut Batch,
+    pass: &mut Pass<ReplicatedMode>,
+    service: &Service,
+    mut slots: Slots,
+    missing: u64,
+) -> Result<bool, StoreError> {
+    info!(service = service.id, count = missing, "creating tasks");
+    let count = missing.min(CREATIONS_MAX);
+    let free: Vec<u64> = slots::free_slots(&slots.occupied)
+        .take(count as usize)
+        .collect();
+    slots
+        .unused
+        .retain(|slot, _| free.binary_search(slot).is_err());
+    if let Some(&last) = free.last()
+        && missing > count
+        && slots.occupied.range(last..).next().is_none()
+    {
+        let remainder = ScaleUp {
+            service_version: service.version(),
+            empty_slots: last + 1..(last + 1).saturating_add(missing - count),
+        };
+        pass.mode.scale_ups.insert(service.id.clone(), remainder);
+    }
+    let created = create_tasks(batch, pass, service, free).await?;
+    clear_unused_slots(batch, &slots).await?;
+    Ok(created)
+}
+
+/// Creates the next tasks of a [`ScaleUp`], unless the service has changed. Returns true if it
+/// created any.
+async fn continue_scale_up(
+    store: &Store,
+    batch: &mut Batch,
+    pass: &mut Pass<ReplicatedMode>,
+    service_id: &str,
+) -> Result<bool, StoreError> {
+    let Some(mut remainder) = pass.mode.scale_ups.remove(service_id) else {
+        return Ok(false);
+    };
+    let service = store.view(|view| view.get::<Service>(service_id))?;
+    let Some(service) = service.filter(|service| service.version() == remainder.service_version)
+    else {
+        return Ok(false);
+    };
+    let slots = remainder
+        .empty_slots
+        .by_ref()
+        .take(CREATIONS_MAX as usize)
+        .collect();
+    let created = create_tasks(batch, pass, &service, slots).await?;
+    if created {
+        pass.mode.scale_ups.insert(service.id.clone(), remainder);
+    }
+    Ok(created)
+}
+
+/// Creates a task in each slot. Returns true if at least one creation succeeded.
+async fn create_tasks(
     batch: &mut Batch,
     pass: &Pass<ReplicatedMode>,
     service: &Service,
-    mut slots: Slots,
-    count: u64,
+    slots: Vec<u64>,
 ) -> Result<bool, StoreError> {
-    info!(service = service.id, count, "creating tasks");
-    let free = slots::free_slots(&slots.occupied).zip(0..count);
-    let vacant = free.map(|(slot, _)| VacantSlot {
-        service_id: &service.id,
-        slot,
-    });
-    let vacant: Vec<VacantSlot<'_>> = vacant.collect();
-    slots.unused.retain(|slot, _| {
-        vacant
-            .binary_search_by_key(slot, |vacant| vacant.slot)
-            .is_err()
-    });
+    let service_id = &service.id;
+    let vacant: Vec<_> = slots
+        .into_iter()
+        .map(|slot| VacantSlot { service_id, slot })
+        .collect();
     let created = update_items(batch, "create a task", &vacant, |tx, vacant| {
         create_in_slot(tx, service, vacant.slot, &pass.factory)
     })
     .await?;
-    clear_unused_slots(batch, &slots).await?;
     Ok(created.iter().any(Option::is_some))
 }
 

@@ -97,11 +97,19 @@ pub struct Updates {
 }
 
 impl Updates {
+    /// Returns the IDs of the services that are being updated.
+    pub(crate) fn service_ids(&self) -> impl Iterator<Item = &String> {
+        self.runs.keys()
+    }
+
     /// Rereads all tracked tasks after events or write results may have been lost. The caller must
-    /// then survey every service again.
+    /// then survey every service that is not steady.
     pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.buffered = None;
-        self.taking_over = true;
+        self.taking_over = false;
+        view.each::<Service>(By::All, |service| {
+            self.taking_over |= is_in_progress(service)
+        })?;
         let service_ids: Vec<String> = self.runs.keys().cloned().collect();
         for service_id in service_ids {
             let service = view.get::<Service>(&service_id)?;

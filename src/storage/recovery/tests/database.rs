@@ -150,7 +150,7 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
 fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(create_member(temp.path(), 5));
-    for version in [1, 3] {
+    for version in [1, 4] {
         let path = temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
         let schema = Schema {
@@ -162,7 +162,7 @@ fn unsupported_schema_is_rejected() {
         changes.commit_synced().unwrap();
         drop(db);
         let error = open(temp.path(), &options()).err().unwrap().to_string();
-        let expected = format!("has layout {version}, this release knows layout 2");
+        let expected = format!("has layout {version}, this release knows layout 3");
         assert!(error.contains(&expected), "{error}");
         assert!(error.contains("start the release that wrote it"), "{error}");
         // Restore the schema, bypassing the version check.

@@ -1,0 +1,104 @@
+//! The upgrade of databases from layout 2, which version 0.1 wrote.
+//!
+//! Layout 2 has the same rows, but more index entries per task. Nothing reads those, so a layout 2
+//! database can be inspected as it is. Before the first write it is marked with the current layout,
+//! because a release that relies on the entries must not open it once they are stale.
+
+use super::keys::{Index, ValueBuilder};
+use super::object::Table;
+use crate::storage::StoreError;
+use crate::storage::db::{ColumnFamily, Db};
+use std::sync::{Arc, LazyLock};
+
+/// The record kind of layout 2's copies of a few task fields.
+const TASK_DIGEST: u8 = 0x80;
+
+const DELETES_PER_BATCH: usize = 10_000;
+
+/// The key prefixes in `idx` that only layout 2 uses.
+static OBSOLETE_PREFIXES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
+    let index = |index| ValueBuilder::new(Table::Task, index);
+    vec![
+        index(Index::Name).bytes(),
+        index(Index::Runtime).bytes(),
+        index(Index::Secret).bytes(),
+        index(Index::Config).bytes(),
+        index(Index::Node).text("").bytes(),
+        index(Index::DesiredState).bytes(),
+        index(Index::TaskState).bytes(),
+        vec![Table::Task as u8, TASK_DIGEST],
+    ]
+});
+
+/// Returns true if a key of `idx` is left over from layout 2.
+pub fn is_obsolete(key: &[u8]) -> bool {
+    OBSOLETE_PREFIXES
+        .iter()
+        .any(|prefix| key.starts_with(prefix))
+}
+
+/// Marks a writable database with the current layout and deletes obsolete entries. If this is
+/// interrupted, the next call continues.
+pub fn upgrade(db: &Arc<Db>) -> Result<(), StoreError> {
+    if db.is_read_only() {
+        return Ok(());
+    }
+    db.set_current_layout()?;
+    let view = db.view();
+    let mut changes = db.changes();
+    for prefix in OBSOLETE_PREFIXES.iter() {
+        let mut entries = view.rows_with_prefix(ColumnFamily::Idx, prefix)?;
+        while let Some((key, _)) = entries.next_row()? {
+            changes.delete(ColumnFamily::Idx, key);
+            if changes.len() >= DELETES_PER_BATCH {
+                std::mem::replace(&mut changes, db.changes()).commit()?;
+            }
+        }
+    }
+    if !changes.is_empty() {
+        changes.commit()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::db::{Schema, meta};
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn opening_layout_2_deletes_only_obsolete_entries() {
+        let on_node = |id| {
+            ValueBuilder::new(Table::Task, Index::Node)
+                .text(id)
+                .with_id("task")
+        };
+        let store = TestStore::new();
+        {
+            let db = store.db();
+            let mut changes = db.changes();
+            let schema = Schema {
+                version: 2,
+                created_by: "0.1.0".into(),
+            };
+            changes.put_record(meta::SCHEMA, &schema).unwrap();
+            changes.put(ColumnFamily::Idx, &on_node(""), &[]);
+            changes.put(ColumnFamily::Idx, &on_node("node"), &[]);
+            changes.commit().unwrap();
+        }
+
+        let store = store.reopen();
+        let db = store.db();
+        assert_eq!(
+            db.record::<Schema>(meta::SCHEMA).unwrap().unwrap().version,
+            3
+        );
+        assert!(db.get(ColumnFamily::Idx, &on_node("")).unwrap().is_none());
+        assert!(
+            db.get(ColumnFamily::Idx, &on_node("node"))
+                .unwrap()
+                .is_some()
+        );
+    }
+}
