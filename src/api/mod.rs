@@ -24,6 +24,7 @@ pub mod failures;
 pub mod generic;
 pub mod ids;
 pub mod image_ref;
+pub mod list;
 pub mod naming;
 pub mod network;
 pub mod pair;

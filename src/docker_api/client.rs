@@ -2,6 +2,7 @@
 
 use std::sync::Weak;
 
+use futures::TryStreamExt as _;
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -9,11 +10,12 @@ use tonic::{Code, Request};
 use super::error::{Error, Result};
 use super::state::LocalNode;
 use crate::api::ids::is_valid_id;
+use crate::api::list::{self, Pages};
 use crate::api::pair;
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::control_server::Control;
 use crate::api::types::*;
-use crate::services::control::DirectReader;
+use crate::services::control::{DirectReader, Scan};
 
 /// A connection to the local manager, which forwards requests to the leader.
 pub struct Client {
@@ -133,9 +135,34 @@ impl Client {
         single_match(response.into_inner().clusters, "swarm", "default")
     }
 
-    /// Returns all nodes.
-    pub async fn nodes(&self) -> Result<Vec<Node>> {
-        self.list_nodes(Default::default()).await
+    /// Starts a list of any length, in-process if this manager is the leader.
+    pub(super) async fn pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
+        if let Some(reader) = self.reader.upgrade()
+            && let Some(pages) = reader
+                .pages(merge_pairs(Request::new(request.clone())))
+                .await
+        {
+            return Ok(pages);
+        }
+        let pages = Box::pin(list::pages(
+            &self.channel,
+            merge_pairs(Request::new(request)),
+        ));
+        Ok(pages.await?.into_inner())
+    }
+
+    /// Returns the managers and the number of all nodes.
+    pub async fn managers(&self) -> Result<(Vec<Node>, usize)> {
+        let (mut managers, mut nodes) = (Vec::new(), 0);
+        let mut pages = self.pages(ListNodesRequest::default()).await?;
+        while let Some(page) = pages.try_next().await? {
+            nodes += page.len();
+            managers.extend(
+                page.into_iter()
+                    .filter(|node| node.manager_status.is_some()),
+            );
+        }
+        Ok((managers, nodes))
     }
 
     readers! { Node, node, get_node(GetNodeRequest { node_id }),

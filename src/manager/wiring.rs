@@ -251,7 +251,9 @@ impl Services {
     }
 
     fn shared_routes(&self, health: &HealthService, stop: &CancellationToken) -> Routes {
-        let routes = Routes::new(self.control.clone().into_server())
+        let routes = self
+            .control
+            .routes()
             .add_service(self.control.join_tokens_server())
             .add_service(self.control.nodes_server())
             .add_service(health.server())

@@ -4,10 +4,12 @@
 use std::error::Error;
 
 use axum::body::Body;
+use futures::TryStreamExt as _;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use regex::Regex;
 use serde_json::{Value, json};
+use swarm_manager::api::list;
 use swarm_manager::api::types::{self, ListServicesRequest, task_spec};
 use swarm_manager::docker_api::lifecycle::Lifecycle;
 use swarm_manager::docker_api::{Api, LocalNode, NodeState};
@@ -462,5 +464,42 @@ fn digest_lookup_authenticates_and_distrusts_the_registry() {
             actual == status && body.to_string().contains(text),
             "{image}: {actual} {body}"
         );
+    }
+}
+
+#[test]
+fn large_list_is_paged_on_leader_and_follower() {
+    let runtime = Runtime::new().unwrap();
+    let mut group = runtime.block_on(Group::start(2));
+    let leader = runtime.block_on(group.wait_leader());
+    let (client, data) = (Client::new(&group.nodes[leader]), "eHh4".repeat(200_000));
+    for number in 0..5 {
+        let config = json!({ "Name": format!("c{number}"), "Data": data });
+        wait_for("the config exists", TIMEOUT, || {
+            match client.send(&format!("POST /configs/create {config}")) {
+                (201 | 409, _) => Ok(()),
+                (_, error) => Err(error.to_string()),
+            }
+        });
+    }
+    for node in &group.nodes {
+        let page_lengths: Vec<usize> = wait_for("a complete list", TIMEOUT, || {
+            let read = runtime.block_on(async {
+                let request = tonic::Request::new(types::ListConfigsRequest::default());
+                let pages = list::pages(&node.channel().await, request)
+                    .await?
+                    .into_inner();
+                pages.map_ok(|page| page.len()).try_collect().await
+            });
+            read.map_err(|status| status.to_string())
+        });
+        assert_eq!(page_lengths, [2, 2, 1]);
+        let configs = Client::new(node).ok("GET /configs");
+        let intact = configs
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|config| config["Spec"]["Data"] == data);
+        assert_eq!(intact.count(), 5);
     }
 }

@@ -29,6 +29,7 @@ use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::orchestration_client::OrchestrationClient;
 use swarm_manager::api::admin::root_key_client::RootKeyClient;
 use swarm_manager::api::admin::{StatusRequest, StatusResponse};
+use swarm_manager::api::list::{self, ListRequest, Pages};
 use swarm_manager::api::types::ca_client::CaClient;
 use swarm_manager::api::types::control_client::ControlClient;
 use swarm_manager::cli::connect::{self, DEFAULT_SOCKET};
@@ -157,6 +158,19 @@ impl Context {
     /// Returns the status of the manager that swarmctl is connected to.
     pub async fn status(&mut self) -> anyhow::Result<StatusResponse> {
         Ok(self.admin.status(StatusRequest {}).await?.into_inner())
+    }
+
+    /// Returns all objects of a list, which the manager sends in pages.
+    pub async fn list<R: ListRequest>(&self, request: R) -> tonic::Result<Vec<R::Object>> {
+        list::all(&self.channel, request).await
+    }
+
+    /// Starts a list that the caller reads page by page.
+    pub async fn pages<R: ListRequest>(
+        &self,
+        request: tonic::Request<R>,
+    ) -> tonic::Result<Pages<R::Object>> {
+        Ok(list::pages(&self.channel, request).await?.into_inner())
     }
 }
 

@@ -47,8 +47,7 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
             ..Default::default()
         }),
     };
-    let found = context.control.list_services(request).await?;
-    let found = found.into_inner().services;
+    let found = context.list(request).await?;
     if !found.is_empty() {
         return single_match("service", reference, found);
     }
@@ -87,12 +86,7 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
             ..Default::default()
         }),
     };
-    let found = context
-        .control
-        .list_nodes(request)
-        .await?
-        .into_inner()
-        .nodes;
+    let found = context.list(request).await?;
     if !found.is_empty() {
         return single_node(reference, found);
     }
@@ -182,18 +176,12 @@ fn similarity(one: &str, other: &str) -> usize {
 
 pub async fn nodes(context: &mut Context) -> anyhow::Result<Vec<Node>> {
     let request = ListNodesRequest::default();
-    Ok(context
-        .control
-        .list_nodes(request)
-        .await?
-        .into_inner()
-        .nodes)
+    Ok(context.list(request).await?)
 }
 
 pub async fn services(context: &mut Context) -> anyhow::Result<Vec<Service>> {
     let request = ListServicesRequest::default();
-    let response = context.control.list_services(request).await?;
-    Ok(response.into_inner().services)
+    Ok(context.list(request).await?)
 }
 
 /// Returns all networks with their allocation status.
@@ -202,8 +190,7 @@ pub async fn networks(context: &mut Context) -> anyhow::Result<Vec<Network>> {
         filters: None,
         appdata: Some(network::status_request()),
     };
-    let response = context.control.list_networks(request).await?;
-    Ok(response.into_inner().networks)
+    Ok(context.list(request).await?)
 }
 
 /// Finds a network by name, or else by ID or ID prefix.
@@ -273,8 +260,7 @@ pub async fn tasks(
     let request = ListTasksRequest {
         filters: Some(filters),
     };
-    let found = context.control.list_tasks(request).await?;
-    Ok(found.into_inner().tasks)
+    Ok(context.list(request).await?)
 }
 
 /// Finds a secret by ID, name or ID prefix, in that order.
@@ -287,20 +273,14 @@ pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Se
         }),
     };
     let mut found = context
-        .control
-        .list_secrets(filters(vec![], vec![reference.to_string()]))
-        .await?
-        .into_inner()
-        .secrets;
+        .list(filters(vec![], vec![reference.to_string()]))
+        .await?;
     if let Some(index) = found.iter().position(|secret| secret.id == reference) {
         return Ok(found.remove(index));
     }
     let by_name = context
-        .control
-        .list_secrets(filters(vec![reference.to_string()], vec![]))
-        .await?
-        .into_inner()
-        .secrets;
+        .list(filters(vec![reference.to_string()], vec![]))
+        .await?;
     single_match(
         "secret",
         reference,
@@ -318,20 +298,14 @@ pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Co
         }),
     };
     let mut found = context
-        .control
-        .list_configs(filters(vec![], vec![reference.to_string()]))
-        .await?
-        .into_inner()
-        .configs;
+        .list(filters(vec![], vec![reference.to_string()]))
+        .await?;
     if let Some(index) = found.iter().position(|config| config.id == reference) {
         return Ok(found.remove(index));
     }
     let by_name = context
-        .control
-        .list_configs(filters(vec![reference.to_string()], vec![]))
-        .await?
-        .into_inner()
-        .configs;
+        .list(filters(vec![reference.to_string()], vec![]))
+        .await?;
     single_match(
         "config",
         reference,

@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
+use futures::TryStreamExt as _;
+use tonic::Request;
 
 use crate::Context;
 use crate::resolve::{self, Names};
@@ -167,19 +169,24 @@ pub async fn list(
             );
         }
     }
-    let mut tasks = resolve::tasks(context, filters).await?;
     let names = Names::load(context).await?;
-    tasks.sort_by_cached_key(|task| {
-        (
-            names.service(&task.service_id),
-            task.slot,
-            short_task_name(task),
-            Reverse(slot_order_key(task)),
-        )
+    let request = ListTasksRequest {
+        filters: Some(filters),
+    };
+    let mut pages = context.pages(Request::new(request)).await?;
+    let mut sorted = Vec::new();
+    while let Some(tasks) = pages.try_next().await? {
+        sorted.extend(
+            tasks
+                .iter()
+                .map(|task| (row(&names, task, &args), Reverse(slot_order_key(task)))),
+        );
+    }
+    sorted.sort_by(|(a, age_a), (b, age_b)| {
+        (&a.service, a.slot, &a.name, age_a).cmp(&(&b.service, b.slot, &b.name, age_b))
     });
-    let mut rows: Vec<TaskRow> = Vec::with_capacity(tasks.len());
-    for task in &tasks {
-        let mut row = row(&names, task, &args);
+    let mut rows: Vec<TaskRow> = Vec::with_capacity(sorted.len());
+    for (mut row, _) in sorted {
         row.is_history =
             args.filter.is_empty() && rows.last().is_some_and(|newer| newer.name == row.name);
         rows.push(row);

@@ -10,7 +10,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::needs_engine;
-use super::response::{array, created, json, no_content};
+use super::response::{created, json, no_content};
 use crate::api::network::{is_ingress, is_predefined};
 use crate::api::time;
 use crate::api::types::*;
@@ -71,12 +71,8 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
             .collect();
         networks.retain(|network| dangling != (is_ingress(network) || used.contains(&network.id)));
     }
-    Ok(array(
-        networks
-            .into_iter()
-            .map(|network| NetworkResource(network, call.version))
-            .collect(),
-    ))
+    let resource = |network| NetworkResource(network, call.version);
+    Ok(json(&Vec::from_iter(networks.into_iter().map(resource))))
 }
 
 /// Returns a test for unanchored regular expressions. Invalid expressions match only themselves.

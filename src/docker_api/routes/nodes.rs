@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 
-use super::response::{array, empty};
+use super::response::{array, empty, retain};
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::Result;
@@ -17,8 +17,8 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
     )?;
     let roles = filters.enums("role", |name| ROLE.value(name))?;
     let memberships = filters.enums("membership", |name| MEMBERSHIP.value(name))?;
-    let mut nodes = client.nodes().await?;
-    nodes.retain(|node| {
+    let nodes = client.pages(ListNodesRequest::default()).await?;
+    let nodes = retain(nodes, move |node| {
         let (spec, description) = (node.spec.as_ref(), node.description.as_ref());
         let hostname = description.map_or("", |description| &description.hostname);
         let engine = description.and_then(|description| description.engine.as_ref());
@@ -30,7 +30,7 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
             && (roles.is_empty() || roles.contains(&node.role))
             && (memberships.is_empty() || spec.is_some_and(|s| memberships.contains(&s.membership)))
     });
-    Ok(array(nodes))
+    array(nodes).await
 }
 
 pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Response> {

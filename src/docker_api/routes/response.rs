@@ -4,15 +4,15 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 
+use crate::api::list::Pages;
+use crate::docker_api::error::Result;
 use crate::docker_api::models::ToJson;
 
 pub const JSON: &str = "application/json";
-/// The number of objects in one chunk of a long list.
-const CHUNK_LEN: usize = 64;
 
 /// Returns status 200 without a body.
 pub fn empty() -> Response {
@@ -34,22 +34,37 @@ pub fn created(value: &dyn ToJson) -> Response {
     (StatusCode::CREATED, json(value)).into_response()
 }
 
-/// Returns a JSON array. Long lists are encoded as the client reads them, so their text is never
-/// held in memory.
-pub fn array<T: ToJson + Send + 'static>(items: Vec<T>) -> Response {
-    if items.len() <= CHUNK_LEN {
-        return json(&items);
-    }
-    let (mut items, mut separator) = (items.into_iter(), b'[');
-    let chunks = std::iter::from_fn(move || {
-        let mut chunk = Vec::new();
-        for item in items.by_ref().take(CHUNK_LEN) {
-            chunk.push(std::mem::replace(&mut separator, b','));
-            item.write_json(&mut chunk);
-        }
-        (!chunk.is_empty()).then_some(chunk)
-    });
-    streamed(JSON, stream::iter(chunks.chain([b"]\n".to_vec()])).boxed())
+/// Returns a JSON array. Pages are encoded as the client reads them. If a later page fails, the
+/// connection is closed without ending the array.
+pub async fn array<T: ToJson + Send + 'static>(
+    pages: impl Stream<Item = tonic::Result<Vec<T>>> + Send + 'static,
+) -> Result<Response> {
+    let mut pages = pages.fuse().boxed();
+    let first = pages.try_next().await?.unwrap_or_default();
+    let Some(second) = pages.try_next().await? else {
+        return Ok(json(&first));
+    };
+    let mut separator = None;
+    let items = stream::iter([Ok(first), Ok(second)])
+        .chain(pages)
+        .map_ok(move |page| {
+            let mut chunk = Vec::new();
+            for item in page {
+                chunk.extend(separator.replace(b','));
+                item.write_json(&mut chunk);
+            }
+            chunk
+        });
+    let text = |text: &str| stream::iter([Ok(Vec::from(text))]);
+    let body = Body::from_stream(text("[").chain(items).chain(text("]\n")));
+    Ok(([(CONTENT_TYPE, JSON)], body).into_response())
+}
+
+/// Removes the objects for which `keep` returns false from each page.
+pub fn retain<T: 'static>(pages: Pages<T>, keep: impl Fn(&T) -> bool + Send + 'static) -> Pages<T> {
+    pages
+        .map_ok(move |page| page.into_iter().filter(&keep).collect())
+        .boxed()
 }
 
 /// Returns status 200 with a chunked body. The stream is dropped when the client disconnects.

@@ -19,7 +19,8 @@ pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
     };
-    Ok(array(client.list_secrets(request).await?))
+    let filters = Some(request);
+    array(client.pages(ListSecretsRequest { filters }).await?).await
 }
 
 pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
@@ -58,7 +59,8 @@ pub async fn list_configs(client: Client, call: &Call) -> Result<Response> {
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
     };
-    Ok(array(client.list_configs(request).await?))
+    let filters = Some(request);
+    array(client.pages(ListConfigsRequest { filters }).await?).await
 }
 
 pub async fn create_config(client: Client, call: &Call) -> Result<Response> {

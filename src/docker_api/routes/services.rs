@@ -1,10 +1,11 @@
 //! Handlers for `/services`.
 
 use axum::response::Response;
+use futures::TryStreamExt as _;
 use http::StatusCode;
 use serde_json::json;
 
-use super::response::{array, created, empty, json};
+use super::response::{array, created, empty, json, retain};
 use crate::api::types::container_spec::PullOptions;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::*;
@@ -18,9 +19,6 @@ use crate::docker_api::models::{
 use crate::docker_api::registry;
 use crate::docker_api::request::Call;
 
-/// Keeps a status request well below the manager's message size limit.
-const STATUS_BATCH: usize = 50_000;
-
 pub async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label", "mode", "runtime"])?;
     let with_status = call.version.at_least(41) && call.strict_flag("status")?;
@@ -30,26 +28,33 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
         labels: filters.labels(),
         ..Default::default()
     };
-    let mut services = client.list_services(request).await?;
-    services.retain(|service| {
+    let request = ListServicesRequest {
+        filters: Some(request),
+    };
+    let services = retain(client.pages(request).await?, move |service| {
         service.spec.as_ref().is_some_and(|spec| {
             filters.allows("mode", mode_name(spec))
                 && filters.allows_runtime(runtime_name(spec.task.as_ref()))
         })
     });
-    let mut statuses = Vec::new();
-    if with_status {
-        for batch in services.chunks(STATUS_BATCH) {
-            let services = batch.iter().map(|service| service.id.clone()).collect();
-            let request = ListServiceStatusesRequest { services };
-            let response = client.control().list_service_statuses(request).await?;
-            statuses.extend(response.into_inner().statuses);
+    let version = call.version;
+    let views = services.and_then(move |page| {
+        let mut control = client.control();
+        async move {
+            let mut statuses = Vec::new();
+            if with_status && !page.is_empty() {
+                let services = page.iter().map(|service| service.id.clone()).collect();
+                let response =
+                    control.list_service_statuses(ListServiceStatusesRequest { services });
+                statuses = response.await?.into_inner().statuses;
+            }
+            // The manager returns one status per ID, in request order.
+            let mut statuses = statuses.into_iter();
+            let view = |service| ServiceView::new(service, statuses.next(), version);
+            Ok(page.into_iter().map(view).collect())
         }
-    }
-    // The manager returns one status per ID, in request order.
-    let mut statuses = statuses.into_iter();
-    let view = |service| ServiceView::new(service, statuses.next(), call.version);
-    Ok(array(services.into_iter().map(view).collect()))
+    });
+    array(views).await
 }
 
 pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Response> {

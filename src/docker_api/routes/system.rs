@@ -76,7 +76,7 @@ pub async fn info(cx: &Context) -> Result<Response> {
     let local = cx.node.borrow().clone();
     let read = async {
         let client = cx.client()?;
-        tokio::try_join!(client.cluster(), client.nodes())
+        tokio::try_join!(client.cluster(), client.managers())
     };
     let cluster = with_deadline(INFO_DEADLINE, read).await;
     Ok(json(&Info {
@@ -118,7 +118,8 @@ fn host_info() -> Result<Value> {
 struct Info {
     host: Value,
     local: LocalNode,
-    cluster: Result<(Cluster, Vec<Node>)>,
+    /// The cluster object, the managers and the number of nodes.
+    cluster: Result<(Cluster, (Vec<Node>, usize))>,
 }
 
 impl Fields for Info {
@@ -135,7 +136,7 @@ impl Fields for Info {
             })
         };
         let managers = match &self.cluster {
-            Ok((_, nodes)) => nodes.iter().filter_map(as_peer).collect(),
+            Ok((_, (managers, _))) => managers.iter().filter_map(as_peer).collect(),
             Err(_) => self.local.managers.clone(),
         };
         let pairing_error = self.local.pairing_error.iter();
@@ -155,8 +156,8 @@ impl Fields for Info {
             w.always("ControlAvailable", &matches!(state, NodeState::Manager(_)));
             w.always("Error", &error);
             w.nullable("RemoteManagers", &managers);
-            if let Ok((cluster, nodes)) = &self.cluster {
-                w.always("Nodes", &(nodes.len() as u64));
+            if let Ok((cluster, (_, nodes))) = &self.cluster {
+                w.always("Nodes", &(*nodes as u64));
                 w.always("Managers", &(managers.len() as u64));
                 w.always("Cluster", cluster);
             } else if matches!(state, NodeState::Manager(_)) {

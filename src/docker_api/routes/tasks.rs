@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 
-use super::response::array;
+use super::response::{array, retain};
 use crate::api::types::*;
 use crate::docker_api::client::Client;
 use crate::docker_api::error::Result;
@@ -40,8 +40,9 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
     for reference in filters.get("node") {
         request.node_ids.push(client.node(reference).await?.id);
     }
-    let mut tasks = client.list_tasks(request).await?;
-    // Filtered here because the manager would prefer the runtime index to the node index.
-    tasks.retain(|task| filters.allows_runtime(runtime_name(task.spec.as_ref())));
-    Ok(array(tasks))
+    let request = ListTasksRequest {
+        filters: Some(request),
+    };
+    let matches = move |task: &Task| filters.allows_runtime(runtime_name(task.spec.as_ref()));
+    array(retain(client.pages(request).await?, matches)).await
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::filter::{NameFilters, first_of, labels_match};
+use super::list::filter::{NameFilters, first_of, labels_match};
 use super::lookup::load_root_ca;
 use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::purge_expired_revocations;

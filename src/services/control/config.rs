@@ -6,7 +6,8 @@ use tonic::{Request, Response};
 
 use super::create_named;
 use super::error::{ControlError, ControlResult};
-use super::filter::{NameFilters, labels_match};
+use super::list::filter::{NameFilters, labels_match};
+use super::list::{Emit, Scan};
 use super::secret::{reject_changes, reject_in_use};
 use super::{ControlService, fetch, fetch_mut, present, required, set_version};
 use crate::api::types::*;
@@ -70,32 +71,6 @@ impl ControlService {
         Ok(Response::new(UpdateConfigResponse { config }))
     }
 
-    pub(super) async fn list_configs(
-        &self,
-        request: Request<ListConfigsRequest>,
-    ) -> ControlResult<Response<ListConfigsResponse>> {
-        let omit_data = request.metadata().contains_key(super::METADATA_OMIT_DATA);
-        let filters = request.into_inner().filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx: &ReadTx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            for config in tx.find::<Config>(names.union())? {
-                if labels_match(&filters.labels, Some(&config.spec().annotations().labels)) {
-                    let mut config = Arc::unwrap_or_clone(config);
-                    if omit_data {
-                        config.spec.get_or_insert_default().data = Vec::new();
-                    }
-                    found.push(config)?;
-                }
-            }
-            Ok(ListConfigsResponse {
-                configs: found.objects,
-            })
-        })
-        .await
-    }
-
     pub(super) async fn remove_config(
         &self,
         request: RemoveConfigRequest,
@@ -110,6 +85,29 @@ impl ControlService {
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveConfigResponse {}))
+    }
+}
+
+impl Scan for ListConfigsRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Config>,
+    ) -> ControlResult<()> {
+        let omit_data = request.metadata().contains_key(super::METADATA_OMIT_DATA);
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        tx.try_each(names.union(), |config: Arc<Config>| {
+            if labels_match(&filters.labels, Some(&config.spec().annotations().labels)) {
+                let mut config = Arc::unwrap_or_clone(config);
+                if omit_data {
+                    config.spec.get_or_insert_default().data = Vec::new();
+                }
+                emit(config)?;
+            }
+            Ok(())
+        })
     }
 }
 

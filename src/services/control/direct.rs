@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
-use tonic::Response;
+use futures::TryFutureExt as _;
+use tonic::{Request, Response};
 
-use super::{ControlService, METADATA_READ, ReadFrom};
+use super::{ControlService, METADATA_READ, ReadFrom, Scan, list};
+use crate::api::list::Pages;
 use crate::services::server::proxy::LeaderLookup;
 
 /// In-process access to the Control service, with the privileges of the control socket.
@@ -18,6 +20,12 @@ impl DirectReader {
     /// Creates a reader. It keeps the store open, so clients must hold it weakly.
     pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
         Arc::new(DirectReader { service, leader })
+    }
+
+    /// Starts a paged list, under the conditions of [`DirectReader::read`].
+    pub(crate) async fn pages<R: Scan>(&self, request: Request<R>) -> Option<Pages<R::Object>> {
+        self.read(|service| list::paged(service.clone(), request).err_into())
+            .await
     }
 
     /// Returns the response of a read RPC if it succeeds and is linearizable. Otherwise the caller

@@ -16,8 +16,8 @@ mod cluster;
 mod config;
 mod direct;
 pub mod error;
-mod filter;
 mod join_tokens;
+mod list;
 mod lookup;
 mod network;
 mod node;
@@ -37,9 +37,13 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::Response;
 use tonic::metadata::MetadataValue;
+use tonic::service::Routes;
 
 use crate::api::types::control_server::ControlServer;
-use crate::api::types::{ServiceSpec, Version};
+use crate::api::types::{
+    ListConfigsRequest, ListNetworksRequest, ListNodesRequest, ListSecretsRequest,
+    ListServicesRequest, ListTasksRequest, ServiceSpec, Version,
+};
 use crate::identity::SecurityConfig;
 use crate::services::allocator::Allocator;
 use crate::storage::{ProposeError, ReadTx, Store, StoreObject, Tx};
@@ -48,6 +52,7 @@ pub use super::members::{METADATA_READ, Member};
 pub(crate) use super::members::{MembershipView, ReadFrom};
 pub(crate) use direct::DirectReader;
 pub(crate) use error::{ControlError, ControlResult};
+pub(crate) use list::Scan;
 pub(super) use node::check_engine_promotion;
 pub use node::gc::DOWN_NODE_RETENTION_LABEL;
 pub(crate) use node::gc::NodeGc;
@@ -75,7 +80,7 @@ pub(crate) fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
 /// Settings of the Control API.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlOptions {
-    /// Maximum encoded size of a List response, which is built in memory.
+    /// Maximum memory of a List response that is not paged.
     pub list_bytes_max: usize,
     /// Maximum number of concurrent List requests. Further requests wait.
     pub lists_max: usize,
@@ -84,7 +89,7 @@ pub struct ControlOptions {
 }
 
 impl Default for ControlOptions {
-    /// Allows lists of about 200,000 typical tasks.
+    /// Allows unpaged lists of about 100,000 typical tasks.
     fn default() -> Self {
         ControlOptions {
             list_bytes_max: 256 * 1_048_576,
@@ -103,6 +108,7 @@ pub struct ControlService {
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
     lists: Arc<Semaphore>,
+    paged_lists: Arc<Semaphore>,
     allocator: Allocator,
     ports: service::ports::PortIndex,
 }
@@ -117,6 +123,7 @@ impl ControlService {
         ControlService {
             allocator: Allocator::default(),
             lists: Arc::new(Semaphore::new(options.lists_max)),
+            paged_lists: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
             store,
             security,
@@ -131,8 +138,14 @@ impl ControlService {
     }
 
     /// Returns the gRPC service. Requests have tonic's 4 MiB limit; responses have none.
-    pub(crate) fn into_server(self) -> ControlServer<ControlService> {
-        ControlServer::new(self).max_encoding_message_size(usize::MAX)
+    pub(crate) fn routes(&self) -> Routes {
+        let routes = Routes::new(ControlServer::new(self.clone()));
+        let routes = list::route::<ListConfigsRequest>(routes, self);
+        let routes = list::route::<ListNetworksRequest>(routes, self);
+        let routes = list::route::<ListNodesRequest>(routes, self);
+        let routes = list::route::<ListSecretsRequest>(routes, self);
+        let routes = list::route::<ListServicesRequest>(routes, self);
+        list::route::<ListTasksRequest>(routes, self)
     }
 
     /// Serves a point read. Use [`ControlService::list`] for scans.
@@ -153,9 +166,7 @@ impl ControlService {
         let interrupted = |_| ControlError::Internal("the list was interrupted".into());
         // Confirm leadership first, so that no permit is held while waiting for the network.
         let from = self.members.read_authority().await?;
-        let permit = self.lists.clone().acquire_owned().await;
-        let permit =
-            permit.map_err(|_| ControlError::Internal("the manager is stopping".into()))?;
+        let permit = list::acquire(&self.lists).await?;
         let store = self.store.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -222,10 +233,11 @@ struct Collector<T> {
 
 impl<T: prost::Message> Collector<T> {
     fn push(&mut self, object: T) -> ControlResult<()> {
-        self.bytes += object.encoded_len();
+        self.bytes += list::memory_of(&object);
         if self.bytes > self.bytes_max {
             return Err(ControlError::ResourceExhausted(format!(
-                "the list is larger than {} bytes; use a filter to request fewer objects",
+                "the list is larger than {} bytes; use a filter to request fewer objects, or \
+                 list them with swarmctl or the Docker API",
                 self.bytes_max
             )));
         }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use prost::Message;
 use prost_types::Any;
-use tonic::Response;
+use tonic::{Request, Response};
 
-use super::filter::{NameFilters, first_of, labels_match};
+use super::list::filter::{NameFilters, first_of, labels_match};
+use super::list::{Emit, Scan};
 use super::{ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
@@ -19,7 +20,7 @@ use crate::api::{ids, validate};
 use crate::services::allocator::{AddressSpace, Allocator, validate_ipam_config};
 use crate::services::orchestrator::task::{self, COMPLETE};
 use crate::storage::tables::Schema as _;
-use crate::storage::{By, StoreError, Tx};
+use crate::storage::{By, ReadTx, StoreError, Tx};
 
 /// Maximum encoded size of a spec. Every attached task and node stores a copy of it.
 const SPEC_BYTES_MAX: usize = 64 << 10;
@@ -59,33 +60,6 @@ impl ControlService {
         .await
     }
 
-    pub(super) async fn list_networks(
-        &self,
-        request: ListNetworksRequest,
-    ) -> ControlResult<Response<ListNetworksResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let allocator = self.allocator.clone();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            for network in tx.find::<Network>(first_of(names.selectors()))? {
-                if names.all_match(&network.id, network::name(&network))
-                    && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
-                {
-                    found.push(Network {
-                        extra: extra(&allocator, &network.id, request.appdata.as_ref()),
-                        ..Arc::unwrap_or_clone(network)
-                    })?;
-                }
-            }
-            Ok(ListNetworksResponse {
-                networks: found.objects,
-            })
-        })
-        .await
-    }
-
     pub(super) async fn remove_network(
         &self,
         request: RemoveNetworkRequest,
@@ -98,6 +72,30 @@ impl ControlService {
         })
         .await?;
         Ok(Response::new(RemoveNetworkResponse {}))
+    }
+}
+
+impl Scan for ListNetworksRequest {
+    fn scan(
+        control: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Network>,
+    ) -> ControlResult<()> {
+        let request = request.into_inner();
+        let filters = request.filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        tx.try_each(first_of(names.selectors()), |network: Arc<Network>| {
+            if names.all_match(&network.id, network::name(&network))
+                && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
+            {
+                emit(Network {
+                    extra: extra(&control.allocator, &network.id, request.appdata.as_ref()),
+                    ..Arc::unwrap_or_clone(network)
+                })?;
+            }
+            Ok(())
+        })
     }
 }
 

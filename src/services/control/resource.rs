@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::filter::{NameFilters, labels_match};
+use super::list::filter::{NameFilters, labels_match};
 use super::{
     ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required, set_version,
 };

@@ -6,11 +6,12 @@ use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
 /// Implements each method by calling the handler of the same name. Handlers after `@with_metadata`
-/// receive the request with its metadata.
+/// receive the request with its metadata. Methods after `@scans` are served by [`super::list`].
 macro_rules! control_service {
     (
         $($method:ident($request:ty) -> $response:ty;)+
         @with_metadata $($raw:ident($raw_request:ty) -> $raw_response:ty;)+
+        @scans $($scan:ident($scan_request:ty) -> $scan_response:ty;)+
     ) => {
         #[tonic::async_trait]
         impl control_server::Control for ControlService {
@@ -21,6 +22,12 @@ macro_rules! control_service {
                 let result: ControlResult<Response<$response>> =
                     ControlService::$method(self, request.into_inner()).await;
                 result.map_err(Status::from)
+            })+
+            $(async fn $scan(
+                &self,
+                request: Request<$scan_request>,
+            ) -> Result<Response<$scan_response>, Status> {
+                Ok(super::list::unpaged(self, request).await?)
             })+
             $(async fn $raw(
                 &self,
@@ -47,23 +54,19 @@ macro_rules! not_available {
 
 control_service! {
     get_task(GetTaskRequest) -> GetTaskResponse;
-    list_tasks(ListTasksRequest) -> ListTasksResponse;
     remove_task(RemoveTaskRequest) -> RemoveTaskResponse;
     get_service(GetServiceRequest) -> GetServiceResponse;
-    list_services(ListServicesRequest) -> ListServicesResponse;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
     list_service_statuses(ListServiceStatusesRequest) -> ListServiceStatusesResponse;
     get_network(GetNetworkRequest) -> GetNetworkResponse;
-    list_networks(ListNetworksRequest) -> ListNetworksResponse;
     create_network(CreateNetworkRequest) -> CreateNetworkResponse;
     remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
     get_cluster(GetClusterRequest) -> GetClusterResponse;
     list_clusters(ListClustersRequest) -> ListClustersResponse;
     get_secret(GetSecretRequest) -> GetSecretResponse;
     update_secret(UpdateSecretRequest) -> UpdateSecretResponse;
-    list_secrets(ListSecretsRequest) -> ListSecretsResponse;
     create_secret(CreateSecretRequest) -> CreateSecretResponse;
     remove_secret(RemoveSecretRequest) -> RemoveSecretResponse;
     get_config(GetConfigRequest) -> GetConfigResponse;
@@ -84,12 +87,17 @@ control_service! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     remove_volume(RemoveVolumeRequest) -> RemoveVolumeResponse;
     @with_metadata
-    list_configs(ListConfigsRequest) -> ListConfigsResponse;
     get_node(GetNodeRequest) -> GetNodeResponse;
-    list_nodes(ListNodesRequest) -> ListNodesResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
+    @scans
+    list_configs(ListConfigsRequest) -> ListConfigsResponse;
+    list_networks(ListNetworksRequest) -> ListNetworksResponse;
+    list_nodes(ListNodesRequest) -> ListNodesResponse;
+    list_secrets(ListSecretsRequest) -> ListSecretsResponse;
+    list_services(ListServicesRequest) -> ListServicesResponse;
+    list_tasks(ListTasksRequest) -> ListTasksResponse;
 }
 
 not_available! {

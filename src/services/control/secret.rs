@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use subtle::ConstantTimeEq;
-use tonic::Response;
+use tonic::{Request, Response};
 use zeroize::Zeroize;
 
 use super::create_named;
 use super::error::{ControlError, ControlResult};
-use super::filter::{NameFilters, labels_match};
+use super::list::filter::{NameFilters, labels_match};
+use super::list::{Emit, Scan};
 use super::{ControlService, fetch_mut, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
@@ -81,29 +82,6 @@ impl ControlService {
         }))
     }
 
-    pub(super) async fn list_secrets(
-        &self,
-        request: ListSecretsRequest,
-    ) -> ControlResult<Response<ListSecretsResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx: &ReadTx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            for secret in tx.find::<Secret>(names.union())? {
-                let matches =
-                    labels_match(&filters.labels, Some(&secret.spec().annotations().labels));
-                if matches && !secret.internal {
-                    found.push(redacted(&secret))?;
-                }
-            }
-            Ok(ListSecretsResponse {
-                secrets: found.objects,
-            })
-        })
-        .await
-    }
-
     pub(super) async fn remove_secret(
         &self,
         request: RemoveSecretRequest,
@@ -120,6 +98,25 @@ impl ControlService {
         };
         self.update(remove).await?;
         Ok(Response::new(RemoveSecretResponse {}))
+    }
+}
+
+impl Scan for ListSecretsRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Secret>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        tx.try_each(names.union(), |secret: Arc<Secret>| {
+            let matches = labels_match(&filters.labels, Some(&secret.spec().annotations().labels));
+            if matches && !secret.internal {
+                emit(redacted(&secret))?;
+            }
+            Ok(())
+        })
     }
 }
 

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tonic::Response;
+use tonic::{Request, Response};
 
 use super::error::ControlResult;
-use super::filter::{NameFilters, Values, any_of, enum_matches, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, enum_matches, first_of, labels_match};
+use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_mut, required};
 use crate::api::naming::task_name;
 use crate::api::types::*;
@@ -25,39 +26,6 @@ impl ControlService {
         self.read(|tx| {
             let task = Some(fetch::<Task>(tx, "task", id)?);
             Ok(GetTaskResponse { task })
-        })
-        .await
-    }
-
-    pub(super) async fn list_tasks(
-        &self,
-        request: ListTasksRequest,
-    ) -> ControlResult<Response<ListTasksResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            let filter = TaskFilter::new(&filters)?;
-            let mut services = HashMap::new();
-            // Stream the tasks, since most of a large table may not match.
-            let mut outcome = Ok(());
-            let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
-                (By::All | By::DesiredState(_), Some(stack)) if !stack.is_empty() => {
-                    by_stack(tx, stack)?
-                }
-                (by, _) => by,
-            };
-            tx.each::<Task>(by, |task| {
-                if outcome.is_ok() && filter.matches(task) {
-                    outcome = match matches_up_to_date(tx, &filters, &mut services, task) {
-                        Ok(true) => found.push(Task::clone(task)),
-                        result => result.map(drop),
-                    };
-                }
-            })?;
-            outcome?;
-            Ok(ListTasksResponse {
-                tasks: found.objects,
-            })
         })
         .await
     }
@@ -90,6 +58,31 @@ impl ControlService {
         })
         .await?;
         Ok(Response::new(RemoveTaskResponse {}))
+    }
+}
+
+impl Scan for ListTasksRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Task>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let filter = TaskFilter::new(&filters)?;
+        let mut services = HashMap::new();
+        let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
+            (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+            (by, _) => by,
+        };
+        tx.try_each(by, |task: Arc<Task>| {
+            if filter.matches(&task)
+                && (!filters.up_to_date || is_up_to_date(tx, &mut services, &task)?)
+            {
+                emit(Arc::unwrap_or_clone(task))?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -143,18 +136,12 @@ impl<'a> TaskFilter<'a> {
 
     fn by(&self) -> By {
         let [by_name, by_name_prefix, by_id_prefix] = self.names.selectors();
-        let desired = &self.filters.desired_states;
-        let desired = desired
-            .iter()
-            .filter_map(|state| TaskState::try_from(*state).ok());
         first_of([
             by_name,
             by_name_prefix,
             by_id_prefix,
             self.services.by(By::ServiceId),
-            self.runtimes.by(By::Runtime),
             self.nodes.by(By::NodeId),
-            any_of(desired.map(By::DesiredState)),
         ])
     }
 
@@ -175,16 +162,6 @@ impl<'a> TaskFilter<'a> {
             && enum_matches(&self.filters.desired_states, task.desired_state)
             && labels_match(&self.filters.labels, labels)
     }
-}
-
-/// Applies the `up_to_date` filter, the only one that reads other objects.
-fn matches_up_to_date(
-    tx: &ReadTx,
-    filters: &list_tasks_request::Filters,
-    services: &mut HashMap<String, Option<Arc<Service>>>,
-    task: &Task,
-) -> ControlResult<bool> {
-    Ok(!filters.up_to_date || is_up_to_date(tx, services, task)?)
 }
 
 /// Returns whether the task's service exists and would not replace it. `services` caches lookups.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::filter::{NameFilters, Values, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, first_of, labels_match};
 use super::{ControlResult, ControlService, fetch, required};
 use crate::api::types::*;
 use crate::storage::By;

@@ -287,7 +287,12 @@ fn read_failures(
             .get::<Task>(id)?
             .filter(|task| !is_dirty(service, task, None)))
     };
-    let digests = view.task_digests(By::ServiceId(service.id.clone()))?;
+    let mut digests = Vec::new();
+    view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
+        if exited_unexpectedly(service, task.status().state) || Failures::before(task).is_some() {
+            digests.push((task.id.clone(), TaskDigest::of(task)));
+        }
+    })?;
     let exited = || {
         digests
             .iter()

@@ -8,7 +8,7 @@
 //! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
 //!
 //! - [`accept`]: the accept loop and handshakes.
-//! - [`streaming`]: the long-lived streams of agents.
+//! - [`streaming`]: the long-lived streams of agents, and paged lists.
 //! - [`control_socket`]: the socket file and its permissions.
 //! - [`health`], [`metrics`]: health checks and RPC metrics.
 

@@ -2,7 +2,8 @@
 //!
 //! tonic keeps one buffer per stream, of at least 8 KiB and as large as the largest message sent.
 //! Every node has three streams open for days, and one assignment set can have megabytes, so these
-//! methods bypass the generated server and free each message once it is written.
+//! methods bypass the generated server and free each message once it is written. Paged lists
+//! use the same routes, because their methods are declared as unary.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -41,7 +42,7 @@ where
         async move {
             let call = async { handler(service, decode(request).await?).await };
             Ok::<_, Infallible>(match call.await {
-                Ok(response) => respond(response.into_inner()),
+                Ok(response) => respond(response),
                 Err(status) => status.into_http(),
             })
         }
@@ -65,14 +66,16 @@ async fn decode<T: Message + Default + 'static>(
 }
 
 fn respond<T: Message + 'static>(
-    messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    response: Response<impl Stream<Item = Result<T, Status>> + Send + 'static>,
 ) -> http::Response<Body> {
+    let (metadata, messages, _) = response.into_parts();
     // The first status becomes the trailers, after which the body is not polled again.
     let frames = messages
         .map(|message| encode(&message?))
         .chain(stream::once(ready(Err(Status::ok("")))))
         .map(|encoded| encoded.map(Frame::data).or_else(|status| trailers(&status)));
     let mut response = http::Response::new(Body::new(StreamBody::new(frames)));
+    *response.headers_mut() = metadata.into_headers();
     response
         .headers_mut()
         .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);

@@ -120,6 +120,12 @@ pub struct ReadTx {
     overlay: Overlay,
 }
 
+impl Clone for ReadTx {
+    fn clone(&self) -> ReadTx {
+        ReadTx::new(self.state.clone())
+    }
+}
+
 impl ReadTx {
     fn new(state: Arc<State>) -> ReadTx {
         ReadTx {
@@ -155,6 +161,41 @@ impl ReadTx {
                 f(object);
             }
             Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// Streams like [`ReadTx::each`] until `f` fails.
+    pub(crate) fn try_each<T: StoreObject, E: From<StoreError>>(
+        &self,
+        by: By,
+        mut f: impl FnMut(Arc<T>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut result = Ok(());
+        self.reader().each(T::TABLE, &by, |any| {
+            let object = T::from_any(&any).cloned();
+            // Lets `f` take an uncached object without copying it.
+            drop(any);
+            result = object.map_or(Ok(()), &mut f);
+            Ok(if result.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
+        })?;
+        result
+    }
+
+    /// Returns the IDs of the nodes that are down. Scans the nodes only after one of those changed.
+    pub(crate) fn down_node_ids(&self) -> Result<&[String], StoreError> {
+        self.state.summary.down_node_ids(|| {
+            let mut ids = Vec::new();
+            self.reader().each(Table::Node, &By::All, |node| {
+                if summary::is_down_node(&node) {
+                    ids.push(node.id().to_owned());
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+            Ok(ids)
         })
     }
 

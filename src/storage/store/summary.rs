@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use imbl::{OrdMap, OrdSet};
 use prost_types::Timestamp;
@@ -19,7 +19,7 @@ use prost_types::Timestamp;
 use super::cache::IdBloomFilter;
 use super::overlay::{TxChange, range};
 use crate::api::naming::lower;
-use crate::api::types::Task;
+use crate::api::types::{Task, node_status};
 use crate::storage::StoreError;
 use crate::storage::db::{Changes, Db, View};
 use crate::storage::tables::digest::{
@@ -41,6 +41,8 @@ pub(crate) struct Summary {
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
     counts: TableCounts,
+    /// Filled on first use, and shared by later states until a node goes down or comes back.
+    down_node_ids: Arc<OnceLock<Vec<String>>>,
     /// Shared by all states, since it only grows.
     id_filter: Arc<IdBloomFilter>,
 }
@@ -90,6 +92,18 @@ impl Summary {
             .unwrap_or_default()
     }
 
+    /// Returns the IDs of the nodes that are down. Calls `read` if they are not known.
+    pub(super) fn down_node_ids(
+        &self,
+        read: impl FnOnce() -> Result<Vec<String>, StoreError>,
+    ) -> Result<&[String], StoreError> {
+        if let Some(ids) = self.down_node_ids.get() {
+            return Ok(ids);
+        }
+        let ids = read()?;
+        Ok(self.down_node_ids.get_or_init(|| ids))
+    }
+
     /// Applies a change and marks the affected records dirty.
     pub fn apply(&mut self, change: &TxChange, dirty: &mut Dirty) {
         let count = &mut self.counts.0[change.table() as usize - 1];
@@ -103,6 +117,11 @@ impl Summary {
             && tables::name_rule(change.table()) == NameRule::Unique
         {
             self.id_filter.add(&change.row);
+        }
+        if is_down_node(&change.change.object)
+            || change.change.old.as_ref().is_some_and(is_down_node)
+        {
+            self.down_node_ids = Arc::default();
         }
         self.apply_names(change, dirty);
         if change.table() == Table::Task {
@@ -304,6 +323,10 @@ impl Summary {
         }
         Ok(())
     }
+}
+
+pub(super) fn is_down_node(object: &AnyObject) -> bool {
+    matches!(object, AnyObject::Node(node) if node.status().state() == node_status::State::Down)
 }
 
 fn created_at(object: &AnyObject) -> Option<&Timestamp> {

@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use futures::TryStreamExt as _;
 use tonic::metadata::MetadataValue;
 
 use crate::view::ListRow;
@@ -107,11 +108,9 @@ impl Kind {
 
     pub(super) async fn list(self, context: &mut Context) -> Result<Vec<Entry>> {
         if self == Kind::Secret {
-            let response = context.control.list_secrets(ListSecretsRequest::default());
-            let entries = response
+            let entries = context
+                .list(ListSecretsRequest::default())
                 .await?
-                .into_inner()
-                .secrets
                 .into_iter()
                 .map(|secret| {
                     let spec = secret.spec.unwrap_or_default();
@@ -126,8 +125,8 @@ impl Kind {
         request
             .metadata_mut()
             .insert(METADATA_OMIT_DATA, MetadataValue::from_static("true"));
-        let response = context.control.list_configs(request).await?.into_inner();
-        let entries = response.configs.into_iter().map(|config| {
+        let configs = context.pages(request).await?.try_concat().await?;
+        let entries = configs.into_iter().map(|config| {
             let spec = config.spec.unwrap_or_default();
             Entry::new(config.id, config.meta, spec.annotations, spec.templating)
         });

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Subcommand, ValueEnum};
+use futures::TryStreamExt as _;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
@@ -269,7 +270,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
         let local = MetadataValue::from_static(READ_LOCAL);
         request.metadata_mut().insert(METADATA_READ, local);
     }
-    let response = context.control.list_nodes(request).await?;
+    let response = swarm_manager::api::list::pages(&context.channel, request).await?;
     if stale && !args.quiet {
         let applied = response.metadata().get(METADATA_APPLIED_INDEX);
         let applied = applied.and_then(|index| index.to_str().ok());
@@ -278,7 +279,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
             applied.unwrap_or("unknown")
         );
     }
-    let nodes = response.into_inner().nodes;
+    let nodes = response.into_inner().try_concat().await?;
     let own_id = own_id(context).await?;
     let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &own_id)).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));

@@ -6,6 +6,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
+use tonic::Request;
+
 use crate::Context;
 use crate::resolve::{self, node_name};
 use swarm_manager::api::time;
@@ -54,12 +57,14 @@ impl Row for PrunedRow {
 
 pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     let nodes = resolve::nodes(context).await?;
-    let tasks = resolve::tasks(context, Default::default()).await?;
-    let nodes_with_tasks: HashSet<&str> = tasks
-        .iter()
-        .filter(|task| task.desired_state <= TaskState::Running as i32)
-        .map(|task| task.node_id.as_str())
-        .collect();
+    let mut nodes_with_tasks = HashSet::new();
+    let mut pages = context
+        .pages(Request::new(ListTasksRequest::default()))
+        .await?;
+    while let Some(mut tasks) = pages.try_next().await? {
+        tasks.retain(|task| task.desired_state <= TaskState::Running as i32);
+        nodes_with_tasks.extend(tasks.into_iter().map(|task| task.node_id));
+    }
     let now = time::now();
     let prunable = nodes.iter().filter(|node| {
         !nodes_with_tasks.contains(node.id.as_str())

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
+use super::list::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
+use super::list::{Emit, Scan};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
 };
@@ -27,7 +28,7 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::ca::history::{History, certificate_not_after};
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
 use crate::services::members::{self, Member};
-use crate::storage::{By, Tx};
+use crate::storage::{By, ReadTx, Tx};
 use orphans::OrphanOutcome;
 use removed::Removal;
 
@@ -52,51 +53,6 @@ impl ControlService {
                     .ok_or_else(|| ControlError::not_found("node", id))?;
             }
             Ok(GetNodeResponse { node: Some(node) })
-        })
-        .await
-    }
-
-    pub(super) async fn list_nodes(
-        &self,
-        request: Request<ListNodesRequest>,
-    ) -> ControlResult<Response<ListNodesResponse>> {
-        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
-        let filters = request.into_inner().filters.unwrap_or_default();
-        let members = self.members.members().unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            let names =
-                NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            let roles = filters
-                .roles
-                .iter()
-                .filter_map(|role| NodeRole::try_from(*role).ok());
-            // The index holds stored roles, which differ from merged ones.
-            let by_role = any_of(roles.filter(|_| !merged).map(By::Role));
-            let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
-            let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-            let by = [
-                by_name,
-                by_name_prefix,
-                by_id_prefix,
-                by_role,
-                by_membership,
-            ];
-            for node in tx.find::<Node>(first_of(by))? {
-                let node = Arc::unwrap_or_clone(node);
-                let node = if merged {
-                    pairs::merge(tx, &members, node)?
-                } else {
-                    Some(node)
-                };
-                if let Some(mut node) = node.filter(|node| matches(&names, &filters, node)) {
-                    members::fill_manager_status(&members, &mut node);
-                    found.push(node)?;
-                }
-            }
-            Ok(ListNodesResponse {
-                nodes: found.objects,
-            })
         })
         .await
     }
@@ -194,6 +150,48 @@ impl ControlService {
         })
         .await?;
         Ok(Response::new(RemoveNodeResponse {}))
+    }
+}
+
+impl Scan for ListNodesRequest {
+    fn scan(
+        control: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Node>,
+    ) -> ControlResult<()> {
+        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let members = control.members.members().unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let roles = filters
+            .roles
+            .iter()
+            .filter_map(|role| NodeRole::try_from(*role).ok());
+        // The index holds stored roles, which differ from merged ones.
+        let by_role = any_of(roles.filter(|_| !merged).map(By::Role));
+        let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
+        let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
+        let by = [
+            by_name,
+            by_name_prefix,
+            by_id_prefix,
+            by_role,
+            by_membership,
+        ];
+        tx.try_each(first_of(by), |node: Arc<Node>| {
+            let node = Arc::unwrap_or_clone(node);
+            let node = if merged {
+                pairs::merge(tx, &members, node)?
+            } else {
+                Some(node)
+            };
+            if let Some(mut node) = node.filter(|node| matches(&names, &filters, node)) {
+                members::fill_manager_status(&members, &mut node);
+                emit(node)?;
+            }
+            Ok(())
+        })
     }
 }
 

@@ -6,10 +6,11 @@ pub(crate) mod update;
 
 use std::sync::Arc;
 
-use tonic::Response;
+use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::filter::{NameFilters, Values, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, first_of, labels_match};
+use super::list::{Emit, Scan};
 use super::network::has_ingress;
 use super::task::runtime_name;
 use super::validate::{limits, service};
@@ -83,44 +84,34 @@ impl ControlService {
         self.ports.catch_up();
         Ok(Response::new(RemoveServiceResponse {}))
     }
-
-    pub(super) async fn list_services(
-        &self,
-        request: ListServicesRequest,
-    ) -> ControlResult<Response<ListServicesResponse>> {
-        let filters = request.filters.unwrap_or_default();
-        let mut found = self.collector();
-        self.list(move |tx| {
-            for service in matching(tx, &filters)? {
-                found.push(Arc::unwrap_or_clone(service))?;
-            }
-            Ok(ListServicesResponse {
-                services: found.objects,
-            })
-        })
-        .await
-    }
 }
 
-fn matching(
-    tx: &ReadTx,
-    filters: &list_services_request::Filters,
-) -> ControlResult<Vec<Arc<Service>>> {
-    let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-    let runtimes = Values::new(&filters.runtimes)?;
-    let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-    let by_runtime = runtimes.by(By::Runtime);
-    let by = first_of([by_name, by_name_prefix, by_id_prefix, by_runtime]);
-    let mut services = tx.find::<Service>(by)?;
-    services.retain(|service| {
-        let annotations = service.spec().annotations.as_ref();
-        let runtime = || runtime_name(service.spec().task.as_ref());
-        let name = annotations.map_or("", |annotations| &annotations.name);
-        names.all_match(&service.id, name)
-            && labels_match(&filters.labels, annotations.map(|a| &a.labels))
-            && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
-    });
-    Ok(services)
+impl Scan for ListServicesRequest {
+    fn scan(
+        _: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Service>,
+    ) -> ControlResult<()> {
+        let filters = request.into_inner().filters.unwrap_or_default();
+        let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
+        let runtimes = Values::new(&filters.runtimes)?;
+        let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
+        let by_runtime = runtimes.by(By::Runtime);
+        let by = first_of([by_name, by_name_prefix, by_id_prefix, by_runtime]);
+        tx.try_each(by, |service: Arc<Service>| {
+            let annotations = service.spec().annotations.as_ref();
+            let runtime = || runtime_name(service.spec().task.as_ref());
+            let name = annotations.map_or("", |annotations| &annotations.name);
+            if names.all_match(&service.id, name)
+                && labels_match(&filters.labels, annotations.map(|a| &a.labels))
+                && (runtimes.is_empty() || runtime().is_some_and(|name| runtimes.matches(&name)))
+            {
+                emit(Arc::unwrap_or_clone(service))?;
+            }
+            Ok(())
+        })
+    }
 }
 
 /// Returns the status of a new job.

@@ -11,7 +11,7 @@ use crate::api::types::service_spec::Mode;
 use crate::api::types::*;
 use crate::services::control::ControlService;
 use crate::services::control::error::ControlResult;
-use crate::services::orchestrator::task::{COMPLETE, RUNNING, is_down};
+use crate::services::orchestrator::task::{COMPLETE, RUNNING};
 use crate::storage::{By, ReadTx};
 
 impl ControlService {
@@ -46,12 +46,8 @@ type LostTasks = HashMap<(String, Option<u64>), u64>;
 
 fn lost_tasks(tx: &ReadTx) -> ControlResult<LostTasks> {
     let mut lost = LostTasks::new();
-    for node in tx
-        .find::<Node>(By::All)?
-        .iter()
-        .filter(|node| is_down(node))
-    {
-        for (_, task) in tx.task_digests(By::NodeId(node.id.clone()))? {
+    for node_id in tx.down_node_ids()? {
+        for (_, task) in tx.task_digests(By::NodeId(node_id.clone()))? {
             *lost
                 .entry((task.service_id, task.job_iteration))
                 .or_default() += u64::from(task.state == RUNNING);

@@ -1,6 +1,9 @@
 //! Filters of the List RPCs.
 
+use futures::TryStreamExt as _;
+
 use super::*;
+use crate::api::list::Pages;
 
 fn node_with_labels(
     id: &str,
@@ -404,7 +407,7 @@ async fn service_filters() {
 #[tokio::test]
 async fn oversized_lists_and_filters_are_rejected() {
     let env = Fixture::with_options(ControlOptions {
-        list_bytes_max: 1_000,
+        list_bytes_max: 10_000,
         ..Default::default()
     });
     env.put((0..100).map(|n| task(&format!("t{n:02}"), "s1", "n1", TaskState::Running)))
@@ -412,15 +415,15 @@ async fn oversized_lists_and_filters_are_rejected() {
     let all = Request::new(ListTasksRequest::default());
     assert_eq!(
         status_text(&Control::list_tasks(&env.control, all).await),
-        "ResourceExhausted: the list is larger than 1000 bytes; use a filter to request \
-         fewer objects"
+        "ResourceExhausted: the list is larger than 10000 bytes; use a filter to request \
+         fewer objects, or list them with swarmctl or the Docker API"
     );
     assert_eq!(
         tasks(&env, |f| f.id_prefixes = strings(&["t07"])).await,
         "t07"
     );
 
-    let values = vec![String::new(); filter::FILTER_VALUES_MAX + 1];
+    let values = vec![String::new(); list::filter::FILTER_VALUES_MAX + 1];
     let filters = list_tasks_request::Filters {
         names: values,
         ..Default::default()
@@ -431,5 +434,64 @@ async fn oversized_lists_and_filters_are_rejected() {
     assert_eq!(
         status_text(&Control::list_tasks(&env.control, request).await),
         "InvalidArgument: a filter has 10001 values; at most 10000 are allowed"
+    );
+}
+
+/// Starts a list of twelve tasks in six pages, and reads the first page.
+async fn stalled_list() -> (Fixture, Pages<Task>) {
+    let env = Fixture::with_options(ControlOptions {
+        list_bytes_max: 10_000,
+        lists_max: 1,
+        ..Default::default()
+    });
+    for number in 0..12 {
+        let mut task = task(&format!("t{number:02}"), "s1", "n1", TaskState::Running);
+        task.status.get_or_insert_default().message = "x".repeat(600_000);
+        env.put([task]).await;
+    }
+    let request = Request::new(ListTasksRequest::default());
+    let mut pages = list::paged(env.control.clone(), request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(pages.try_next().await.unwrap().unwrap().len(), 2);
+    (env, pages)
+}
+
+#[tokio::test]
+async fn stalled_list_keeps_its_view_and_blocks_no_other() {
+    let (env, pages) = stalled_list().await;
+    env.put([task("t99", "s2", "n1", TaskState::Running)]).await;
+    assert_eq!(
+        tasks(&env, |f| f.service_ids = strings(&["s2"])).await,
+        "t99"
+    );
+    let ids = pages
+        .try_concat()
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|task| task.id);
+    assert!(ids.eq((2..12).map(|number| format!("t{number:02}"))));
+}
+
+#[tokio::test]
+async fn abandoned_list_stops_its_scan() {
+    let (env, pages) = stalled_list().await;
+    drop(pages);
+    let all_permits = env
+        .control
+        .paged_lists
+        .acquire_many(list::PAGED_LISTS_MAX as u32);
+    assert!(all_permits.await.is_ok());
+}
+
+#[tokio::test]
+async fn interrupted_list_ends_with_an_error() {
+    let (env, pages) = stalled_list().await;
+    env.control.store.close();
+    assert_eq!(
+        pages.try_concat().await.unwrap_err().code(),
+        tonic::Code::Unavailable
     );
 }

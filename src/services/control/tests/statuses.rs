@@ -192,3 +192,25 @@ async fn lost_and_restarting_tasks_are_desired_but_not_running() {
         assert_eq!((status.running_tasks, status.desired_tasks), (1, 3), "{id}");
     }
 }
+
+#[tokio::test]
+async fn running_count_follows_the_node_state() {
+    use node_status::State::{Down, Ready};
+    let env = Fixture::new();
+    env.put([crate::services::testutil::objects::node("n1")])
+        .await;
+    env.put([task("t1", "s1", "n1", Running)]).await;
+    for (state, running) in [(Ready, 1), (Down, 0), (Ready, 1)] {
+        let change = env.control.update(move |tx| {
+            let mut node = fetch_mut::<Node>(tx, "node", "n1")?;
+            node.status.get_or_insert_default().set_state(state);
+            Ok(tx.update(node)?)
+        });
+        change.await.unwrap();
+        let request = Request::new(ListServiceStatusesRequest {
+            services: strings(&["s1"]),
+        });
+        let response = ok(Control::list_service_statuses(&env.control, request).await);
+        assert_eq!(response.statuses[0].running_tasks, running, "{state:?}");
+    }
+}

@@ -33,9 +33,17 @@ pub(super) const ASSETS: [(&str, &str, &str); 3] = [
 
 /// The number of task groups sent per node. The page draws no more cells than this.
 const GROUPS_PER_NODE_MAX: usize = 36;
+/// The number of task groups sent in all. Nodes of a large cluster get fewer each.
+const GROUPS_MAX: usize = 50_000;
 
-/// Task counts by node ID, then by phase and service ID.
-pub(super) type Grid = HashMap<String, BTreeMap<(Phase, String), u64>>;
+/// The tasks of each node, by node ID.
+pub(super) type Grid = HashMap<String, NodeTasks>;
+
+pub(super) struct NodeTasks {
+    total: u64,
+    /// The first task counts by phase and service ID.
+    groups: Vec<((Phase, String), u64)>,
+}
 
 /// The state of a task, which the page shows as a colour. Unusual phases come first, so that
 /// truncation keeps them.
@@ -61,16 +69,21 @@ impl Phase {
     }
 }
 
-/// Counts the tasks of every node without decoding them.
+/// Counts the tasks of every node.
 pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
     let mut grid = Grid::new();
-    for node in view.find::<Node>(By::All)? {
-        let groups = grid.entry(node.id.clone()).or_default();
+    let nodes = view.find::<Node>(By::All)?;
+    let groups_max = (GROUPS_MAX / nodes.len().max(1)).clamp(1, GROUPS_PER_NODE_MAX);
+    for node in nodes {
+        let mut groups: BTreeMap<_, u64> = BTreeMap::new();
         for (_, task) in view.task_digests(By::NodeId(node.id.clone()))? {
             if let Some(phase) = Phase::of(&task) {
                 *groups.entry((phase, task.service_id)).or_default() += 1;
             }
         }
+        let total = groups.values().sum();
+        let groups = groups.into_iter().take(groups_max).collect();
+        grid.insert(node.id.clone(), NodeTasks { total, groups });
     }
     Ok(grid)
 }
@@ -153,22 +166,20 @@ fn nodes_json(facts: &Facts, grid: &Grid) -> Value {
     let workload = &facts.workload;
     let nodes = workload.nodes.iter().filter(|(_, node)| !node.has_engine);
     Value::from_iter(nodes.map(|(id, node)| {
-        let groups = || grid.get(id).into_iter().flatten();
-        let tasks = groups()
-            .take(GROUPS_PER_NODE_MAX)
-            .map(|((phase, service), count)| {
-                let name = workload
-                    .services
-                    .get(service)
-                    .map_or("", |service| &service.name);
-                json!([phase, name, count])
-            });
+        let groups = grid.get(id).into_iter().flat_map(|tasks| &tasks.groups);
+        let tasks = groups.map(|((phase, service), count)| {
+            let name = workload
+                .services
+                .get(service)
+                .map_or("", |service| &service.name);
+            json!([phase, name, count])
+        });
         json!({
             "id": id,
             "name": node.name,
             "state": node.state.as_str_name().to_lowercase(),
             "availability": node.availability.as_str_name().to_lowercase(),
-            "total": groups().map(|(_, count)| count).sum::<u64>(),
+            "total": grid.get(id).map_or(0, |tasks| tasks.total),
             "tasks": Value::from_iter(tasks),
         })
     }))

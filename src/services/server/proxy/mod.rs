@@ -66,6 +66,8 @@ pub struct Proxy {
     /// Log streams stall when their client does. On a shared connection they would exhaust the
     /// HTTP/2 window and block heartbeats.
     log_link: LeaderLink,
+    /// Lists stall in the same way, and a large one would delay heartbeats.
+    list_link: LeaderLink,
     /// KiB of buffered requests from authenticated callers.
     buffered: Arc<Quota>,
     /// KiB of buffered requests from anonymous callers, which may never complete them.
@@ -82,6 +84,7 @@ impl Proxy {
     pub fn new(leader: LeaderLookup, security: Arc<SecurityConfig>) -> Arc<Proxy> {
         Arc::new(Proxy {
             log_link: LeaderLink::new(security.clone(), leader.clone()),
+            list_link: LeaderLink::new(security.clone(), leader.clone()),
             link: LeaderLink::new(security, leader.clone()),
             leader,
             buffered: Quota::new(body::BUFFERED_KIB_MAX),
@@ -100,6 +103,7 @@ impl Proxy {
     fn link_for(&self, method: &MethodAuth) -> &LeaderLink {
         match rpc_name(method.path) {
             "PublishLogs" | "SubscribeLogs" => &self.log_link,
+            _ if method.path.contains(".Control/List") => &self.list_link,
             _ => &self.link,
         }
     }

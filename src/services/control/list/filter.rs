@@ -7,15 +7,15 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::error::{ControlError, ControlResult};
+use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::By;
 
 /// Maximum number of values per filter. Each costs an index lookup, and each prefix also costs a
 /// comparison per object.
-pub(super) const FILTER_VALUES_MAX: usize = 10_000;
+pub const FILTER_VALUES_MAX: usize = 10_000;
 
 /// The values of one filter. An empty filter matches everything.
-pub(super) struct Values<'a> {
+pub struct Values<'a> {
     values: &'a [String],
     set: HashSet<&'a str>,
 }
@@ -59,7 +59,7 @@ fn check_count(count: usize) -> ControlResult<()> {
 }
 
 /// Combines selectors with OR. Returns `None` if there are none.
-pub(super) fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
+pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
     let mut alternatives: Vec<By> = alternatives.collect();
     match alternatives.len() {
         0 => None,
@@ -69,17 +69,17 @@ pub(super) fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
 }
 
 /// Returns the first selector that is set, or one for all objects.
-pub(super) fn first_of<const N: usize>(selectors: [Option<By>; N]) -> By {
+pub fn first_of<const N: usize>(selectors: [Option<By>; N]) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
 /// Matches an enum filter. Unknown numbers match nothing.
-pub(super) fn enum_matches(filter: &[i32], value: i32) -> bool {
+pub fn enum_matches(filter: &[i32], value: i32) -> bool {
     filter.is_empty() || filter.contains(&value)
 }
 
 /// Returns whether every label in the filter is present. An empty filter value matches any value.
-pub(super) fn labels_match(
+pub fn labels_match(
     filter: &BTreeMap<String, String>,
     actual: Option<&BTreeMap<String, String>>,
 ) -> bool {
@@ -90,7 +90,7 @@ pub(super) fn labels_match(
 }
 
 /// The name, name prefix and ID prefix filters.
-pub(super) struct NameFilters<'a> {
+pub struct NameFilters<'a> {
     pub names: Values<'a>,
     pub name_prefixes: Values<'a>,
     pub id_prefixes: Values<'a>,

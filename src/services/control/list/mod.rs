@@ -1,0 +1,145 @@
+//! List responses: one message of limited size, or any number of pages ([`crate::api::list`]).
+//!
+//! Scans run on the blocking pool, a few at a time, so they do not delay heartbeats. A paged scan
+//! pauses while its client is not reading, and holds only its view and a few pages.
+
+pub(super) mod filter;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
+use tonic::{Request, Response};
+
+use super::{ControlError, ControlResult, ControlService, with_read_metadata};
+use crate::api::list::{ListRequest, METADATA_PAGED, Pages};
+use crate::services::server::streaming;
+use crate::storage::{ReadTx, StoreError};
+
+/// Maximum number of open paged lists, each of which holds a thread. Further requests wait.
+pub(super) const PAGED_LISTS_MAX: usize = 64;
+/// The memory at which a page is full. It can exceed this by one object.
+const PAGE_BYTES: usize = 1 << 20;
+/// Time that a client has to accept a page.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The receiver of a scan's objects. An error stops the scan.
+pub(crate) type Emit<'a, T> = &'a mut dyn FnMut(T) -> ControlResult<()>;
+
+/// The server side of a [`ListRequest`].
+pub(crate) trait Scan: ListRequest {
+    /// Emits the objects that match `request`.
+    fn scan(
+        control: &ControlService,
+        tx: &ReadTx,
+        request: Request<Self>,
+        emit: Emit<Self::Object>,
+    ) -> ControlResult<()>;
+}
+
+/// Serves the method of `R`, with pages for clients that request them.
+pub(super) fn route<R: Scan>(routes: Routes, control: &ControlService) -> Routes {
+    streaming::route(
+        routes,
+        R::PATH,
+        control.clone(),
+        |control, request: Request<R>| async move {
+            Ok(if request.metadata().contains_key(METADATA_PAGED) {
+                paged(control, request)
+                    .await?
+                    .map(|pages| pages.map_ok(R::response).boxed())
+            } else {
+                unpaged(&control, request)
+                    .await?
+                    .map(|message| stream::iter([Ok(message)]).boxed())
+            })
+        },
+    )
+}
+
+/// Returns a list as one message, or `ResourceExhausted` if it is too large.
+pub(super) async fn unpaged<R: Scan>(
+    control: &ControlService,
+    request: Request<R>,
+) -> ControlResult<Response<R::Response>> {
+    let (mut found, service) = (control.collector(), control.clone());
+    let collect = move |tx: &ReadTx| {
+        R::scan(&service, tx, request, &mut |object| found.push(object))?;
+        Ok(R::response(found.objects))
+    };
+    control.list(collect).await
+}
+
+/// Starts a scan and returns its pages.
+pub(super) async fn paged<R: Scan>(
+    control: ControlService,
+    request: Request<R>,
+) -> ControlResult<Response<Pages<R::Object>>> {
+    let from = control.members.read_authority().await?;
+    let open = acquire(&control.paged_lists).await?;
+    let mut scanning = Some(acquire(&control.lists).await?);
+    let tx = control.store.view(ReadTx::clone);
+    let applied = tx.applied();
+    let (sender, full_pages) = mpsc::channel(1);
+    let scan = tokio::task::spawn_blocking(move || -> ControlResult<_> {
+        let _open = open;
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        R::scan(&control, &tx, request, &mut |object| {
+            if bytes >= PAGE_BYTES {
+                // A slow client must not block other scans.
+                drop(scanning.take());
+                let sent = send(&control, &sender, std::mem::take(&mut page));
+                scanning = Some(Handle::current().block_on(sent)?);
+                bytes = 0;
+            }
+            bytes += memory_of(&object);
+            page.push(object);
+            Ok(())
+        })?;
+        Ok(page)
+    });
+    // The last page is the scan's result, so a list cannot end early without an error.
+    let last_page = async {
+        let interrupted = |_| ControlError::Internal("the list was interrupted".into());
+        Ok(scan.await.map_err(interrupted)??)
+    };
+    let pages = ReceiverStream::new(full_pages)
+        .map(Ok)
+        .chain(stream::once(last_page));
+    Ok(with_read_metadata(pages.boxed(), applied, from))
+}
+
+/// Sends a page and waits for a permit to continue the scan.
+async fn send<T>(
+    control: &ControlService,
+    sender: &mpsc::Sender<T>,
+    page: T,
+) -> ControlResult<OwnedSemaphorePermit> {
+    // Ends when the database is closed or replaced, which the scan's view must not delay.
+    let mut store_events = control.store.watch(&[]);
+    tokio::select! {
+        biased;
+        _ = store_events.recv() => Err(StoreError::Closed.into()),
+        sent = sender.send_timeout(page, STALL_TIMEOUT) => match sent {
+            Ok(()) => acquire(&control.lists).await,
+            Err(_) => Err(ControlError::ResourceExhausted(format!(
+                "cannot finish the list: the client read nothing for {STALL_TIMEOUT:?}"
+            ))),
+        },
+    }
+}
+
+pub(super) async fn acquire(permits: &Arc<Semaphore>) -> ControlResult<OwnedSemaphorePermit> {
+    let permit = permits.clone().acquire_owned().await;
+    permit.map_err(|_| ControlError::Internal("the manager is stopping".into()))
+}
+
+/// Estimates the memory of a decoded object, in bytes.
+pub(super) fn memory_of<T: Message>(object: &T) -> usize {
+    size_of::<T>() + object.encoded_len()
+}
