@@ -87,9 +87,21 @@ impl View {
 
     /// Iterates over a column family without filling the block cache.
     pub(crate) fn all_rows(&self, family: ColumnFamily) -> Result<Rows<'_>, DbError> {
+        self.scan_prefix(family, &[], false)
+    }
+
+    /// Iterates over the keys that start with `prefix`, and fills the block cache only on request.
+    pub(crate) fn scan_prefix(
+        &self,
+        family: ColumnFamily,
+        prefix: &[u8],
+        fill_cache: bool,
+    ) -> Result<Rows<'_>, DbError> {
+        let end = prefix_end(prefix);
+        let until = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let handle = self.db().family(family)?;
-        let mut options = range_options(Bound::Unbounded, Bound::Unbounded);
-        options.fill_cache(false);
+        let mut options = range_options(Bound::Included(prefix), until);
+        options.fill_cache(fill_cache);
         let mut iterator = self.snapshot().raw_iterator_cf_opt(handle, options);
         iterator.seek_to_first();
         Ok(Rows::new(self.db().path(), iterator))
@@ -101,10 +113,7 @@ impl View {
         family: ColumnFamily,
         prefix: &[u8],
     ) -> Result<Rows<'_>, DbError> {
-        match prefix_end(prefix) {
-            Some(end) => self.rows(family, Bound::Included(prefix), Bound::Excluded(&end)),
-            None => self.rows(family, Bound::Included(prefix), Bound::Unbounded),
-        }
+        self.scan_prefix(family, prefix, true)
     }
 }
 

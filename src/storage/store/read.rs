@@ -468,8 +468,7 @@ impl Reader<'_> {
         id_prefix: &str,
         mut f: impl FnMut(AnyObject) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        // A full task scan must not evict the working set.
-        let fill_cache = table != Table::Task;
+        let fill_cache = scan_fills_cache(table);
         self.merge_rows(table, id_prefix, |key, row| match row {
             MergedRow::Changed(object) => f(object.clone()),
             MergedRow::Stored(sealed) => match self.state.cache.get(key, self.state.applied) {
@@ -493,10 +492,11 @@ impl Reader<'_> {
             changed.extend(overlay.rows_with_prefix(&prefix));
         }
         let mut changed = changed.into_iter().peekable();
-        let mut stored = self
-            .state
-            .view
-            .rows_with_prefix(rows::family_of(table), &prefix)?;
+        let mut stored = self.state.view.scan_prefix(
+            rows::family_of(table),
+            &prefix,
+            scan_fills_cache(table),
+        )?;
         while let Some((key, sealed)) = stored.next_row()? {
             let mut shadowed = false;
             while let Some((changed_key, row)) = changed.next_if(|(other, _)| other.as_ref() <= key)
@@ -521,6 +521,11 @@ impl Reader<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns false for tables that can be so large that a scan would evict the working set.
+fn scan_fills_cache(table: Table) -> bool {
+    !matches!(table, Table::Task | Table::Secret | Table::Config)
 }
 
 /// A row produced by [`Reader::merge_rows`].
