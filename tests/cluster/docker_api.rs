@@ -470,7 +470,7 @@ fn digest_lookup_authenticates_and_distrusts_the_registry() {
 #[test]
 fn large_list_is_paged_on_leader_and_follower() {
     let runtime = Runtime::new().unwrap();
-    let mut group = runtime.block_on(Group::start(2));
+    let group = runtime.block_on(Group::start(2));
     let leader = runtime.block_on(group.wait_leader());
     let (client, data) = (Client::new(&group.nodes[leader]), "eHh4".repeat(200_000));
     for number in 0..5 {
