@@ -97,7 +97,11 @@ impl StatusQueue {
     /// Records the acknowledgement of a batch.
     pub(crate) fn acknowledge(&mut self, batch: Vec<(String, TaskStatus)>) {
         for (id, status) in batch {
-            if self.unacked.get(&id) == Some(&status) {
+            // The task may have been forgotten during the call. Recording it would leak the entry.
+            let Some(latest) = self.unacked.get(&id) else {
+                continue;
+            };
+            if *latest == status {
                 self.unacked.remove(&id);
             }
             self.acked.insert(id, status);
@@ -294,6 +298,16 @@ mod tests {
         assert_eq!(states(&pending.next_batch()), [("a", FAILED)]);
         pending.forget("a");
         assert!(pending.is_empty());
+    }
+
+    #[test]
+    fn task_forgotten_during_call_leaves_no_state() {
+        let mut pending = StatusQueue::default();
+        pending.put("a", status(TaskState::Failed));
+        let batch = pending.next_batch();
+        pending.forget("a");
+        pending.acknowledge(batch);
+        assert!(pending.acked.is_empty());
     }
 
     #[test]
