@@ -166,11 +166,11 @@ fn global_services_scale_with_nodes_and_services() {
     }
 }
 
-/// A task fails and is replaced every second for an hour.
-#[test]
-fn crash_loop_history_is_bounded() {
-    let history = 5;
-    let mut world = World::with_nodes(&["n1"], history);
+const HISTORY_LIMIT: usize = 5;
+
+/// Runs a task that always fails, and returns the largest number of tasks in the store.
+fn peak_tasks_in_crash_loop(restart_delay: Duration, restarts: usize) -> usize {
+    let mut world = World::with_nodes(&["n1"], HISTORY_LIMIT as i64);
     let mut web = service("web");
     let spec = web
         .spec
@@ -183,16 +183,30 @@ fn crash_loop_history_is_bounded() {
     }));
     spec.restart = Some(RestartPolicy {
         condition: RestartCondition::Any as i32,
-        delay: Some(time::from_std(Duration::from_secs(1))),
+        delay: Some(time::from_std(restart_delay)),
         ..RestartPolicy::default()
     });
     world.put(web);
-    for second in 0..scaled(3_600) {
-        world.advance(Duration::from_secs(1));
-        let count = world.tasks().len();
-        assert!(
-            count <= history as usize + 2,
-            "{count} tasks after {second} s"
-        );
-    }
+    let counts = (0..restarts).map(|_| {
+        world.advance(restart_delay);
+        world.tasks().len()
+    });
+    counts.max().unwrap()
+}
+
+#[test]
+fn crash_loop_history_is_bounded() {
+    let peak = peak_tasks_in_crash_loop(Duration::from_secs(1), scaled(3_600));
+    assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
+}
+
+/// Several restarts fit between two passes of the reaper. Every stored task may be sent to the
+/// node, so this also bounds its assignments.
+#[test]
+fn fast_crash_loop_history_is_bounded() {
+    let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));
+    assert!(
+        (HISTORY_LIMIT..=HISTORY_LIMIT + 10).contains(&peak),
+        "{peak} tasks"
+    );
 }

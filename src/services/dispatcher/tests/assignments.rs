@@ -9,6 +9,7 @@ use crate::api::types::{
     Annotations, Config, ConfigReference, ContainerSpec, Secret, SecretReference, TaskSpec,
     TasksMessage, TasksRequest,
 };
+use crate::services::testutil::scaled;
 
 const ONE_NODE: &[(&str, NodeState)] = &[("n1", NodeState::Unknown)];
 
@@ -118,6 +119,19 @@ async fn empty_set_is_followed_by_changes() {
         ("1", "2")
     );
     assert_eq!(changes(&second), ["+t1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_with_long_history_receives_its_live_task() {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    for number in 0..scaled(10_000) {
+        let mut failed = task(&format!("failed{number}"), "n1", TaskState::Failed);
+        failed.set_desired_state(TaskState::Shutdown);
+        harness.create(failed).await;
+    }
+    harness.create(task("live", "n1", TaskState::Running)).await;
+    let (first, ..) = harness.open_assignments().await;
+    assert!(changes(&first).contains(&"+live".to_owned()));
 }
 
 #[tokio::test(start_paused = true)]
