@@ -49,7 +49,9 @@ pub struct ChurnArgs {
 
 /// The manager's resource use after one cycle.
 struct Sample {
+    /// Resident memory without the block cache, which is bounded but can take the whole run to fill.
     memory_mb: u64,
+    block_cache_mb: u64,
     disk_mb: u64,
     sockets: u64,
     objects: u64,
@@ -58,8 +60,13 @@ struct Sample {
 impl Sample {
     async fn take(manager: &Manager) -> Result<Sample> {
         let status = manager.status().await?;
+        let block_cache_bytes = manager
+            .metric(r#"swarm_store_cache_bytes{cache="block"}"#)
+            .await?;
+        let block_cache_mb = block_cache_bytes.unwrap_or(0) >> 20;
         Ok(Sample {
-            memory_mb: manager.usage()?.rss_mb,
+            memory_mb: manager.usage()?.rss_mb.saturating_sub(block_cache_mb),
+            block_cache_mb,
             disk_mb: status.data_dir_bytes >> 20,
             sockets: usage::open_sockets(manager.pid()?)?,
             objects: status.object_counts.values().sum(),
@@ -166,11 +173,12 @@ async fn run_cycles(
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             eprintln!(
-                "after {:.0?}: {} cycles, memory {} MB, disk {} MB, {} sockets, {} objects, \
-                 {:.0?} of CPU",
+                "after {:.0?}: {} cycles, memory {} MB plus {} MB of block cache, disk {} MB, \
+                 {} sockets, {} objects, {:.0?} of CPU",
                 start.elapsed(),
                 samples.len() + 1,
                 sample.memory_mb,
+                sample.block_cache_mb,
                 sample.disk_mb,
                 sample.sockets,
                 sample.objects,

@@ -11,6 +11,7 @@ use super::workload::{PENDING_REASONS, REASON_ALLOCATION, REASON_QUEUED};
 use crate::api::types::TaskState;
 use crate::api::types::node_status::State;
 use crate::services::dispatcher::Dispatcher;
+use crate::storage::Store;
 
 /// The metrics of one scrape.
 pub(super) struct Gauges(Registry);
@@ -26,6 +27,23 @@ impl Gauges {
             gauges.add_addresses(facts)?;
         }
         Ok(gauges)
+    }
+
+    /// Adds the memory use of the store's caches.
+    pub fn add_caches(&self, store: &Store) -> Result<()> {
+        let sizes = self.family(
+            "swarm_store_cache_bytes",
+            "Memory used by a cache",
+            &["cache"],
+        )?;
+        let (_, object_bytes) = store.cached_objects();
+        for (cache, bytes) in [
+            ("block", store.block_cache_bytes()),
+            ("object", object_bytes),
+        ] {
+            sizes.with_label_values(&[cache]).set(bytes as f64);
+        }
+        Ok(())
     }
 
     /// Returns the metrics in the text format.

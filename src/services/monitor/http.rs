@@ -161,6 +161,7 @@ async fn scrape(State(collector): State<Weak<Collector>>) -> Result<Response, Un
     let gauges = Gauges::new(&collector.local_facts().await)?;
     if let Some(sources) = collector.sources() {
         gauges.add_dispatcher(&sources.dispatcher)?;
+        gauges.add_caches(&sources.admin.store)?;
     }
     let mut text = gauges.encode()?;
     TextEncoder::new().encode_utf8(&prometheus::gather(), &mut text)?;

@@ -363,6 +363,11 @@ impl Store {
         self.inner.state.load().cache.usage()
     }
 
+    /// Returns the memory that RocksDB's block cache uses.
+    pub(crate) fn block_cache_bytes(&self) -> usize {
+        self.db().block_cache_bytes()
+    }
+
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.inner.state.load().applied
