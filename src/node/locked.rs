@@ -31,7 +31,7 @@ use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
-    Clock, Kek, KeyFile, NodePair, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
+    Clock, Kek, KeyFile, CertAndKey, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
@@ -207,7 +207,7 @@ pub(super) fn ephemeral_credentials(dir: &StateDir) -> Result<Arc<SecurityConfig
     let certificate_pem = root
         .issue_for_key(&public, names, clock.now())
         .map_err(|error| failed(&error))?;
-    let pair = NodePair {
+    let pair = CertAndKey {
         certificate_pem,
         key,
     };
@@ -317,7 +317,7 @@ mod tests {
     use crate::agent::key::WorkerKey;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::identity::{DekHeaders, Kek, KeyFile, NodePair, ParsedKeyFile, UnlockKey};
+    use crate::identity::{DekHeaders, Kek, KeyFile, CertAndKey, ParsedKeyFile, UnlockKey};
 
     /// The number of random sequences, and of changes in each.
     const SEQUENCES: u64 = 10;
@@ -388,7 +388,7 @@ mod tests {
             key_file
         }
 
-        fn change(&self, key_file: &KeyFile, change: Change, pair: &NodePair) {
+        fn change(&self, key_file: &KeyFile, change: Change, pair: &CertAndKey) {
             match change {
                 Change::UnlockKey => drop(key_file.follow_kek(self.kek.clone()).unwrap()),
                 Change::BeginDataKey => key_file

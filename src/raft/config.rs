@@ -40,7 +40,7 @@ pub struct Config {
     /// Log size in bytes above which the log is compacted early.
     pub log_bytes_max: u64,
     /// How long the applier may make no progress before a leader transfers leadership.
-    pub wedged_after: Duration,
+    pub wedge_timeout: Duration,
     /// How long a learner may make no progress before the leader removes it.
     pub learner_timeout: Duration,
     /// The spool for received snapshots. Without one, snapshots are dropped.
@@ -61,7 +61,7 @@ impl Config {
             state_dir,
             reserve_bytes: 96 * 1024 * 1024,
             log_bytes_max: 128 * 1024 * 1024,
-            wedged_after: wedged_after(),
+            wedge_timeout: wedge_timeout(),
             learner_timeout: learner_timeout(),
             incoming: None,
             on_fatal: Arc::new(|_| std::process::abort()),
@@ -90,7 +90,7 @@ impl Config {
 }
 
 /// Returns how long a component with pending work may make no progress before it counts as wedged.
-pub fn wedged_after() -> Duration {
+pub fn wedge_timeout() -> Duration {
     #[cfg(feature = "failpoints")]
     if let Some(timeout) = test_override("SWARM_TEST_WEDGED_AFTER_MS") {
         return timeout;

@@ -40,7 +40,7 @@ pub(super) mod transport;
 
 pub use apply::replay;
 pub use config::Config;
-pub(crate) use config::wedged_after;
+pub(crate) use config::wedge_timeout;
 pub(crate) use error::RaftError;
 pub use handle::{Handle, Status};
 pub(crate) use handle::{Leadership, MemberView};

@@ -28,7 +28,7 @@ use crate::api::types::{
     NodeCertificateStatusRequest, NodeCertificateStatusResponse,
 };
 use crate::identity::clock::Clock;
-use crate::identity::keys::key_file::{Kek, KeyFileError, NodePair};
+use crate::identity::keys::key_file::{Kek, KeyFileError, CertAndKey};
 use crate::identity::pki::cert::{CertError, Certificate};
 use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::pki::issue::{self, IssueError};
@@ -198,7 +198,7 @@ pub enum JoinCredential {
 /// A newly issued certificate with its key, and the KEK for its role.
 #[derive(Debug)]
 pub struct IssuedCertificate {
-    pub pair: NodePair,
+    pub pair: CertAndKey,
     /// The role in the certificate.
     pub role: Role,
     pub kek: Kek,
@@ -222,7 +222,7 @@ pub async fn obtain_certificate(
         return Err(JoinError::KeyMismatch);
     }
     let subject = leaf.node_subject().map_err(JoinError::Certificate)?;
-    let pair = NodePair {
+    let pair = CertAndKey {
         certificate_pem,
         key,
     };
@@ -448,7 +448,7 @@ impl CertificateRequest<'_> {
 async fn fetch_kek(
     managers: &dyn Managers,
     root: &RootCa,
-    pair: &NodePair,
+    pair: &CertAndKey,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
     (|| fetch_kek_once(managers, root, pair, clock))
@@ -460,7 +460,7 @@ async fn fetch_kek(
 async fn fetch_kek_once(
     managers: &dyn Managers,
     root: &RootCa,
-    pair: &NodePair,
+    pair: &CertAndKey,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
     let address = managers.pick(false).ok_or(JoinError::NoManager)?;

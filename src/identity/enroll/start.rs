@@ -17,7 +17,7 @@ use crate::identity::clock::Clock;
 use crate::identity::files::{self, FileError};
 use crate::identity::keys::ca_key::CaPassphrases;
 use crate::identity::keys::dek::{self, Dek};
-use crate::identity::keys::key_file::{Kek, KeyFile, KeyFileError, NodePair};
+use crate::identity::keys::key_file::{Kek, KeyFile, KeyFileError, CertAndKey};
 use crate::identity::keys::unlock_key::UnlockKey;
 use crate::identity::pki::cert::CertError;
 use crate::identity::pki::issue::NodeNames;
@@ -233,7 +233,7 @@ fn load(
     options: &StartOptions,
     key_file: Arc<KeyFile>,
     root: RootCa,
-    pair: &NodePair,
+    pair: &CertAndKey,
 ) -> Result<SecurityConfig, StartError> {
     let dir = certificates_dir(&options.state_dir);
     let path = key_file.certificate_path();
@@ -292,7 +292,7 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     let certificate_pem = root
         .issue_for_key(&key.public_key_info()?, names, now)
         .map_err(StartError::Create)?;
-    let pair = NodePair {
+    let pair = CertAndKey {
         certificate_pem,
         key,
     };

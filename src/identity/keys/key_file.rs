@@ -112,7 +112,7 @@ pub enum KekChange {
 
 /// A node's certificate bundle and private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodePair {
+pub struct CertAndKey {
     /// Leaf first, then intermediates.
     pub certificate_pem: Vec<u8>,
     pub key: PrivateKey,
@@ -206,7 +206,7 @@ impl KeyFile {
     /// Reads and decrypts the pair, completing an interrupted replacement. A plaintext key is
     /// accepted with any KEK. The DEKs are cached even if the certificate is missing, so that the
     /// next write preserves them.
-    pub fn read(&self) -> Result<NodePair, KeyFileError> {
+    pub fn read(&self) -> Result<CertAndKey, KeyFileError> {
         let mut state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
         if !ParsedKeyFile::of(&block).is_locked() {
@@ -224,7 +224,7 @@ impl KeyFile {
             let path = self.key_path();
             tracing::warn!(path = %path.display(), "node key is accessible to other users; chmod 600 it");
         }
-        Ok(NodePair {
+        Ok(CertAndKey {
             certificate_pem,
             key,
         })
@@ -433,7 +433,7 @@ impl KeyFile {
     }
 
     /// Reads the pair like [`KeyFile::read`], but leaves an interrupted write unfinished.
-    pub fn peek(&self) -> Result<NodePair, KeyFileError> {
+    pub fn peek(&self) -> Result<CertAndKey, KeyFileError> {
         let (_, key) = self.read_key(&self.kek())?;
         let next = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
         let certificate_pem = match next.filter(|next| key_matches_certificate(next, &key)) {
@@ -443,7 +443,7 @@ impl KeyFile {
         if !key_matches_certificate(&certificate_pem, &key) {
             return Err(KeyFileError::Mismatch(self.certificate_path()));
         }
-        Ok(NodePair {
+        Ok(CertAndKey {
             certificate_pem,
             key,
         })
@@ -617,7 +617,7 @@ mod tests {
             KeyFile::new(&self.certificates(), kek)
         }
 
-        fn pair(&self) -> NodePair {
+        fn pair(&self) -> CertAndKey {
             self.cluster.pair("node", Role::Manager)
         }
 
@@ -636,7 +636,7 @@ mod tests {
         }
     }
 
-    fn write(file: &KeyFile, pair: &NodePair, kek: Option<Kek>) {
+    fn write(file: &KeyFile, pair: &CertAndKey, kek: Option<Kek>) {
         file.write(&pair.certificate_pem, &pair.key, kek).unwrap();
     }
 

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::clock::Clock;
 use super::enroll::start::certificates_dir;
-use super::keys::key_file::{Kek, KeyFile, NodePair};
+use super::keys::key_file::{Kek, KeyFile, CertAndKey};
 use super::pki::issue::NodeNames;
 use super::pki::private_key::PrivateKey;
 use super::pki::root_ca::RootCa;
@@ -45,12 +45,12 @@ impl TestCluster {
     }
 
     /// Issues a certificate and key.
-    pub fn pair(&self, node_id: &str, role: Role) -> NodePair {
+    pub fn pair(&self, node_id: &str, role: Role) -> CertAndKey {
         self.pair_in_organization(node_id, role, &self.id)
     }
 
     /// Issues a certificate and key for another organization.
-    pub fn pair_in_organization(&self, node_id: &str, role: Role, organization: &str) -> NodePair {
+    pub fn pair_in_organization(&self, node_id: &str, role: Role, organization: &str) -> CertAndKey {
         let key = PrivateKey::generate().unwrap();
         let names = NodeNames {
             node_id,
@@ -60,7 +60,7 @@ impl TestCluster {
         let public = key.public_key_info().unwrap();
         let now = Clock::system().now();
         let certificate_pem = self.root.issue_for_key(&public, names, now).unwrap();
-        NodePair {
+        CertAndKey {
             certificate_pem,
             key,
         }
@@ -72,7 +72,7 @@ impl TestCluster {
     }
 
     /// Creates a node with the given credentials and clock.
-    pub fn node_with(&self, pair: &NodePair, clock: Clock) -> TestNode {
+    pub fn node_with(&self, pair: &CertAndKey, clock: Clock) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let certificates = certificates_dir(dir.path());
         tls::save_root(&certificates, self.root.roots_pem()).unwrap();

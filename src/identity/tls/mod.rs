@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::files::{self, FileError};
 use super::keys::ca_key::CaPassphrases;
-use super::keys::key_file::{KeyFile, KeyFileError, NodePair};
+use super::keys::key_file::{KeyFile, KeyFileError, CertAndKey};
 use super::pki::cert::{CertError, Certificate, Roots, Subject, Verified};
 use super::pki::pem;
 use super::pki::private_key::{KeyForm, PrivateKey};
@@ -371,7 +371,7 @@ impl Credentials {
     /// Checks a pair against a root and prepares both for TLS.
     fn new(
         root: Arc<RootCa>,
-        pair: &NodePair,
+        pair: &CertAndKey,
         clock: &Clock,
         allow_expired: bool,
     ) -> Result<Credentials, SecurityError> {
@@ -497,7 +497,7 @@ impl SecurityConfig {
         dir: &Path,
         key_file: Arc<KeyFile>,
         root: RootCa,
-        pair: &NodePair,
+        pair: &CertAndKey,
         clock: Clock,
         allow_expired: bool,
     ) -> Result<SecurityConfig, SecurityError> {
@@ -582,7 +582,7 @@ impl SecurityConfig {
     }
 
     /// Switches to a new certificate and key, which the caller has already persisted.
-    pub(crate) fn replace_certificate(&self, pair: &NodePair) -> Result<(), SecurityError> {
+    pub(crate) fn replace_certificate(&self, pair: &CertAndKey) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let root = self.current().root.clone();
         let next = Credentials::new(root, pair, &self.clock, false)?;

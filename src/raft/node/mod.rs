@@ -153,7 +153,7 @@ impl<L: LogStore> Node<L> {
             learners: Learners::new(config.election_timeout(), config.learner_timeout),
             compactor: Compactor::new(truncated, applied.retention, config.log_bytes_max, now),
             disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
-            watchdog: ApplyWatchdog::new(config.wedged_after, applied.index, now),
+            watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
             pending: None,
             synced_commit: log.log().hard_state().commit,

@@ -88,7 +88,7 @@ impl TestMember {
         let mut config = Config::new(raft_id, std::env::temp_dir());
         config.tick = TICK;
         config.reserve_bytes = 0;
-        config.wedged_after = Duration::from_secs(1);
+        config.wedge_timeout = Duration::from_secs(1);
         config.on_fatal =
             Arc::new(move |reason| hook.with(|fatal_errors| fatal_errors.push(reason.to_owned())));
         adjust(&mut config);

@@ -45,7 +45,7 @@ pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
-use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches, read};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches, read};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 
@@ -233,7 +233,7 @@ async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, Stor
     match work {
         Work::Write(updates, marked) => {
             let write = |updates: Vec<Update>| {
-                each_in_batches(&store, updates, "store an allocation", move |tx, update| {
+                update_in_batches(&store, updates, "store an allocation", move |tx, update| {
                     update.apply(tx, now.wall)
                 })
             };
@@ -253,7 +253,7 @@ async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, Stor
             result.has_stale_updates = applied
                 .iter()
                 .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
-            each_in_batches(&store, marked, "delete a marked object", |tx, object| {
+            update_in_batches(&store, marked, "delete a marked object", |tx, object| {
                 object.delete_if_unused(tx)
             })
             .await?;

@@ -23,7 +23,7 @@ use crate::api::types::{Cluster, JoinTokens, Node, RootCa as StoredRoot};
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
-use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
@@ -315,7 +315,7 @@ fn is_idle(node: &Node) -> bool {
 }
 
 async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreError> {
-    let requested = each_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
+    let requested = update_in_batches(&store, nodes, "request certificate renewal", |tx, id| {
         request_renewal(tx, id)
     });
     requested.await.map(drop)

@@ -17,7 +17,7 @@ use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
 use crate::identity::JoinToken;
 use crate::identity::enroll::token::{id_of, same_digest};
-use crate::services::leader::reconcile::each_in_batches;
+use crate::services::leader::reconcile::update_in_batches;
 use crate::services::records::{self, Record};
 use crate::storage::{By, Store, StoreError, Tx};
 
@@ -203,7 +203,7 @@ pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), S
         .iter()
         .filter(is_stale)
         .map(|resource| resource.id.clone());
-    let removed = each_in_batches(
+    let removed = update_in_batches(
         store,
         ids.collect(),
         "remove stale join token",

@@ -15,7 +15,7 @@ use crate::api::types::update_config::UpdateOrder;
 use crate::api::types::{Node, Service, Task, UpdateConfig};
 use crate::api::{failures, time};
 use crate::services::control::{ControlError, ControlResult, fetch};
-use crate::services::leader::reconcile::each_in_batches;
+use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::predecessor;
@@ -242,7 +242,7 @@ fn drain_blocker(
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
-    let results = each_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
+    let results = update_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
         rebalance::begin(tx, &step.task_id, step.stop_first, &factory)
     })
     .await?;

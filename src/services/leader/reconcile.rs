@@ -25,7 +25,7 @@ use tracing::{debug, error, warn};
 
 use super::{Ready, Term};
 use crate::api::time;
-use crate::raft::wedged_after;
+use crate::raft::wedge_timeout;
 use crate::runtime::{Backoff, sleep_until};
 use crate::storage::{
     Batch, EventBatch, Interest, ProposeError, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -311,11 +311,11 @@ async fn event_loop<R: Reconciler>(
     }
 }
 
-/// Waits until the applied index has not advanced for [`wedged_after`].
+/// Waits until the applied index has not advanced for [`wedge_timeout`].
 async fn stalled(store: &Store) {
     let mut applied = store.applied();
     loop {
-        tokio::time::sleep(wedged_after()).await;
+        tokio::time::sleep(wedge_timeout()).await;
         if std::mem::replace(&mut applied, store.applied()) == applied {
             return;
         }
@@ -432,15 +432,15 @@ fn skip_object_error<R>(
     }
 }
 
-/// Items per batch in [`each_in_batches`]: the number of changes at which the store splits batches.
+/// Items per batch in [`update_in_batches`]: the number of changes at which the store splits batches.
 const ITEMS_PER_BATCH: usize = 200;
 
-/// Maximum in-flight batches of [`each_in_batches`].
+/// Maximum in-flight batches of [`update_in_batches`].
 const BATCHES_MAX: usize = 4;
 
 /// Runs one transaction per item in pipelined batches, to avoid waiting for an fsync after each
 /// batch. Returns each item with its result, or `None` if that item alone failed.
-pub(crate) async fn each_in_batches<I, R>(
+pub(crate) async fn update_in_batches<I, R>(
     store: &Store,
     items: Vec<I>,
     what: &'static str,
@@ -507,7 +507,7 @@ mod tests {
     use tokio::time::Instant;
     use tokio_util::sync::CancellationToken;
 
-    use super::{Now, Reconciler, drive, each_in_batches, update_item};
+    use super::{Now, Reconciler, drive, update_in_batches, update_item};
     use crate::api::types::{Annotations, Service, ServiceSpec};
     use crate::services::leader::{Ready, Term};
     use crate::storage::testutil::TestStore;
@@ -570,7 +570,7 @@ mod tests {
 
         fn perform(store: Store, work: Vec<String>) -> BoxFuture<'static, Result<(), StoreError>> {
             async move {
-                each_in_batches(&store, work, "mark a service", |tx, id| mark(tx, id)).await?;
+                update_in_batches(&store, work, "mark a service", |tx, id| mark(tx, id)).await?;
                 Ok(())
             }
             .boxed()
@@ -766,7 +766,7 @@ mod tests {
         let store = TestStore::new();
         create(&store, std::iter::once("b".to_owned())).await;
         let ids: Vec<String> = ["a", "b", "c"].map(str::to_owned).to_vec();
-        let results = each_in_batches(&store, ids, "create a service", |tx, id| {
+        let results = update_in_batches(&store, ids, "create a service", |tx, id| {
             tx.create(service(id)).map(|_| ())
         });
         let results = results.await.expect("batch");

@@ -9,7 +9,7 @@ use prost_types::Timestamp;
 
 use super::requirements::Requirements;
 use crate::api::types::{GenericResource, Node, Task, TaskStatus};
-use crate::services::leader::reconcile::each_in_batches;
+use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::task::{self, ASSIGNED, EditOutcome, PENDING, SHUTDOWN};
 use crate::storage::{Store, StoreError, Tx};
 
@@ -67,7 +67,7 @@ pub async fn write(
     now: Timestamp,
 ) -> Result<Vec<(Arc<str>, CommitResult)>, StoreError> {
     let what = "write a scheduling decision";
-    let outcomes = each_in_batches(&store, decisions, what, move |tx, decision| {
+    let outcomes = update_in_batches(&store, decisions, what, move |tx, decision| {
         apply(tx, decision, now)
     })
     .await?;

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_server::{Health, HealthServer};
 use crate::api::types::{HealthCheckRequest, HealthCheckResponse};
-use crate::raft::{Handle, TRANSFER_BACKOFF, wedged_after};
+use crate::raft::{Handle, TRANSFER_BACKOFF, wedge_timeout};
 use crate::storage::Store;
 
 /// The service name that other managers check.
@@ -142,7 +142,7 @@ impl Liveness {
     }
 
     async fn watch_writer_lock(self, store: Store) {
-        let threshold = wedged_after();
+        let threshold = wedge_timeout();
         let mut last_transfer: Option<Instant> = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL.min(threshold)).await;

@@ -30,7 +30,7 @@ use crate::api::types::{
 use crate::identity::testutil::{TestCluster, TestNode, openssl};
 use crate::identity::tls::connect::{self, Address, Connection, PeerName, TransportSecurity};
 use crate::identity::tls::{self};
-use crate::identity::{Caller, Clock, NodePair};
+use crate::identity::{Caller, Clock, CertAndKey};
 
 /// A service that reports each caller to the test.
 #[derive(Clone)]
@@ -277,7 +277,7 @@ type ChainAndKey = (
     rustls_pki_types::PrivateKeyDer<'static>,
 );
 
-fn chain_and_key(pair: &NodePair) -> ChainAndKey {
+fn chain_and_key(pair: &CertAndKey) -> ChainAndKey {
     let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
         .map(|block| block.der.to_vec().into())
         .collect();

@@ -144,7 +144,7 @@ fn scan_file(
     let content = fs::read(&file.path)?;
     let mut batches = Batches::new(&content, file.number);
     let mut last_offset = batches.offset;
-    let mut last_block_corrupt = false;
+    let mut last_entries_corrupt = false;
     let mut last_index = 0;
     let parse_error = loop {
         let offset = batches.offset;
@@ -153,14 +153,14 @@ fn scan_file(
             Ok(Some(batch)) => {
                 last_index = batch.last_index();
                 result.highest_index = result.highest_index.max(last_index);
-                last_block_corrupt = !batch.block_is_intact();
+                last_entries_corrupt = !batch.block_is_intact();
                 last_offset = offset;
             }
             Err(reason) => break Some((offset, reason)),
         }
     };
-    if last_block_corrupt && last_index <= applied && queue == Queue::Append {
-        last_block_corrupt = false;
+    if last_entries_corrupt && last_index <= applied && queue == Queue::Append {
+        last_entries_corrupt = false;
         result.paddings.push(Padding {
             location: Location {
                 file: file.path.clone(),
@@ -171,7 +171,7 @@ fn scan_file(
     }
     // The engine also drops the last batch of a file if its entries do not match their checksum.
     let (offset, reason) = match parse_error {
-        _ if last_block_corrupt => (last_offset, "entries do not match their checksum".into()),
+        _ if last_entries_corrupt => (last_offset, "entries do not match their checksum".into()),
         Some(parse_error) => parse_error,
         None => return Ok(()),
     };

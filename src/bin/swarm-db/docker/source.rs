@@ -11,7 +11,7 @@ use super::wal::{Scan, Wal};
 use crate::keys::find_kek;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Certificate;
-use swarm_manager::identity::{Kek, KeyFile, NodePair, UnlockKey};
+use swarm_manager::identity::{Kek, KeyFile, CertAndKey, UnlockKey};
 use swarm_manager::storage::log::{Identity, LogPosition};
 
 /// The handling of a corrupt log.
@@ -26,7 +26,7 @@ pub enum OnCorruption {
 pub struct Source {
     pub identity: Identity,
     /// The node's certificate and private key.
-    pub pair: NodePair,
+    pub pair: CertAndKey,
     /// The unlock key, if the swarm is locked.
     pub kek: Kek,
     pub(super) path: PathBuf,

@@ -18,7 +18,7 @@ use tracing::info;
 use super::task::{self, COMPLETE, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
-use crate::services::leader::reconcile::{Now, Reconciler, drive, each_in_batches, read};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches, read};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
@@ -151,7 +151,7 @@ async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
             count = tasks_to_evict.len(),
             "evicting tasks whose nodes no longer meet their requirements"
         );
-        each_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
+        update_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
             reject(tx, id, &pass)
         })
         .await?;

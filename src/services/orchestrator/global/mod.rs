@@ -23,7 +23,7 @@ use super::stop::StopReason;
 use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{each_in_batches, read};
+use crate::services::leader::reconcile::{update_in_batches, read};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 use create::create_missing;
 
@@ -90,7 +90,7 @@ impl ServiceMode for GlobalMode {
         let vacant_nodes = plan.vacant_nodes.into_iter();
         let missing = vacant_nodes.map(|node_id| (Arc::clone(&service), node_id));
         create_missing(store, &pass.factory, scope, missing.collect()).await?;
-        each_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
+        update_in_batches(store, plan.misplaced, "stop a task", |tx, id| {
             let Some(task) = tx.get::<Task>(id)? else {
                 return Ok(());
             };
@@ -98,7 +98,7 @@ impl ServiceMode for GlobalMode {
             task::raise_desired(tx, id, SHUTDOWN, &reason).map(|_| ())
         })
         .await?;
-        each_in_batches(store, plan.stale, "remove a task", |tx, id| {
+        update_in_batches(store, plan.stale, "remove a task", |tx, id| {
             task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;

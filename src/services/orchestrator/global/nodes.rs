@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::create::create_missing;
 use super::{GlobalMode, occupants};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{each_in_batches, read};
+use crate::services::leader::reconcile::{update_in_batches, read};
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
 use crate::services::orchestrator::task;
@@ -93,7 +93,7 @@ async fn delete_tasks(
         service.is_some_and(|(service, _)| !task::is_job(service))
     });
     let ids = tasks.iter().map(|task| task.id.clone()).collect();
-    each_in_batches(
+    update_in_batches(
         store,
         ids,
         "delete a task of a removed node",

@@ -37,7 +37,7 @@ use super::task::{self, RUNNING, TaskFactory};
 use crate::api::naming::node_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{Now, each_in_batches, read};
+use crate::services::leader::reconcile::{Now, update_in_batches, read};
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
 use slot::Progress;
@@ -338,7 +338,7 @@ impl UpdatePass {
         store: &Store,
         factory: &TaskFactory,
     ) -> Result<UpdateResults, StoreError> {
-        let outcomes = each_in_batches(store, self.items, "update a service", |tx, item| {
+        let outcomes = update_in_batches(store, self.items, "update a service", |tx, item| {
             perform(tx, item, factory)
         })
         .await?;

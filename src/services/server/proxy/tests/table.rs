@@ -9,7 +9,7 @@ use super::*;
 use crate::identity::auth::authorize::AuthorizeLayer;
 use crate::identity::pki::cert::Subject;
 use crate::identity::pki::issue::NodeNames;
-use crate::identity::{Clock, NodePair, PrivateKey};
+use crate::identity::{Clock, CertAndKey, PrivateKey};
 
 /// The callers that a method accepts.
 #[derive(Clone, Copy)]
@@ -250,7 +250,7 @@ async fn expired_certificate_fails_handshake() {
     let issued = cluster
         .root
         .issue_for_key(&public, names, SystemTime::now() - LONG_AGO);
-    let pair = NodePair {
+    let pair = CertAndKey {
         certificate_pem: issued.unwrap(),
         key,
     };
