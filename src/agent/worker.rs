@@ -251,7 +251,11 @@ impl Actor {
             let unlisted = self.tasks.keys().filter(|id| !updates.contains_key(*id));
             removals.extend(unlisted.cloned());
         }
-        removals.retain(|id| self.tasks.get(id).is_some_and(|entry| !entry.removing));
+        removals.retain(|id| {
+            self.tasks
+                .get(id)
+                .is_some_and(|entry| !entry.removing || entry.reassignment.is_some())
+        });
         let put: Vec<Arc<Task>> = updates
             .into_values()
             .filter(|task| self.is_new_or_changed(task))

@@ -31,7 +31,7 @@ use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{
-    Clock, Kek, KeyFile, CertAndKey, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
+    CertAndKey, Clock, Kek, KeyFile, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
 };
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
@@ -317,7 +317,7 @@ mod tests {
     use crate::agent::key::WorkerKey;
     use crate::api::roles::Role;
     use crate::identity::testutil::TestCluster;
-    use crate::identity::{DekHeaders, Kek, KeyFile, CertAndKey, ParsedKeyFile, UnlockKey};
+    use crate::identity::{CertAndKey, DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
 
     /// The number of random sequences, and of changes in each.
     const SEQUENCES: u64 = 10;

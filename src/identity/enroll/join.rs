@@ -28,7 +28,7 @@ use crate::api::types::{
     NodeCertificateStatusRequest, NodeCertificateStatusResponse,
 };
 use crate::identity::clock::Clock;
-use crate::identity::keys::key_file::{Kek, KeyFileError, CertAndKey};
+use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFileError};
 use crate::identity::pki::cert::{CertError, Certificate};
 use crate::identity::pki::cert::{Digest, sha256};
 use crate::identity::pki::issue::{self, IssueError};

@@ -17,7 +17,7 @@ use crate::identity::clock::Clock;
 use crate::identity::files::{self, FileError};
 use crate::identity::keys::ca_key::CaPassphrases;
 use crate::identity::keys::dek::{self, Dek};
-use crate::identity::keys::key_file::{Kek, KeyFile, KeyFileError, CertAndKey};
+use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFile, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKey;
 use crate::identity::pki::cert::CertError;
 use crate::identity::pki::issue::NodeNames;

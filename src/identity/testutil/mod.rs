@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::clock::Clock;
 use super::enroll::start::certificates_dir;
-use super::keys::key_file::{Kek, KeyFile, CertAndKey};
+use super::keys::key_file::{CertAndKey, Kek, KeyFile};
 use super::pki::issue::NodeNames;
 use super::pki::private_key::PrivateKey;
 use super::pki::root_ca::RootCa;
@@ -50,7 +50,12 @@ impl TestCluster {
     }
 
     /// Issues a certificate and key for another organization.
-    pub fn pair_in_organization(&self, node_id: &str, role: Role, organization: &str) -> CertAndKey {
+    pub fn pair_in_organization(
+        &self,
+        node_id: &str,
+        role: Role,
+        organization: &str,
+    ) -> CertAndKey {
         let key = PrivateKey::generate().unwrap();
         let names = NodeNames {
             node_id,

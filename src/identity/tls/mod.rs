@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::files::{self, FileError};
 use super::keys::ca_key::CaPassphrases;
-use super::keys::key_file::{KeyFile, KeyFileError, CertAndKey};
+use super::keys::key_file::{CertAndKey, KeyFile, KeyFileError};
 use super::pki::cert::{CertError, Certificate, Roots, Subject, Verified};
 use super::pki::pem;
 use super::pki::private_key::{KeyForm, PrivateKey};

@@ -45,7 +45,7 @@ pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
-use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches, read};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, read, update_in_batches};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 

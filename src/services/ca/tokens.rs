@@ -203,14 +203,15 @@ pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), S
         .iter()
         .filter(is_stale)
         .map(|resource| resource.id.clone());
-    let removed = update_in_batches(
-        store,
-        ids.collect(),
-        "remove stale join token",
-        |tx, id| match tx.delete::<Resource>(id) {
-            Err(StoreError::NotExist) => Ok(()),
-            result => result,
-        },
-    );
+    let removed =
+        update_in_batches(
+            store,
+            ids.collect(),
+            "remove stale join token",
+            |tx, id| match tx.delete::<Resource>(id) {
+                Err(StoreError::NotExist) => Ok(()),
+                result => result,
+            },
+        );
     removed.await.map(drop)
 }

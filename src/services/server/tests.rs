@@ -30,7 +30,7 @@ use crate::api::types::{
 use crate::identity::testutil::{TestCluster, TestNode, openssl};
 use crate::identity::tls::connect::{self, Address, Connection, PeerName, TransportSecurity};
 use crate::identity::tls::{self};
-use crate::identity::{Caller, Clock, CertAndKey};
+use crate::identity::{Caller, CertAndKey, Clock};
 
 /// A service that reports each caller to the test.
 #[derive(Clone)]

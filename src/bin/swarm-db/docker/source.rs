@@ -11,7 +11,7 @@ use super::wal::{Scan, Wal};
 use crate::keys::find_kek;
 use swarm_manager::api::time;
 use swarm_manager::identity::pki::cert::Certificate;
-use swarm_manager::identity::{Kek, KeyFile, CertAndKey, UnlockKey};
+use swarm_manager::identity::{CertAndKey, Kek, KeyFile, UnlockKey};
 use swarm_manager::storage::log::{Identity, LogPosition};
 
 /// The handling of a corrupt log.

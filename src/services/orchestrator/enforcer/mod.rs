@@ -18,7 +18,7 @@ use tracing::info;
 use super::task::{self, COMPLETE, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
-use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches, read};
+use crate::services::leader::reconcile::{Now, Reconciler, drive, read, update_in_batches};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,

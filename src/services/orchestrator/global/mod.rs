@@ -23,7 +23,7 @@ use super::stop::StopReason;
 use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{update_in_batches, read};
+use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 use create::create_missing;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::create::create_missing;
 use super::{GlobalMode, occupants};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{update_in_batches, read};
+use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::mode::{Pass, ServiceMode as _};
 use crate::services::orchestrator::task;

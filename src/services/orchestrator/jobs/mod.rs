@@ -22,7 +22,7 @@ use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
-use crate::services::leader::reconcile::{update_in_batches, read, update_items};
+use crate::services::leader::reconcile::{read, update_in_batches, update_items};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
 pub use progress::{JobProgress, SlotState, slot_state};

@@ -37,7 +37,7 @@ use super::task::{self, RUNNING, TaskFactory};
 use crate::api::naming::node_name;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{Now, update_in_batches, read};
+use crate::services::leader::reconcile::{Now, read, update_in_batches};
 use crate::storage::{Action, By, ReadTx, Store, StoreError, Tx};
 use run::{Run, Step};
 use slot::Progress;

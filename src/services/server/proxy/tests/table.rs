@@ -9,7 +9,7 @@ use super::*;
 use crate::identity::auth::authorize::AuthorizeLayer;
 use crate::identity::pki::cert::Subject;
 use crate::identity::pki::issue::NodeNames;
-use crate::identity::{Clock, CertAndKey, PrivateKey};
+use crate::identity::{CertAndKey, Clock, PrivateKey};
 
 /// The callers that a method accepts.
 #[derive(Clone, Copy)]
