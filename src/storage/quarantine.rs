@@ -24,7 +24,9 @@ use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL: &str = ".partial";
-/// The entries of `raft/` that this program creates.
+/// The name prefix of the log copies that `--accept-log-loss` leaves in `raft/`.
+pub(super) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
+/// The other entries of `raft/` that this program creates.
 const RAFT_ENTRIES: [&str; 7] = [
     "log",
     "db",
@@ -130,8 +132,8 @@ pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
 pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
     erase_superseded(dir)?;
-    for name in RAFT_ENTRIES {
-        erase(&dir.raft().join(name))?;
+    for path in raft_entries(dir) {
+        erase(&path)?;
     }
     remove_if_empty(&dir.raft());
     for path in [
@@ -149,7 +151,19 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
 /// Returns the entries of `raft/` that this program did not create.
 pub fn foreign_entries(dir: &StateDir) -> Vec<PathBuf> {
     let mut entries = children(&dir.raft()).unwrap_or_default();
-    entries.retain(|path| !RAFT_ENTRIES.iter().any(|name| path.ends_with(name)));
+    let own = raft_entries(dir);
+    entries.retain(|path| !own.contains(path));
+    entries
+}
+
+/// Returns the entries of `raft/` that this program may have created, with `FORMAT` last.
+fn raft_entries(dir: &StateDir) -> Vec<PathBuf> {
+    let mut entries = children(&dir.raft()).unwrap_or_default();
+    entries.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(CORRUPT_LOG_PREFIX)
+    });
+    entries.extend(RAFT_ENTRIES.map(|name| dir.raft().join(name)));
     entries
 }
 
@@ -185,8 +199,8 @@ fn move_state(dir: &StateDir, kind: Kind, target: &Path) -> io::Result<()> {
         move_into(&dir.worker(), target)?;
         move_into(&dir.node_json(), target)?;
     }
-    for name in RAFT_ENTRIES {
-        move_into(&dir.raft().join(name), &target.join("raft"))?;
+    for path in raft_entries(dir) {
+        move_into(&path, &target.join("raft"))?;
     }
     remove_if_empty(&dir.raft());
     Ok(())
@@ -293,8 +307,9 @@ mod tests {
 
     use super::*;
 
-    const FILES: [&str; 4] = [
+    const FILES: [&str; 5] = [
         "raft/FORMAT",
+        "raft/log-damaged-1/1",
         "raft/log/1",
         "raft/db/1/CURRENT",
         "certificates/key",

@@ -12,6 +12,7 @@ use crate::storage::db::Applied;
 use crate::storage::failure::FailureKind;
 use crate::storage::log::scan::{self, Corruption, Queue};
 use crate::storage::log::{LogError, LogPosition, RaftLog};
+use crate::storage::quarantine::CORRUPT_LOG_PREFIX;
 use crate::storage::state_dir::{self, StateDirError};
 
 /// Maximum number of preserved copies of corrupt logs.
@@ -147,7 +148,7 @@ impl LogLoss {
 fn copy_log_files(log_dir: &Path) -> Result<PathBuf, OpenError> {
     let parent = log_dir.parent().unwrap_or(log_dir);
     let copy_dir = (1..COPIES_MAX)
-        .map(|number| parent.join(format!("log-damaged-{number}")))
+        .map(|number| parent.join(format!("{CORRUPT_LOG_PREFIX}{number}")))
         .find(|path| !path.exists())
         .ok_or_else(|| StateDirError::Unsuitable {
             path: parent.display().to_string(),
