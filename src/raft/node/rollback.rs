@@ -189,13 +189,12 @@ fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -
     }
 }
 
-/// Returns whether this member has committed another entry in the place of `entry`. The data is
-/// compared too, because a forgotten vote can produce two leaders of one term.
+/// Returns whether `entry` contradicts a committed entry, or any entry of the same term. The latter
+/// means that a forgotten vote has produced two leaders of that term.
 fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool {
     let (log, index) = (raft.store(), entry.index);
     let has_other_data = |local: Entry| local.term == entry.term && local.data != entry.data;
-    index <= raft.raft_log.committed
-        && (term_conflicts(raft, index, entry.term) || log.entry(index).is_some_and(has_other_data))
+    term_conflicts(raft, index, entry.term) || log.entry(index).is_some_and(has_other_data)
 }
 
 #[cfg(test)]
