@@ -139,3 +139,23 @@ async fn kill_on_a_full_disk_loses_nothing() {
     drop(node);
     drop(disk);
 }
+
+#[test]
+fn worker_waits_for_disk_space_at_startup() {
+    let Some((mut worker, disk)) = prepare_on_small_disk() else {
+        return;
+    };
+    let manager = Swarmd::start(&[]);
+    let (addr, token) = (manager.remote(), manager.token("worker"));
+    worker
+        .flags
+        .extend(["--join-addr", &addr, "--join-token", &token].map(str::to_owned));
+    worker.restart();
+    worker.kill();
+
+    disk.fill(0);
+    worker.spawn();
+    worker.wait_line("waiting for disk space");
+    disk.clear();
+    worker.wait_ready();
+}

@@ -324,6 +324,7 @@ impl Daemon {
         let cancel = CancellationToken::new();
         let started = {
             let start_node = async {
+                self.check_free_space()?;
                 launch.settings.save(&self.state_dir)?;
                 let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
                 // An Engine leader would schedule containers on this node.
@@ -430,10 +431,21 @@ impl Daemon {
     /// Returns whether a failed start may succeed once disk space is freed.
     fn is_disk_full(&self, error: &anyhow::Error) -> bool {
         matches!(error.downcast_ref(), Some(NodeError::Manager(error)) if error.is_disk_full())
-            || self
-                .state_dir
-                .free_bytes()
-                .is_ok_and(|free| free < OPEN_BYTES_MIN)
+            || self.check_free_space().is_err()
+    }
+
+    /// Fails if the disk is too full to start the node. RocksDB may abort the process if it runs
+    /// out of space while it opens the agent's database.
+    fn check_free_space(&self) -> anyhow::Result<()> {
+        let free = self.state_dir.free_bytes().unwrap_or(u64::MAX);
+        ensure!(
+            free >= OPEN_BYTES_MIN,
+            "{} MiB are free at {} and {} MiB are needed; free some space",
+            free >> 20,
+            self.state_dir.path().display(),
+            OPEN_BYTES_MIN >> 20
+        );
+        Ok(())
     }
 
     /// Rejects commands until a forced leave, whose reply it returns, or shutdown.
