@@ -87,16 +87,16 @@ pub fn recertify(
     {
         return Err(RecertifyError::Worker(worker.node_id.clone()));
     }
-    let engines = open_raft_data(&dir, &key_file)?;
+    let stores = open_raft_data(&dir, &key_file)?;
     let (node_id, cluster_id) = match subject {
         Some(subject) => (subject.node_id, subject.organization),
         None => {
-            let log = engines.log.map_err(ManagerError::from)?;
+            let log = stores.log.map_err(ManagerError::from)?;
             let identity = log.identity().ok_or(RecertifyError::NoIdentity)?;
             (identity.node_id.clone(), identity.cluster_id.clone())
         }
     };
-    let store = Store::open(engines.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
+    let store = Store::open(stores.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
     let (cluster, node) = read_objects(&store, &cluster_id, &node_id)?;
     let cluster = cluster.ok_or(RecertifyError::NoCluster(cluster_id))?;
     if node.is_none_or(|node| node.role != NodeRole::Manager as i32) {

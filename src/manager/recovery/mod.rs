@@ -47,9 +47,9 @@ pub fn preview(
 ) -> Result<Preview, ManagerError> {
     let dir = StateDir::open_shared(dir)?;
     let ring = data_keys(&dir, keys)?;
-    let engines = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
-    let (log, db) = (engines.log?, engines.db?);
-    let applied = engines.status?.index;
+    let stores = ReadOnlyStores::open(&dir, &ring, &RaftStoreOptions::default())?;
+    let (log, db) = (stores.log?, stores.db?);
+    let applied = stores.status?.index;
     let store = Store::open(db)?;
     let plan = ForcePlan::new(&log, &store.membership(), applied, discard_uncommitted)?;
     let hostname = |member: &RaftMember| -> Option<String> {

@@ -192,7 +192,7 @@ impl FaultyGroup {
         log.0.with(|log| {
             log.write_error = None;
             log.closed = false;
-            // Opening the real engines also raises the commit index to the applied index.
+            // Opening the real stores also raises the commit index to the applied index.
             log.hard_state.commit = log.hard_state.commit.max(applied);
         });
         self.start(id, log, machine);

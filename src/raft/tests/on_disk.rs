@@ -40,14 +40,14 @@ impl Manager {
     ) -> Manager {
         let dir = StateDir::open(path).unwrap();
         let ring = DekRing::single(Dek::from_bytes(&[7; 32]).unwrap());
-        let engines = RaftStores::open(&dir, &ring, options).unwrap();
-        let mut log = engines.log;
+        let stores = RaftStores::open(&dir, &ring, options).unwrap();
+        let mut log = stores.log;
         let stored_id = log.identity().map(|identity| identity.raft_id);
         let raft_id = match stored_id {
             Some(raft_id) => raft_id,
             None => bootstrap(&mut log, "node", "cluster", "10.0.0.1:2377").unwrap(),
         };
-        let store = Store::open(engines.db.clone()).unwrap();
+        let store = Store::open(stores.db.clone()).unwrap();
         let mut config = Config::new(raft_id, path.to_owned());
         configure(&mut config);
         let outbox = Box::new(NoPeers);
@@ -188,7 +188,7 @@ fn bytes_on_disk(path: &Path) -> u64 {
 }
 
 /// A thousand objects updated a million times use at most three times their size plus 256 MiB.
-/// Scaled runs shrink the engines' files and the allowance alike.
+/// Scaled runs shrink the stores' files and the allowance alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_directory_stays_small() {
     const OBJECTS: u32 = 1000;

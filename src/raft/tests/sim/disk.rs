@@ -106,7 +106,7 @@ impl Data {
         self.synced_state = self.state.clone();
     }
 
-    /// Drops what a crash loses, then recovers as opening the real engines does.
+    /// Drops what a crash loses, then recovers as opening the real stores does.
     pub fn crash(&mut self, power_loss: bool) {
         if power_loss {
             self.state = self.synced_state.clone();
