@@ -117,7 +117,8 @@ pub enum Task {
 }
 
 /// The queued tasks, behind a plain mutex and condition variable. A channel that spins before it
-/// sleeps would take the CPU from the next stage of the same write, measurably so on small machines.
+/// sleeps would take the CPU from the next stage of the same write, measurably so on small
+/// machines.
 #[derive(Default)]
 struct TaskChannel {
     state: Mutex<ChannelState>,

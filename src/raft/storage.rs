@@ -28,7 +28,8 @@ pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
 /// The log marker that holds `raft_id:` and the [`TermStarts`] as JSON. A new raft ID voids it.
 const TERM_STARTS_MARKER: &str = "term-starts";
 
-/// The lowest known index of a committed entry in each recent term, by term. It outlives compaction.
+/// The lowest known index of a committed entry in each recent term, by term. It outlives
+/// compaction.
 pub type TermStarts = BTreeMap<u64, u64>;
 
 /// A failed read or write of the log or the state machine.

@@ -404,8 +404,8 @@ impl Daemon {
         Ok(next)
     }
 
-    /// Disarms `--force-new-cluster` after a start with it failed, and adds that to `error`. Left in
-    /// a unit file, the flag would otherwise act at a reboot during which the peers are down.
+    /// Disarms `--force-new-cluster` after a start with it failed, and adds that to `error`. Left
+    /// in a unit file, the flag would otherwise act at a reboot during which the peers are down.
     fn disarm_force(
         &self,
         launch: &Launch,

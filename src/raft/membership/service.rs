@@ -162,14 +162,12 @@ fn check_learner_support(joiner: &Capabilities, views: &[MemberView]) -> Result<
     }
 }
 
-/// Returns whether a follower may be a Docker Engine, which cannot process learner entries. Engines
-/// report no capabilities. If they are `allowed`, a peer that was never reached counts as one.
+/// Returns whether a follower may be a Docker Engine, which cannot process learner entries. If
+/// Engines are `allowed`, a peer that was never reached counts as one.
 fn may_have_engine(views: &[MemberView], allowed: bool) -> bool {
     views.iter().any(|view| {
-        !view.leader
-            && !view.learner
-            && view.capabilities.is_none()
-            && (view.reachable || view.engine || allowed)
+        let is_unknown = !view.leader && !view.learner && view.capabilities.is_none();
+        view.engine || (allowed && is_unknown)
     })
 }
 
@@ -568,6 +566,7 @@ mod tests {
             let capabilities = capabilities.map(level).map(Arc::new);
             [MemberView {
                 node_id: "peer".into(),
+                engine: reachable && capabilities.is_none(),
                 reachable,
                 capabilities,
                 ..Default::default()

@@ -135,8 +135,8 @@ async fn history_comes_from_the_log() {
     }
     let to = manager.store.applied();
     let member = manager.member.clone();
-    let read = tokio::task::spawn_blocking(move || member.changes_between(from, to));
-    assert_eq!(read.await.unwrap().unwrap().len(), 20);
+    let read = crate::runtime::blocking(move || member.changes_between(from, to));
+    assert_eq!(read.await.unwrap().len(), 20);
     manager.stop().await;
 }
 

@@ -92,8 +92,8 @@ pub struct RaftLog<F: FileSystem = Disk> {
     identity: Option<Identity>,
     truncated: LogPosition,
     last: LogPosition,
-    /// The database's position when the log was opened. It supplies the term of that entry, which raft
-    /// needs even if the entry is corrupt.
+    /// The database's position when the log was opened. It supplies the term of that entry, which
+    /// raft needs even if the entry is corrupt.
     applied_at_open: LogPosition,
     hard_state: HardStateRecord,
     /// The commit index in memory is newer than the one on disk.
