@@ -66,6 +66,7 @@ pub struct PeerReport {
 
 /// A peer's knowledge of this manager's removal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[allow(clippy::enum_variant_names)]
 pub enum RemovalStatus {
     /// The peer knows of no removal.
     #[default]
