@@ -1,7 +1,7 @@
 //! Autolock: rotation of the KEK that encrypts this manager's key file.
 //!
 //! The KEK is the unlock key in the cluster object. Every manager watches it and atomically
-//! re-encrypts its key file when it changes ([`KeyFile::follow_kek`]). A manager that was offline
+//! re-encrypts its key file when it changes (`KeyFile::follow_kek`). A manager that was offline
 //! needs its old key to start, and then catches up.
 //!
 //! When autolock is first enabled, the manager's keys have been on disk in plaintext. It therefore
