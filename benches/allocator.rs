@@ -1,8 +1,8 @@
 //! Allocator benchmark over an unreplicated store: 100,000 tasks on one overlay and 1,000 nodes.
 //!
-//! Targets: a task event takes at most 1 ms, and a new leader restores all allocations within 2 s
-//! without writing. For end-to-end convergence, see `swarm-bench orchestrate --work overlay`.
-//! A numeric argument sets the number of tasks.
+//! Goals: a task event takes at most 1 ms, and a new leader restores all allocations within 2 s
+//! without writing. For end-to-end convergence, see `swarm-bench orchestrate --work overlay`. A
+//! numeric argument sets the number of tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

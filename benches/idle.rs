@@ -36,7 +36,7 @@ fn spawn_manager(dir: &Path) -> Child {
         .expect("swarmd starts")
 }
 
-/// Starts a manager and returns the time to its first acknowledged write.
+/// Starts a manager and returns it with the time to its first acknowledged write.
 async fn time_to_first_write(dir: &Path) -> (Child, Duration) {
     let start = Instant::now();
     let child = spawn_manager(dir);
@@ -89,7 +89,7 @@ fn cpu_seconds(pid: u32) -> f64 {
     let after_name = stat.rsplit_once(") ").expect("a name").1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
-    // User and system time, counted from the field after the name.
+    // User and system time are fields 14 and 15, and `fields` starts at field 3.
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 

@@ -1,6 +1,6 @@
 //! `swarm-db import-docker` on 100,000 running tasks, first in a snapshot and then in the log.
 //!
-//! Goal: at most 30 s and 500 MB. `SWARM_BENCH_TASKS` changes the number of tasks.
+//! Goal: at most 30 s and 500 MB of memory. `SWARM_BENCH_TASKS` changes the number of tasks.
 
 #[path = "../src/bin/swarm-db/docker/testutil.rs"]
 mod testutil;
@@ -16,8 +16,9 @@ use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot, Task, 
 use testutil::{Cipher, Writer, request, unpack};
 
 const SWARM_DB: &str = env!("CARGO_BIN_EXE_swarm-db");
-/// The most changes that an Engine puts in one entry.
+/// The most changes that an Engine puts in one raft entry.
 const TASKS_PER_ENTRY: usize = 200;
+/// The size at which an Engine starts a new WAL file.
 const SEGMENT_BYTES: usize = 64_000_000;
 
 /// Returns copies of a task that an Engine wrote, with two networks, a published port and a secret.
@@ -43,6 +44,7 @@ fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
     Ok((0..count).map(task).collect())
 }
 
+/// Builds an Engine's swarm directory with the tasks in a snapshot at index 10,000 and term 2.
 fn write_snapshot(mut tasks: Vec<Task>) -> Writer {
     tasks.sort_by(|a, b| a.id.cmp(&b.id));
     let mut writer = Writer::new(Cipher::Secretbox);
@@ -62,6 +64,7 @@ fn write_snapshot(mut tasks: Vec<Task>) -> Writer {
     writer
 }
 
+/// Builds an Engine's swarm directory with an empty snapshot and the tasks in entries of term 2.
 fn write_log(tasks: &[Task]) -> Writer {
     let mut writer = Writer::new(Cipher::Secretbox);
     writer.snapshot(1, 2, &[]);

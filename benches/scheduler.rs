@@ -1,9 +1,9 @@
 //! In-memory scheduler benchmarks, with the same cases as SwarmKit's.
 //!
-//! Each case loads all nodes and tasks, then runs passes until every task is assigned; the two
-//! phases are timed separately. In the `Constraints` cases only every third node has the required
-//! network plugin. The last column compares the per-task cost of the last and first tenth, which
-//! should be equal.
+//! Each case loads all nodes and tasks, then runs scheduling passes until every task is assigned;
+//! the two phases are timed separately. In the `Constraints` cases only every third node has the
+//! required network plugin. The last column divides the time to place the last tenth of the tasks
+//! by that of the first tenth. Ideally it is 1.
 //!
 //! Goals (stretch goals in parentheses): 1k nodes × 10k tasks in 0.3 s (0.03), 100k × 1k in 1 s
 //! (0.1), 100k × 1M in 120 s (15), and a last/first ratio below 1.5.
@@ -129,7 +129,7 @@ struct Run {
     loading: Duration,
     passes: Duration,
     /// Per-task cost of the last tenth relative to the first. `None` with too few passes.
-    growth: Option<f64>,
+    cost_growth: Option<f64>,
 }
 
 fn run(case: &Case) -> Run {
@@ -176,12 +176,12 @@ fn run(case: &Case) -> Run {
     Run {
         loading,
         passes,
-        growth: growth(&samples, case.tasks),
+        cost_growth: cost_growth(&samples, case.tasks),
     }
 }
 
-/// Computes [`Run::growth`] from the cumulative task count and time after each pass.
-fn growth(samples: &[(usize, Duration)], tasks: usize) -> Option<f64> {
+/// Computes [`Run::cost_growth`] from the cumulative task count and time after each pass.
+fn cost_growth(samples: &[(usize, Duration)], tasks: usize) -> Option<f64> {
     if samples.len() <= 10 {
         return None;
     }
@@ -230,7 +230,7 @@ fn main() {
             median(runs.iter().map(|run| phase(run).as_secs_f64())).unwrap_or_default()
         };
         let passes = seconds(|run| run.passes);
-        let growth = median(runs.iter().filter_map(|run| run.growth));
+        let cost_growth = median(runs.iter().filter_map(|run| run.cost_growth));
         println!(
             "{:<30}{:>5}{:>12.4}{:>12.4}{:>14.0}{:>14}",
             case.name,
@@ -238,7 +238,7 @@ fn main() {
             seconds(|run| run.loading),
             passes,
             case.tasks as f64 / passes,
-            growth.map_or_else(|| "-".to_owned(), |growth| format!("{growth:.2}")),
+            cost_growth.map_or_else(|| "-".to_owned(), |cost_growth| format!("{cost_growth:.2}")),
         );
     }
 }

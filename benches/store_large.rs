@@ -38,14 +38,14 @@ const TASKS_PER_SERVICE: u64 = 1000;
 /// Selects the phase that a child process runs: `load|open|write TASKS DIR`.
 const PHASE_VARIABLE: &str = "SWARM_BENCH_PHASE";
 
-/// Loads the data key from the node key file, creating the file if needed.
+/// Loads the data encryption keys from the node key file, creating the file if needed.
 fn load_data_keys(certificates: &Path) -> DekRing {
     let file = KeyFile::new(certificates, Kek::default());
     if !file.key_path().exists() {
         let key = PrivateKey::generate().expect("a key");
         file.write(b"", &key, None).expect("a key file");
     }
-    // This fails for lack of a certificate, but still loads the data key.
+    // This fails for lack of a certificate, but still loads the data keys.
     let _ = file.read();
     file.data_keys().expect("a data key")
 }
@@ -128,7 +128,7 @@ async fn start_member(dir: &Path) -> (Handle, Store, Arc<Db>) {
         .wait_for(|state| state.term().is_some())
         .await
         .expect("leadership");
-    // The lock is held for as long as the process lives.
+    // Keep the state directory locked until the process exits.
     std::mem::forget(state_dir);
     (member, store, db)
 }
@@ -218,7 +218,7 @@ fn measure_reads(store: &Store, tasks: u64) {
         let found = store.view(|tx| tx.get::<Task>(&task_id(number)));
         black_box(found.expect("a read"));
     };
-    // A prime stride visits each task once, with no locality.
+    // A prime stride visits no task twice and has no locality.
     let uncached = mean_us(20_000.min(tasks), |n| get(n * 7919 % tasks));
     let cached = mean_us(200_000, |n| get(n % 100));
     let nodes = tasks.div_ceil(TASKS_PER_NODE);
@@ -231,7 +231,7 @@ fn measure_reads(store: &Store, tasks: u64) {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), tasks_per_node)
     });
     let node_warm = mean_us(2000, |_| by_node(3 % nodes, tasks_per_node));
-    // Every index must return the exact set.
+    // Check the counts of the service, slot and state indexes.
     let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
     let service_id = service_id(0);
     assert_eq!(
@@ -386,7 +386,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     written.label.bytes
 }
 
-/// Measures write latency alone, during log compactions and during backups.
+/// Measures write latency without background work, during log compactions and during backups.
 async fn measure_writes(dir: &Path, tasks: u64) {
     let (member, store, _) = start_member(dir).await;
     let next_task_number = Arc::new(AtomicU64::new(tasks + 1_000_000));

@@ -1,9 +1,10 @@
-//! Write throughput of one manager, in-process and over gRPC, and of three managers on one disk.
-//! Each write creates an indexed, encrypted 1 KiB object.
+//! Write throughput of one manager, in-process and over gRPC, and of three managers on one disk. A
+//! write creates one indexed, encrypted 1 KiB object, except that a bulk write fills a transaction
+//! with 64-byte objects.
 //!
 //! Rates are reported relative to F, the disk's rate of synced 4 KiB appends, along with CPU time
-//! per write. [`WritePath::goal`] lists the goals for an otherwise idle machine; gRPC with 256 callers
-//! should also keep p99 below 60 ms.
+//! per object. [`WritePath::goal`] lists the goals for an otherwise idle machine; gRPC with 256
+//! callers should also keep p99 below 60 ms.
 //!
 //! To run one case: `cargo bench --bench store_write -- in-process/256`.
 
@@ -34,8 +35,8 @@ const CALIBRATION: Duration = Duration::from_secs(3);
 
 /// Accumulated results of one benchmark.
 struct Stats {
-    writes: u64,
-    total: Duration,
+    objects: u64,
+    elapsed: Duration,
     /// CPU time of the process, including the callers.
     cpu: Duration,
     latencies_us: Histogram<u64>,
@@ -44,8 +45,8 @@ struct Stats {
 impl Default for Stats {
     fn default() -> Stats {
         Stats {
-            writes: 0,
-            total: Duration::ZERO,
+            objects: 0,
+            elapsed: Duration::ZERO,
             cpu: Duration::ZERO,
             latencies_us: Histogram::new(3).expect("three digits"),
         }
@@ -170,12 +171,13 @@ impl Writer {
     }
 }
 
-/// Performs `writes` writes from `callers` tasks and returns the elapsed time.
+/// Performs `writes` writes from `callers` tasks and returns the elapsed time. Adds the latency of
+/// each write to `latencies_us`.
 async fn run(
     writer: &Writer,
     callers: u64,
     writes: u64,
-    times: &Mutex<Histogram<u64>>,
+    latencies_us: &Mutex<Histogram<u64>>,
 ) -> Duration {
     let remaining = Arc::new(AtomicU64::new(writes));
     let start = Instant::now();
@@ -202,12 +204,12 @@ async fn run(
     for task in tasks {
         all.extend(task.await.expect("a caller"));
     }
-    let total = start.elapsed();
-    let mut times = times.lock();
+    let elapsed = start.elapsed();
+    let mut histogram = latencies_us.lock();
     for time in all {
-        times.record(time).expect("a histogram that grows");
+        histogram.record(time).expect("a histogram that grows");
     }
-    total
+    elapsed
 }
 
 fn bench(
@@ -231,20 +233,20 @@ fn bench(
                 bencher.iter_custom(|writes| {
                     let times = Mutex::new(Histogram::new(3).expect("three digits"));
                     let before = cpu_time();
-                    let total = runtime.block_on(run(writer, callers, writes, &times));
+                    let elapsed = runtime.block_on(run(writer, callers, writes, &times));
                     // Ignore runs too short to keep all callers busy.
                     if writes >= callers * 4 {
                         let mut summary = summary.lock();
                         let stats = summary.entry((path, callers)).or_default();
-                        stats.writes += writes * path.objects_per_write();
-                        stats.total += total;
+                        stats.objects += writes * path.objects_per_write();
+                        stats.elapsed += elapsed;
                         stats.cpu += cpu_time().saturating_sub(before);
                         stats
                             .latencies_us
                             .add(times.into_inner())
                             .expect("equal precision");
                     }
-                    total
+                    elapsed
                 });
             },
         );
@@ -257,7 +259,7 @@ fn cpu_time() -> Duration {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default();
-    // User and system time, counted from the field after the name.
+    // User and system time are fields 14 and 15, and `fields` starts at field 3.
     let times = fields.split_whitespace().skip(11).take(2);
     let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
@@ -396,7 +398,7 @@ fn main() {
     );
     println!("path        callers   writes/s       F    p50 ms    p99 ms    cpu us  goal");
     for ((path, callers), stats) in summary.lock().iter() {
-        let rate = stats.writes as f64 / stats.total.as_secs_f64();
+        let rate = stats.objects as f64 / stats.elapsed.as_secs_f64();
         let goal = path.goal(*callers).map(|goal| match goal {
             Goal::TimesSyncRate(ratio) => (format!("{ratio} F"), rate >= ratio * mean_sync_rate),
             Goal::PerSecond(minimum) => (format!("{minimum}/s"), rate >= minimum),
@@ -408,7 +410,7 @@ fn main() {
             rate / mean_sync_rate,
             stats.latencies_us.value_at_quantile(0.5) as f64 / 1e3,
             stats.latencies_us.value_at_quantile(0.99) as f64 / 1e3,
-            stats.cpu.as_secs_f64() * 1e6 / stats.writes as f64,
+            stats.cpu.as_secs_f64() * 1e6 / stats.objects as f64,
             goal.unwrap_or_default(),
         );
     }

@@ -1,4 +1,4 @@
-//! The build script: selects RocksDB and generates code from `proto/` with protox.
+//! The build script: selects the RocksDB library and generates code from `proto/` with protox.
 //!
 //! Writes to `OUT_DIR`:
 //!
@@ -71,7 +71,7 @@ fn proto_files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Configures ordered maps, which make encoding deterministic.
+/// Returns a code generator that uses ordered maps, which make encoding deterministic.
 fn builder() -> tonic_prost_build::Builder {
     tonic_prost_build::configure()
         .build_client(true)
@@ -164,7 +164,7 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
 }
 
 /// Our extension package. All its methods require the manager role.
-const OWN_PACKAGE: &str = "swarmmanager.v1";
+const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
 
 /// Services that followers forward to the leader on the remote port.
 const LEADER_SERVICES_REMOTE: [&str; 6] = [
@@ -188,9 +188,9 @@ const LEADER_SERVICES_LOCAL: [&str; 7] = [
 ];
 
 /// Extension services that followers forward to the leader on both listeners.
-const LEADER_SERVICES_OWN: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
+const LEADER_SERVICES_EXTENSION: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
-/// One row of the authorization table.
+/// One row of the authorization table. `api::roles::MethodAuth` describes the fields.
 #[derive(Default)]
 struct Method {
     roles: Vec<&'static str>,
@@ -227,11 +227,11 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
     let own = descriptors
         .file
         .iter()
-        .filter(|file| file.package() == OWN_PACKAGE);
+        .filter(|file| file.package() == EXTENSION_PACKAGE);
     for service in own.flat_map(|file| &file.service) {
         for rpc in &service.method {
-            let path = format!("/{OWN_PACKAGE}.{}/{}", service.name(), rpc.name());
-            let leader_only = LEADER_SERVICES_OWN.contains(&service.name());
+            let path = format!("/{EXTENSION_PACKAGE}.{}/{}", service.name(), rpc.name());
+            let leader_only = LEADER_SERVICES_EXTENSION.contains(&service.name());
             let method = Method {
                 roles: vec!["Role::Manager"],
                 leader_remote: leader_only,
@@ -263,7 +263,7 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
     fs::write(out_dir.join("method_auth.rs"), code).expect("writable OUT_DIR");
 }
 
-/// Returns the `api::roles::Role` variant for an organizational unit.
+/// Returns the `api::roles::Role` variant for a certificate's organizational unit.
 fn role_variant(unit: &str) -> &'static str {
     match unit {
         "swarm-worker" => "Role::Worker",

@@ -1,14 +1,15 @@
 //! Selection of the RocksDB library.
 //!
 //! The `rocksdb` crate calls functions that RocksDB 8 removed, so the system library is used only
-//! if its version fits. Otherwise the sources that ship with `librocksdb-sys` are compiled. That
-//! crate cannot make this choice, so `.cargo/config.toml` limits it to generating the bindings.
+//! if its version fits. Otherwise the sources that ship with `librocksdb-sys` are compiled.
+//! `librocksdb-sys` cannot make this choice, so `.cargo/config.toml` limits it to generating the
+//! bindings.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// Usable system libraries, in pkg-config syntax. `scripts/deps` has the same range.
+/// Usable versions of the system library, in pkg-config syntax. `scripts/deps` has the same range.
 const VERSIONS: [&str; 2] = ["rocksdb >= 7.8", "rocksdb < 8"];
 
 /// Libraries that distributions build RocksDB against. LZ4 comes from `lz4-sys`.
@@ -16,7 +17,7 @@ const COMPRESSION_LIBRARIES: [&str; 4] = ["snappy", "z", "bz2", "zstd"];
 
 /// Number of translation units. Parsing headers dominates the build, so merging the 300 source
 /// files, as RocksDB's own unity build does, is several times faster.
-const UNITS: usize = 6;
+const TRANSLATION_UNITS: usize = 6;
 
 /// Tells Cargo which library to link, after compiling it if necessary.
 pub fn link() {
@@ -86,7 +87,10 @@ fn compile_bundled() -> PathBuf {
         .filter(|file| *file != "util/build_version.cc")
         .map(|file| format!("#include \"{file}\"\n"))
         .collect();
-    for (index, chunk) in includes.chunks(includes.len().div_ceil(UNITS)).enumerate() {
+    for (index, chunk) in includes
+        .chunks(includes.len().div_ceil(TRANSLATION_UNITS))
+        .enumerate()
+    {
         let unit = work.join(format!("unit{index}.cc"));
         fs::write(&unit, chunk.concat()).expect("writable OUT_DIR");
         build.file(unit);

@@ -1,7 +1,8 @@
 //! Selection of a manager to connect to.
 //!
 //! A manager's agent uses the local control socket once it is serving. Other agents pick a known
-//! manager by weight. TLS is hidden behind [`Dialer`].
+//! manager at random, preferring those that have not failed (see `remotes`). TLS is hidden behind
+//! [`Dialer`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An error dialing a manager.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
-    /// The manager's certificate is untrusted. This is fatal for a joining node, which was given
-    /// the address of another cluster.
+    /// The manager's certificate is untrusted. This is fatal for a joining node, because it means
+    /// that the node was given the address of another cluster.
     #[error("{0}")]
     Untrusted(String),
     /// Any other failure. It may be retried.
@@ -121,7 +122,8 @@ impl Broker {
         })
     }
 
-    /// Waits until the local manager next starts serving, even if it is serving now.
+    /// Waits until the local manager starts serving. If it is already serving, waits for its next
+    /// start.
     pub async fn wait_for_local_manager(&self) {
         let mut local = self.local.clone();
         local.mark_unchanged();

@@ -8,9 +8,9 @@
 //! | `assigned` | task ID | `0xFF` |
 //!
 //! Each assignment message is one synced write, completed before the agent acts on it. Statuses are
-//! synced in batches and then reported. If that write fails they are reported anyway and retried,
-//! so a full disk does not hide task states from the managers. Only task IDs are stored in
-//! plaintext.
+//! synced in batches and then reported. If a batch fails, it is retried and its statuses are
+//! reported anyway, so a full disk does not hide task states from the managers. Task IDs are stored
+//! in plaintext; tasks and statuses are sealed (encrypted and authenticated).
 //!
 //! The database is a cache: the managers can resend everything in it. A dedicated thread performs
 //! all writes, since each waits for an fsync.
@@ -87,9 +87,9 @@ impl DbError {
 /// The effect of one assignment message.
 #[derive(Debug, Clone, Default)]
 pub struct Assignments {
-    /// New and updated tasks. The status is stored only for new ones; afterwards the agent owns it.
+    /// New and updated tasks. An update keeps the stored status, which only the agent changes.
     pub put: Vec<Arc<Task>>,
-    /// Tasks that are no longer assigned. Their rows remain until they are removed.
+    /// Tasks that are no longer assigned. They stay in the database until `TaskDb::delete`.
     pub unassign: Vec<String>,
 }
 
@@ -117,7 +117,7 @@ struct Queue {
     closing: bool,
 }
 
-/// A callback for each status after its write, whether or not that succeeded.
+/// A callback for each status after its write, even if the write failed.
 pub type OnStatus = Arc<dyn Fn(&str, &TaskStatus) + Send + Sync>;
 
 struct Shared {
@@ -400,7 +400,7 @@ impl Disk {
             status: None,
             ..task.clone()
         };
-        self.seal(batch, TASK, &task.id, &without_status.encode_to_vec())?;
+        self.put_sealed(batch, TASK, &task.id, &without_status.encode_to_vec())?;
         if is_new {
             let status = task.status.clone().unwrap_or_default();
             self.put_status(batch, &task.id, &status)?;
@@ -415,7 +415,7 @@ impl Disk {
         id: &str,
         status: &TaskStatus,
     ) -> Result<(), DbError> {
-        self.seal(batch, STATUS, id, &status.encode_to_vec())
+        self.put_sealed(batch, STATUS, id, &status.encode_to_vec())
     }
 
     fn unassign(&self, batch: &mut WriteBatch, id: &str) -> Result<(), DbError> {
@@ -462,7 +462,7 @@ impl Disk {
             .map_err(|error| self.error("read", &error))
     }
 
-    fn seal(
+    fn put_sealed(
         &self,
         batch: &mut WriteBatch,
         family: &'static str,

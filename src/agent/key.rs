@@ -1,8 +1,10 @@
-//! The worker's data key, which seals everything that the agent stores about tasks.
+//! The worker's data key, which seals (encrypts and authenticates) everything that the agent stores
+//! about tasks.
 //!
 //! The key is stored as JSON in `worker/key` (mode 0600), either in plaintext (`none`) or wrapped
-//! with the unlock key (`kek`). While the unlock key changes, the file holds one copy per key, so
-//! it always opens with the same key as the node key file. An unreadable file is never overwritten.
+//! with the autolock unlock key (`kek`, for key encryption key). While the unlock key changes, the
+//! file holds a copy under both the old and the new one, so whichever opens the node's TLS key also
+//! opens this file. An unreadable file is never overwritten.
 
 use std::io;
 use std::path::{Path, PathBuf};

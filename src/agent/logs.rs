@@ -21,7 +21,8 @@ use crate::runtime::blocking;
 
 /// Interval between polls for new lines and new tasks under `follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Lines per message. At 16 KiB each they stay below the broker's limit of 4 MiB.
+/// Maximum lines per message. A line has at most 16 KiB, so a message stays below the broker's
+/// limit of 4 MiB.
 const BATCH_LINES_MAX: usize = 128;
 
 /// Serves one subscription, until its logs end or the broker closes the stream.
@@ -73,7 +74,7 @@ impl Publisher {
                     self.send(batch.to_vec(), false).await?;
                 }
             }
-            // Tasks that appear later have only new lines.
+            // All lines of a task that appears later are new, so `tail` must not skip any.
             self.options.tail = 0;
             if idle && !self.options.follow {
                 return self.send(Vec::new(), true).await;
@@ -114,7 +115,8 @@ struct TaskLog {
     skip: u64,
     streams: Vec<i32>,
     since_ns: i128,
-    /// Without `follow`, the time of the request: a busy task cannot keep the stream open.
+    /// Later lines are omitted. Without `follow` this is the time of the request, so that a busy
+    /// task cannot keep the stream open.
     until_ns: i128,
 }
 

@@ -15,7 +15,10 @@
 //! - [`connect`], [`remotes`]: manager selection.
 //! - [`worker`], [`db`]: applying and persisting assignments.
 //! - [`task`]: the per-task state machine and its driver.
-//! - [`reporter`]: delivery of task statuses.
+//! - [`reporter`], `logs`: delivery of task statuses and logs.
+//! - `view`: this node and the cluster as the managers report them.
+//! - `key`, `host`: the data encryption key and host information.
+//! - `sim_worker`: the replacement for `worker` on simulated nodes.
 //! - [`exec`]: the executor interface and the `process`, `none` and `sim` executors.
 
 pub(crate) mod connect;

@@ -1,9 +1,9 @@
 //! The weighted set of managers that a node can connect to.
 //!
-//! Successes raise a manager's weight, failures lower it, and selection is random in proportion to
-//! the weight. Selection always succeeds if any manager is eligible. [`SharedRemotes`] is the
-//! node's shared instance. It atomically persists the addresses, but not the weights, to
-//! `state.json`, so that a restarted node finds its cluster.
+//! Session messages raise the weights of the managers they list, a failure lowers a manager's
+//! weight, and selection is random in proportion to the weight. Selection always succeeds if any
+//! manager is eligible. [`SharedRemotes`] is the node's shared instance. It atomically persists the
+//! addresses, but not the weights, to `state.json`, so that a restarted node finds its cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,8 @@ use crate::runtime::blocking;
 
 /// Bound on the magnitude of weights and observations.
 pub(crate) const WEIGHT_MAX: i64 = 256;
-/// The observation for one success. A failure counts as its negative.
+/// The observation for one success; a failure counts as its negative. Each observation moves a
+/// manager's weight halfway towards the observed value.
 pub(crate) const OBSERVATION: i64 = 10;
 /// Added to each weight during selection, so that managers with weight 0 remain eligible.
 const BIAS: f64 = 0.001;
@@ -109,8 +110,8 @@ impl Remotes {
         Ok((*last).clone())
     }
 
-    /// Replaces the set with the managers in a session message, observing each with its weight. An
-    /// empty list is ignored, because the node could never reconnect.
+    /// Replaces the set with the managers in a session message, using each listed weight as an
+    /// observation. An empty list is ignored, because the node could otherwise never reconnect.
     pub fn replace(&mut self, managers: &[WeightedPeer]) {
         let listed: Vec<(Remote, i64)> = managers
             .iter()

@@ -1,8 +1,8 @@
 //! Delivery of task statuses to the managers.
 //!
 //! Only the latest status of each task is kept, and it is resent until acknowledged. A new session
-//! resends all statuses. Like a Docker Engine, the reporter sends one status per call, but it
-//! batches them when many are pending.
+//! resends all statuses. The reporter normally sends one status per call, like a Docker Engine, and
+//! switches to batches when many are pending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 const UNBATCHED_BACKLOG_MAX: usize = 8;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The unsent statuses, and those acknowledged in this session.
+/// The unacknowledged statuses, and those acknowledged in this session.
 #[derive(Debug, Default)]
 pub struct StatusQueue {
     unacked: BTreeMap<String, TaskStatus>,
     acked: BTreeMap<String, TaskStatus>,
-    /// Round-robin cursor, so that no task starves.
+    /// The ID of the last task sent. The next batch starts after it, so that no task starves.
     cursor: String,
 }
 
@@ -67,11 +67,12 @@ impl StatusQueue {
         } else {
             1
         };
-        self.peek_batch(count)
+        self.next_batch_up_to(count)
     }
 
-    /// Returns up to `count` statuses after the cursor, within the size limit.
-    fn peek_batch(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
+    /// Returns up to `count` statuses after the cursor, within the size limit, and advances the
+    /// cursor.
+    fn next_batch_up_to(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let after = self
             .unacked
@@ -218,8 +219,8 @@ impl Reporter {
         match report(channel, &batch).await {
             Ok(()) => self.pending.lock().acknowledge(batch),
             Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
-            // One task is not assigned to this node. Send individually, so it cannot block the
-            // rest.
+            // One task is not assigned to this node. Send the statuses one by one, so that only the
+            // denied one is discarded.
             Err(status) if status.code() == Code::PermissionDenied && batch.len() > 1 => {
                 for single in batch {
                     Box::pin(self.send(channel, vec![single])).await?;

@@ -33,7 +33,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The configuration of an agent.
 pub struct AgentConfig {
-    /// The reported hostname. Empty selects the host's.
+    /// The reported hostname. If empty, the executor's is used.
     pub hostname: String,
     /// `<state directory>/worker`, created 0700 if missing. Holds the task database.
     pub worker_dir: PathBuf,
@@ -131,7 +131,7 @@ impl Agent {
             persist_task: Some(persist_task),
             fail_if_untrusted: config.fail_if_untrusted,
         };
-        Ok(supervisor.run(context, config.broker))
+        Ok(supervisor.spawn(context, config.broker))
     }
 
     /// Starts a lightweight agent that simulates its tasks. One process can run thousands.
@@ -152,7 +152,7 @@ impl Agent {
             persist_task: None,
             fail_if_untrusted: false,
         };
-        supervisor.run(context, config.broker)
+        supervisor.spawn(context, config.broker)
     }
 }
 
@@ -165,7 +165,7 @@ struct Supervisor {
 
 impl Supervisor {
     /// Spawns the session loop, and shuts everything down when it ends.
-    fn run(self, context: Context, broker: Broker) -> AgentHandle {
+    fn spawn(self, context: Context, broker: Broker) -> AgentHandle {
         let context = Arc::new(context);
         let stop = CancellationToken::new();
         let phase = watch::Sender::new(Phase::Starting);
@@ -592,7 +592,8 @@ mod tests {
         fixture.manager.set_heartbeat_period(7);
         let agent = fixture.start().await;
         agent.ready().await.unwrap();
-        // The paused clock advances while the database thread works, so heartbeats may be queued.
+        // The paused clock auto-advances while the database thread works, so drop earlier
+        // heartbeats.
         while fixture.calls.try_recv().is_ok() {}
         fixture.next(as_heartbeat).await;
         let started_at = Instant::now();

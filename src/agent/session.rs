@@ -1,8 +1,8 @@
 //! A single session with a manager, from registration to the first error.
 //!
 //! A session is one connection that carries the `Session` stream, heartbeats, the `Assignments`
-//! stream and log subscriptions. A failure of any of them ends the session, and the agent opens a
-//! new one. All state that outlives it is in [`Context`].
+//! stream, status reports and log subscriptions. A failure of any of them ends the session, and the
+//! agent opens a new one. All state that outlives a session is in [`Context`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,11 +37,13 @@ const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Interval for checking whether the node description has changed.
 const DESCRIPTION_PERIOD: Duration = Duration::from_secs(20);
-/// Base delay before reopening the assignment stream after a gap. It doubles per gap.
+/// Base delay before reopening the assignment stream after a gap (an out-of-sequence message). It
+/// is doubled for each consecutive gap.
 const GAP_DELAY: Duration = Duration::from_millis(100);
 /// More gaps than this in a row end the session.
 const GAPS_MAX: u32 = 3;
-/// Delay before ending a session whose assignments failed, so that the rejections are reported.
+/// Delay before ending a session after assignments could not be stored, so that the reporter can
+/// still report the new tasks as rejected.
 const REJECTION_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for applying an assignment set, which needs one synced write.
 const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -384,7 +386,7 @@ impl Sequence {
             None => complete,
             Some(last_results_in) => *last_results_in == message.applies_to,
         };
-        // A complete set restarts the sequence only if its `applies_to` is empty.
+        // An out-of-sequence complete set is accepted only if its `applies_to` is empty.
         let restarts = complete && message.applies_to.is_empty();
         if !follows && !restarts {
             self.last_results_in = None;

@@ -1,7 +1,7 @@
 //! The worker of a simulated node: one state machine and one timer for all tasks, and no disk.
 //!
-//! It shares its requests, task state machine and reporter with the real worker. Instant steps are
-//! collapsed and only the resulting state is reported, as the real reporter does under load.
+//! It uses the same request type, task state machine and reporter as the real worker. Instant steps
+//! are collapsed and only the resulting state is reported, as the real reporter does under load.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -97,7 +97,7 @@ struct SimTask {
 struct SimTasks {
     plan: Plan,
     tasks: HashMap<Arc<str>, SimTask>,
-    /// Step deadlines. Those of superseded steps are harmless.
+    /// Step deadlines. A stale deadline is harmless, because the task checks its own.
     timers: BinaryHeap<Reverse<(Instant, Arc<str>)>>,
 }
 
@@ -201,7 +201,8 @@ impl SimTasks {
 }
 
 impl SimTask {
-    /// Starts or completes the next step. Returns its deadline, or `None` if the task is idle.
+    /// Starts or completes the next step. Returns its deadline (`now` if it completed), or `None`
+    /// if only a new desired state can advance the task.
     fn step(&mut self, id: &str, now: Instant) -> Option<Instant> {
         let step = machine::next_step(self.desired_state, self.status.state);
         let due = match self.in_progress {

@@ -28,7 +28,7 @@ pub(crate) struct TestExecutor {
     pub(crate) log: Log,
     pub(crate) description: Mutex<NodeDescription>,
     exits: Mutex<BTreeMap<String, Arc<Notify>>>,
-    /// Removals hang while this is set.
+    /// A removal that starts while this is set hangs forever.
     pub(crate) removals_hang: AtomicBool,
     /// The driver of this task panics.
     pub(crate) panicking_task: Mutex<Option<String>>,

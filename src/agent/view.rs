@@ -63,7 +63,7 @@ impl ClusterView {
     }
 }
 
-/// Returns whether any offered key has an unknown Lamport time.
+/// Returns whether any offered key is new. Keys are identified by their Lamport time.
 fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> bool {
     offered.iter().any(|new| {
         current_keys
@@ -103,7 +103,8 @@ pub enum NodeChange {
     VxlanPort(u32),
 }
 
-/// Returns the changes between two views. The first view reports its roles and root as changes.
+/// Returns the changes between two views. If `before` is empty, every value set in `after` is a
+/// change.
 pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     let mut changes = Vec::new();
     if let Some(root) = Some(&after.root_ca).filter(|root| !root.is_empty())
@@ -121,7 +122,8 @@ pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     {
         changes.push(NodeChange::Role(role));
     }
-    // Compare the entire record: a second request can arrive before the first is seen to complete.
+    // Compare the whole certificate, not just its state: the view may go from one renewal request
+    // straight to the next.
     if after.renewal_requested() && after.certificate() != before.certificate() {
         changes.push(NodeChange::CertificateRotation);
     }

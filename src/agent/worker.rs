@@ -1,9 +1,9 @@
-//! The actor that turns assignments into task drivers.
+//! The actor that turns assignments into task drivers, the per-task loops of `task::driver`.
 //!
-//! An assignment message is applied to the dependencies, then to the database in one synced write,
-//! and then to the drivers. If the write fails, no task starts, but tasks still stop, since they
-//! may be what fills the disk. Removals run concurrently. A task's rows are deleted last, so a
-//! restarted agent resumes an interrupted removal.
+//! An assignment message is applied to the dependencies (secrets, configs, volumes), then to the
+//! database in one synced write, and then to the drivers. If the write fails, no task starts, but
+//! tasks still stop, since they may be what fills the disk. Removals run concurrently. A task's
+//! rows are deleted last, so a restarted agent resumes an interrupted removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -140,7 +140,7 @@ impl Worker {
         self.call(|reply| Request::Leave { timeout, reply }).await
     }
 
-    /// Stops the drivers and the actor. Workloads keep running.
+    /// Stops the drivers and the actor. The tasks' processes keep running.
     pub async fn stop(&self) -> Result<(), WorkerError> {
         self.call(Request::Stop).await
     }
@@ -173,9 +173,9 @@ struct TaskEntry {
     driver: AbortHandle,
     /// Number of driver panics so far.
     panics: u32,
-    /// Whether the task is being removed. A reassignment waits in `reassignment` until that
-    /// completes.
+    /// Whether the task is being removed.
     removing: bool,
+    /// The task, if it was assigned again during its removal. It starts once the removal completes.
     reassignment: Option<Arc<Task>>,
 }
 
@@ -300,8 +300,8 @@ impl Actor {
         }
     }
 
-    /// Stops tasks after a failed write. Their resources are freed by the next set that is stored;
-    /// an agent that restarts before then finds that they have exited.
+    /// Stops tasks after a failed write. Removals wait until an assignment set can be stored. An
+    /// agent that restarts before then finds that the tasks have exited.
     fn stop_without_storing(&self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
@@ -382,7 +382,7 @@ impl Actor {
             return;
         }
         if let Err(error) = self.db.delete(vec![id.clone()]).await {
-            // The next start removes it again, which is harmless.
+            // The next agent start removes the task again, which is harmless.
             tracing::warn!(task = %id, %error, "failed to delete removed task");
         }
         self.reporter.forget(&id);
@@ -400,7 +400,8 @@ impl Actor {
         }
     }
 
-    /// Fails the task whose driver panicked, without affecting the others.
+    /// Marks the task of a panicked driver as failed and restarts the driver, up to `PANICS_MAX`
+    /// times, so that the task can still be removed.
     fn restart_after_panic(&mut self, id: &str, entry: TaskEntry) {
         tracing::error!(task = %id, "task driver panicked; marking the task as failed");
         let mut task = Task::clone(&entry.handle.task());

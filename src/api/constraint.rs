@@ -1,9 +1,9 @@
 //! Placement constraints: `key==value` and `key!=value` expressions over node attributes.
 //!
 //! The Control API rejects expressions that do not parse; the scheduler and the constraint enforcer
-//! match them against nodes. Values are compared literally and case-insensitively. A missing
-//! attribute is the empty string, so `==` fails and `!=` holds. An unknown key never matches with
-//! either operator.
+//! match them against nodes. Values are compared case-insensitively and without wildcards;
+//! `node.ip` also accepts a CIDR block. A missing attribute is the empty string, so `==` fails and
+//! `!=` holds. An unknown key never matches with either operator.
 //!
 //! Matching does not allocate.
 

@@ -1,7 +1,7 @@
 //! Defaults for unset service spec fields.
 //!
 //! Stored specs keep exactly what the user sent, so defaults can change between releases.
-//! [`service_spec`] fills them into a copy for clients that request it.
+//! [`service_spec`] fills them into a copy for clients that request the defaults.
 
 use prost_types::Duration;
 

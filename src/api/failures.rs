@@ -1,7 +1,7 @@
 //! The causes of task exits, and the failure count of a crash loop.
 //!
-//! A restart stores the count and the last error in the labels of the replacement, so both survive
-//! leader changes and any task history limit.
+//! A restart stores the count and the last error in the labels of the replacement task, so both
+//! survive leader changes and any task history limit.
 
 use std::fmt;
 
@@ -48,7 +48,7 @@ impl Failures {
         }
     }
 
-    /// Stores the failures in the labels of a replacement.
+    /// Stores the failures in the labels of a replacement task.
     pub(crate) fn record(self, replacement: &mut Task) {
         let labels = &mut replacement.annotations.get_or_insert_default().labels;
         labels.insert(COUNT_LABEL.to_owned(), self.count.to_string());
@@ -65,15 +65,16 @@ impl fmt::Display for Failures {
     }
 }
 
-/// Returns a task's error with its exit code, or an empty string if it has none. Only a job is
-/// expected to exit with code 0.
+/// Returns a task's error with its exit code, or an empty string if it has none. Exit code 0 counts
+/// as an error too, unless the task belongs to a job.
 pub fn cause(task: &Task) -> String {
     let Some(status) = &task.status else {
         return String::new();
     };
     let error: String = status.err.chars().take(ERROR_CHARS_MAX).collect();
     if error.is_empty() && status.state() == TaskState::Complete && task.job_iteration.is_none() {
-        // An Engine stops an unhealthy container, but reports only success if that exits with 0.
+        // An Engine stops an unhealthy container, but reports no error if the container then exits
+        // with code 0.
         let hint = if has_health_check(task) {
             ", possibly after failing its health check"
         } else {

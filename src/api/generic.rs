@@ -1,8 +1,8 @@
 //! Generic resources: user-defined node resources, such as GPUs, that tasks can reserve.
 //!
-//! A *discrete* resource is a kind and an amount; a *named* resource is a kind and one member. A
-//! node may advertise either. A task reserves an amount and is assigned that amount, or that many
-//! named members.
+//! A *discrete* resource is a kind and an amount (`ssd=3`); a *named* resource is a kind and one
+//! member (`gpu=UUID1`). A node may advertise either. A task reserves an amount and is assigned
+//! that amount, or that many named members.
 //!
 //! The scheduler keeps a list of each node's available resources and uses these functions to move
 //! entries to and from tasks, in list order.
@@ -120,8 +120,8 @@ pub(crate) fn has_resource(advertised: &[GenericResource], assigned: &GenericRes
 
 /// Moves reserved resources from `available` to `assigned`. On error, neither changes.
 ///
-/// Call [`has_enough`] first: an oversized reservation yields nothing of a discrete kind and all
-/// remaining members of a named one.
+/// Call [`has_enough`] first, because an oversized reservation is not an error: it gets nothing of
+/// a discrete kind and all remaining members of a named one.
 pub fn claim(
     available: &mut Vec<GenericResource>,
     assigned: &mut Vec<GenericResource>,

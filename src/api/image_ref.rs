@@ -117,8 +117,8 @@ impl fmt::Display for ImageRef {
     }
 }
 
-/// Splits off the registry, if any. The part before the first slash is a registry if it cannot be a
-/// repository path component.
+/// Splits off the registry, which is `None` if it is absent or the default. The part before the
+/// first slash is a registry if it is `localhost` or has a dot, a colon or an upper-case letter.
 fn split_domain(text: &str) -> (Option<&str>, &str) {
     match text.split_once('/') {
         Some((LEGACY_DEFAULT_DOMAIN | DEFAULT_DOMAIN, rest)) => (None, rest),
@@ -140,7 +140,7 @@ fn split_optional(text: &str, separator: char) -> (&str, Option<&str>) {
     }
 }
 
-/// Matches `host`, `host:port` or `[ipv6]:port`.
+/// Matches `host` or `[ipv6]`, with an optional `:port`.
 fn is_domain(domain: &str) -> bool {
     if let Some(bracketed) = domain.strip_prefix('[') {
         let Some((address, rest)) = bracketed.split_once(']') else {

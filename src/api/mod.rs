@@ -16,7 +16,7 @@
 //! `tests/data/swarmkit-wire.json`. Encoding is deterministic because map fields are ordered.
 //! Unknown enum values survive decoding; unknown fields do not, but [`unknown`] finds them.
 //!
-//! This module performs no I/O.
+//! Only `list`, the client of the paged List RPCs, performs I/O.
 
 pub mod constraint;
 pub mod defaults;

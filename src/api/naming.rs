@@ -1,11 +1,12 @@
-//! Object names and name comparison.
+//! Object names, name comparison, and simple predicates on images and nodes.
 //!
 //! Tasks usually have no name of their own and derive one from their service, slot and ID. Names
 //! are compared case-insensitively using [`lower`].
 
 use super::types::{Node, NodeRole, Task};
 
-/// Returns true if the image selects a host process. The Docker CLI appends the default tag.
+/// Returns true if the image selects a host process. The Docker CLI turns `host` into
+/// `host:latest`.
 pub fn is_host_image(image: &str) -> bool {
     matches!(image, "host" | "host:latest")
 }

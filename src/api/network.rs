@@ -71,7 +71,8 @@ impl NetworkConfig {
         }
     }
 
-    /// Checks that every pool holds a usable subnet and that the port is in Docker's range.
+    /// Checks that the pools and the ingress subnet are usable and that the port is in Docker's
+    /// range.
     pub fn validate(&self) -> Result<(), Invalid> {
         for block in self.pools().iter().chain(&self.ingress_subnet) {
             check_assignable((*block).into())?;
@@ -140,8 +141,8 @@ pub(crate) fn is_predefined(network: &Network) -> bool {
     label(network, PREDEFINED_LABEL) == Some("true")
 }
 
-/// Returns whether the network is allocated. Engines crash on an attachment whose network lacks
-/// one of these fields.
+/// Returns whether the network is allocated. Engines crash on an attachment whose network lacks the
+/// driver state or the IPAM driver.
 pub fn is_allocated(network: &Network) -> bool {
     network.driver_state.is_some() && network.ipam().driver.is_some()
 }

@@ -1,10 +1,10 @@
-//! The link between a `swarmd` node and the Docker Engine on its host.
+//! Pairs: a `swarmd` node and the Docker Engine on its host, which clients see as one node.
 //!
-//! A pair is stored as reserved index entries in the specs of both nodes. Unlike hostnames and
-//! labels, index entries cannot be chosen by a worker, and `UpdateNode` preserves the
-//! reserved ones. The Engine's node also holds a copy of the `swarmd` node's role, written in the
-//! same transaction as the original. Constraints therefore depend on one node only, and a role
-//! change wakes every service that watches that node.
+//! A pair is stored as reserved index entries (`Annotations.indices`) in the specs of both nodes.
+//! Unlike hostnames and labels, index entries cannot be chosen by a worker, and `UpdateNode`
+//! preserves the reserved ones. The Engine's node also holds a copy of the `swarmd` node's role,
+//! written in the same transaction as the original. A `node.role` constraint therefore reads only
+//! the Engine's node, and a role change wakes every control loop that watches that node.
 
 use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 
@@ -12,9 +12,9 @@ use super::types::{IndexEntry, Node, NodeRole, NodeSpec};
 /// with the Engine's ID.
 pub(crate) const METADATA_MERGE: &str = "swarm-merge-pairs";
 
-/// Request metadata, with any value, with which a member calls `IssueNodeCertificate` to exchange a
-/// join token for one that pairs it with its Engine. The response has that token under the same
-/// key.
+/// Request metadata, with any value, that makes `IssueNodeCertificate` exchange a join token for a
+/// pairing token. An Engine that joins with the pairing token is paired with the calling node. The
+/// response metadata has the pairing token under the same key.
 pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 
 /// The port on which a promoted Engine listens by default.
@@ -36,8 +36,8 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
     entry_value(node, SWARMD_KEY)
 }
 
-/// Returns the [`NodeRole`] used for placement: a paired worker has the role of its `swarmd`.
-/// Certificates and authorization use `node.role` instead.
+/// Returns the [`NodeRole`] used for placement: a paired Engine that is a worker has the role of
+/// its `swarmd`. Certificates and authorization use `node.role` instead.
 pub fn role(node: &Node) -> i32 {
     let inherited = entry_value(node, ROLE_KEY).and_then(NodeRole::from_str_name);
     inherited
@@ -62,8 +62,8 @@ pub fn link(swarmd: &mut Node, engine: &mut Node) {
     );
 }
 
-/// Returns the only address that a paired Engine would dial if it were promoted. Until `dockerd`
-/// restarts, that is the address that it joined through; afterwards it dials any known manager.
+/// Returns the address through which a paired Engine joined. If promoted, the Engine dials only
+/// this address, unless `dockerd` has restarted since the join; then it dials any known manager.
 pub fn join_addr(engine: &Node) -> Option<&str> {
     entry_value(engine, JOIN_ADDR_KEY)
 }

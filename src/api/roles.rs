@@ -1,7 +1,8 @@
 //! The authorization and forwarding table for all RPCs.
 //!
-//! The build script generates the table from the recorded SwarmKit schema, so the two agree.
-//! The `identity` module authenticates callers and enforces it. Unlisted methods are denied.
+//! The build script generates the table from SwarmKit's schema in `tests/data/swarmkit-wire.json`
+//! and from our extension services. The `identity` module authenticates callers and enforces the
+//! table. Unlisted methods are denied.
 
 /// A node's role, carried in the organizational unit (OU) of its certificate subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -104,10 +105,11 @@ mod tests {
         let count = |predicate: fn(&MethodAuth) -> bool| {
             all().iter().filter(|method| predicate(method)).count()
         };
-        // CA 2, NodeCA 2, Dispatcher 6, ResourceAllocator 2, LogBroker 2; plus RaftMembership 2 on
-        // the remote port, or Control and Logs on the control socket. Extensions: RootKey 1,
-        // Orchestration 5, JoinTokens 3, Nodes 4.
-        assert_eq!(count(|method| method.leader_remote), 16 + 13);
+        // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
+        // ResourceAllocator 2, LogBroker 2) and 13 of ours (RootKey 1, Orchestration 5, JoinTokens
+        // 3, Nodes 4). The remote port adds RaftMembership (2); the control socket adds Control and
+        // Logs (1).
+        assert_eq!(count(|method| method.leader_remote), 14 + 2 + 13);
         let control = count(|method| method.path.contains(".Control/"));
         assert_eq!(count(|method| method.leader_local), 14 + control + 1 + 13);
         for path in [

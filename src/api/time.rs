@@ -23,7 +23,8 @@ const CLOCK_FILE_VARIABLE: &str = "SWARM_TEST_CLOCK_FILE";
 /// nanoseconds, which cover 292 years. Adding that much to a clock cannot overflow.
 pub(super) const DURATION_SECONDS_MAX: i64 = i64::MAX / 1_000_000_000;
 
-/// Parses a label such as `10m` as a duration. Returns `None` if it is missing or invalid.
+/// Parses a label's value, such as `10m`, as a duration. Returns `None` if it is missing or
+/// invalid.
 pub(crate) fn duration_label(
     annotations: Option<&Annotations>,
     label: &str,

@@ -69,7 +69,8 @@ impl UnknownFields {
         report
     }
 
-    /// Scans a message and its sub-messages. No message contains itself, which bounds the recursion.
+    /// Scans a message and its sub-messages. No message type contains itself, which bounds the
+    /// recursion.
     fn scan_message<'a>(
         &mut self,
         message: &'a MessageDescriptor,
@@ -79,7 +80,8 @@ impl UnknownFields {
         while let Some((number, value)) = next_field(&mut bytes) {
             match message.get_field(number).map(|field| field.kind()) {
                 Some(Kind::Message(inner)) => self.scan_message(&inner, value, object),
-                // Only stored objects have `meta`. Tasks embed networks, so the outermost counts.
+                // A message with `meta` is a stored object. Objects can nest (a task embeds its
+                // networks), and the outermost one is reported.
                 Some(_)
                     if number == ID_FIELD
                         && object.is_none()

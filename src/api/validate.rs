@@ -53,8 +53,8 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Validates a duration and returns its nanoseconds. It must be within 292 years and both parts
-/// must have the same sign. `field` is used in the error message.
+/// Validates a duration and returns its nanoseconds. It must be within 292 years and its seconds
+/// and nanoseconds must have the same sign. `field` is used in the error message.
 pub fn duration_nanos(field: &str, duration: &Duration) -> Result<i128, Invalid> {
     let in_range = (-DURATION_SECONDS_MAX..=DURATION_SECONDS_MAX).contains(&duration.seconds)
         && (-DURATION_NANOS_MAX..=DURATION_NANOS_MAX).contains(&duration.nanos);

@@ -31,8 +31,8 @@ impl Dependencies {
         Arc::default()
     }
 
-    /// Applies a complete assignment set. Secrets and configs are replaced, whereas volumes are
-    /// removed only explicitly.
+    /// Applies a complete assignment set. Unlisted secrets and configs are dropped, but a volume
+    /// stays until a change removes it.
     pub(crate) fn replace(&self, changes: &[AssignmentChange]) {
         let mut stores = self.0.write();
         stores.secrets.clear();
@@ -108,7 +108,8 @@ pub struct TaskDependencies {
 }
 
 impl TaskDependencies {
-    /// Returns a referenced secret, preferring a task-specific one (`<id>.<task ID>`).
+    /// Returns a referenced secret, preferring the value that a secret driver made for this task,
+    /// which has the ID `<id>.<task ID>`.
     pub fn secret(&self, id: &str) -> Result<Arc<Secret>, TaskError> {
         let references = self.container().map_or(&[][..], |spec| &spec.secrets);
         if !references.iter().any(|reference| reference.secret_id == id) {

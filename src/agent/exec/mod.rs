@@ -1,8 +1,8 @@
 //! The interface between the agent and a task runtime.
 //!
 //! An [`Executor`] describes the node and creates one [`Controller`] per task. The controller
-//! performs individual steps (prepare, start, wait, ...), and [`super::task::machine`] decides
-//! when.
+//! performs individual steps (prepare, start, wait, ...), and [`super::task::machine`] chooses the
+//! next step.
 //!
 //! Controller futures are cancelled by dropping them at any await point. Steps must be idempotent,
 //! because they may be repeated after a cancellation or an agent restart.
@@ -84,7 +84,8 @@ pub trait Executor: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Creates the controller for a task. An error means that the task can never run here.
+    /// Creates the controller for a task. Unless an error is temporary, the task can never run
+    /// here.
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>>;
 
     /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
@@ -92,8 +93,8 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
-    /// Frees the resources of all other tasks. Called after each complete assignment set with the
-    /// tasks that are assigned or being removed.
+    /// Frees the resources of all tasks except the given ones. Called after each complete
+    /// assignment set with the tasks that are assigned or being removed.
     fn retain(&self, _task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }

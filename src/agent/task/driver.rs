@@ -2,7 +2,7 @@
 //!
 //! Each assigned task has one tokio task, which owns its controller. A task update or a stop
 //! request cancels the running step, and an update reaches the controller before the next step. A
-//! driver ends by closing, which leaves the workload running, or by removing it.
+//! driver ends on `close`, which leaves the task's process running, or on `remove`, which stops it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +29,9 @@ pub trait StatusSink: Send + Sync + 'static {
 /// A request to stop a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StopMode {
-    /// Leave the workload running.
+    /// Leave the task's process running.
     Close,
-    /// Stop the workload and free its resources.
+    /// Stop the task's process and free its resources.
     Remove,
 }
 
@@ -77,7 +77,7 @@ impl TaskHandle {
         self.status.borrow().clone()
     }
 
-    /// Submits a new version of the task. Returns whether it is an effective change.
+    /// Submits a new version of the task. Returns false if `machine::is_update` ignores it.
     pub fn update(&self, update: Arc<Task>) -> bool {
         self.task.send_if_modified(|current| {
             let is_change = machine::is_update(current, &update);
@@ -88,7 +88,7 @@ impl TaskHandle {
         })
     }
 
-    /// Stops the driver and leaves the workload running.
+    /// Stops the driver and leaves the task's process running.
     pub fn close(&self) {
         self.stop.send_if_modified(|stop| {
             let first = stop.is_none();
@@ -97,7 +97,7 @@ impl TaskHandle {
         });
     }
 
-    /// Stops the workload, frees its resources and then stops the driver.
+    /// Stops the task's process, frees its resources and then stops the driver.
     pub fn remove(&self) {
         self.stop.send_replace(Some(StopMode::Remove));
     }

@@ -1,7 +1,7 @@
 //! The task state machine, as pure functions.
 //!
 //! [`next_step`] chooses a step from the desired and the observed state, and [`apply_result`]
-//! computes the status from its result. The state never moves backwards.
+//! computes the status from the step's result. The state never moves backwards.
 
 use prost_types::Timestamp;
 
@@ -188,7 +188,8 @@ pub fn same_task(one: &Task, other: &Task) -> bool {
     without_status(one) == without_status(other)
 }
 
-/// Returns whether `update` is a relevant change that does not lower the desired state.
+/// Returns whether `update` changes more than the task's metadata and status, and does not lower
+/// its desired state.
 pub fn is_update(current: &Task, update: &Task) -> bool {
     current.id == update.id
         && update.desired_state >= current.desired_state

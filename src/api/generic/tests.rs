@@ -17,7 +17,7 @@ fn show(entries: &[GenericResource]) -> String {
 }
 
 #[test]
-fn task_resources_are_amounts() {
+fn task_resources_may_be_discrete_or_named() {
     assert_eq!(validate_task(&[]), Ok(()));
     assert_eq!(validate_task(&[discrete("gpu", 2)]), Ok(()));
     assert!(validate_task(&[discrete("gpu", 2), named("gpu", "gpu0")]).is_ok());

@@ -24,7 +24,7 @@ enum Value {
     Str(String),
     Map(Arc<BTreeMap<String, String>>),
     Struct(StructKind),
-    /// A part of a JSON document that has no other representation.
+    /// A part of a JSON document that no variant above covers: an array, object, null or float.
     Json(Json),
 }
 
@@ -218,16 +218,16 @@ impl Evaluation<'_, '_> {
         &mut self,
         command: &[Operand],
         dot: &Value,
-        previous: Option<Value>,
+        piped: Option<Value>,
     ) -> EvalResult<Value> {
         let Some((first, arguments)) = command.split_first() else {
             return Err(EvalError::Unsupported);
         };
         if let Term::Function(name) = &first.term {
-            let value = self.call(name, arguments, dot, previous)?;
+            let value = self.call(name, arguments, dot, piped)?;
             return self.fields(value, &first.fields);
         }
-        if !arguments.is_empty() || previous.is_some() {
+        if !arguments.is_empty() || piped.is_some() {
             return invalid("can't give arguments to something that is not a function");
         }
         self.operand(first, dot)
@@ -312,16 +312,16 @@ impl Evaluation<'_, '_> {
         name: &str,
         arguments: &[Operand],
         dot: &Value,
-        previous: Option<Value>,
+        piped: Option<Value>,
     ) -> EvalResult<Value> {
         if matches!(name, "and" | "or") {
-            return self.short_circuit(name == "and", arguments, dot, previous);
+            return self.short_circuit(name == "and", arguments, dot, piped);
         }
         let mut values = Vec::with_capacity(arguments.len() + 1);
         for argument in arguments {
             values.push(self.operand(argument, dot)?);
         }
-        values.extend(previous);
+        values.extend(piped);
         match self.expander.functions {
             Some(custom) if custom.names().contains(&name) => {
                 let text = call_custom(custom, name, &values)?;
@@ -335,20 +335,20 @@ impl Evaluation<'_, '_> {
     /// Evaluates `and` or `or`, returning the first deciding argument or else the last.
     fn short_circuit(
         &mut self,
-        until_false: bool,
+        is_and: bool,
         arguments: &[Operand],
         dot: &Value,
-        previous: Option<Value>,
+        piped: Option<Value>,
     ) -> EvalResult<Value> {
         let mut last = None;
         for argument in arguments {
             let value = self.operand(argument, dot)?;
-            if is_true(&value) != until_false {
+            if is_true(&value) != is_and {
                 return Ok(value);
             }
             last = Some(value);
         }
-        match previous.or(last) {
+        match piped.or(last) {
             Some(value) => Ok(value),
             None => invalid("wrong number of arguments: want at least 1, got 0"),
         }
@@ -387,9 +387,9 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
         ("json", [other]) => format_value(other).map(Value::Str),
         ("lower", [Value::Str(text)]) => Ok(Value::Str(text.to_lowercase())),
         ("upper", [Value::Str(text)]) => Ok(Value::Str(text.to_uppercase())),
-        ("len", [Value::Json(json)]) => Ok(length(elements(json)?.len())),
+        ("len", [Value::Json(json)]) => Ok(length(format_elements(json)?.len())),
         ("join", [Value::Json(json), Value::Str(separator)]) => {
-            Ok(Value::Str(elements(json)?.join(separator)))
+            Ok(Value::Str(format_elements(json)?.join(separator)))
         }
         ("index", [Value::Json(json), Value::Str(key)]) => Ok(Value::from(&json[key])),
         ("index", [Value::Json(json), Value::Int(index)]) => {
@@ -425,7 +425,7 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
 }
 
 /// Formats each element of an array or member of an object.
-fn elements(json: &Json) -> EvalResult<Vec<String>> {
+fn format_elements(json: &Json) -> EvalResult<Vec<String>> {
     let text = |value: &Json| format_value(&value.into());
     match json {
         Json::Array(list) => list.iter().map(text).collect(),
@@ -441,7 +441,7 @@ fn length(len: usize) -> Value {
     Value::Int(i64::try_from(len).unwrap_or(i64::MAX))
 }
 
-/// Implements `join`, whose first argument is the separator.
+/// Implements SwarmKit's `join`, which takes the separator first, unlike the Docker CLI's.
 fn join(values: &[Value]) -> EvalResult<Value> {
     let texts = string_arguments("join", values)?;
     let Some((separator, parts)) = texts.split_first() else {
@@ -519,8 +519,10 @@ fn format_value(value: &Value) -> EvalResult<String> {
             Ok(format!("map[{}]", entries.join(" ")))
         }
         Value::Json(Json::Null) => Ok("<no value>".into()),
-        Value::Json(list @ Json::Array(_)) => Ok(format!("[{}]", elements(list)?.join(" "))),
-        Value::Json(map @ Json::Object(_)) => Ok(format!("map[{}]", elements(map)?.join(" "))),
+        Value::Json(list @ Json::Array(_)) => Ok(format!("[{}]", format_elements(list)?.join(" "))),
+        Value::Json(map @ Json::Object(_)) => {
+            Ok(format!("map[{}]", format_elements(map)?.join(" ")))
+        }
         Value::Json(number) => Ok(number.to_string()),
         Value::Struct(_) | Value::Nil => Err(EvalError::Unsupported),
     }

@@ -1,11 +1,11 @@
-//! The template lexer: splits input into text and actions, and actions into tokens.
+//! The template lexer: splits input into text and actions (`{{...}}`), and actions into tokens.
 
 use super::TemplateError;
 
 pub(super) const LEFT_DELIMITER: &str = "{{";
 const RIGHT_DELIMITER: &str = "}}";
 
-/// White space that trim markers remove and that separates tokens.
+/// White space that trim markers (`{{- ` and ` -}}`) remove and that separates tokens.
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// A piece of a template.
@@ -29,7 +29,7 @@ pub(super) enum Token {
     Word(String),
     Str(String),
     Int(i64),
-    /// A floating, imaginary or character constant: not evaluated here.
+    /// A floating-point, imaginary or character constant, which `eval` does not support.
     OtherConstant,
     Declare,
     Assign,
@@ -88,8 +88,9 @@ fn strip_left_marker(action: &str) -> (&str, bool) {
     }
 }
 
-/// Strips a leading right delimiter. Returns the remainder and whether it had a trim marker.
-fn right_delimiter(text: &str) -> Option<(&str, bool)> {
+/// Strips a leading right delimiter. Returns the remainder and whether the delimiter had a trim
+/// marker.
+fn strip_right_delimiter(text: &str) -> Option<(&str, bool)> {
     if let Some(rest) = text.strip_prefix(RIGHT_DELIMITER) {
         return Some((rest, false));
     }
@@ -101,7 +102,7 @@ fn skip_comment(text: &str) -> Result<(&str, bool), TemplateError> {
     let (_, after) = text
         .split_once("*/")
         .ok_or_else(|| TemplateError("unclosed comment".into()))?;
-    right_delimiter(after)
+    strip_right_delimiter(after)
         .ok_or_else(|| TemplateError("comment ends before closing delimiter".into()))
 }
 
@@ -110,7 +111,7 @@ fn lex_action(action: &str) -> Result<(Vec<Token>, &str, bool), TemplateError> {
     let mut tokens = Vec::new();
     let mut rest = action;
     loop {
-        if let Some((next, trim)) = right_delimiter(rest) {
+        if let Some((next, trim)) = strip_right_delimiter(rest) {
             return Ok((tokens, next, trim));
         }
         let (token, next) = lex_token(rest)?;

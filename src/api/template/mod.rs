@@ -5,8 +5,8 @@
 //! [`Expander`] expands a string and [`visit`] walks the templated fields of a container spec.
 //!
 //! Only a subset of the language is evaluated. Expansion returns `Ok(None)` for a well-formed
-//! template that uses an unsupported construct. A manager accepts it, since a Docker Engine may run
-//! the task; our own agent must reject it.
+//! template that uses an unsupported construct. A manager accepts such a template, since a Docker
+//! Engine may run the task; our own agent must reject it.
 //!
 //! Templates are untrusted input, so nesting depth, output size and total work are limited.
 
@@ -29,10 +29,10 @@ const VARIABLES_MAX: usize = 256;
 /// spec needs, yet well under a second of CPU time.
 const WORK_MAX: usize = 32 * 1_048_576;
 
-/// Fixed cost of evaluating a node or argument.
+/// Fixed cost of evaluating a syntax tree node or argument.
 const STEP_WORK: usize = 64;
 
-/// Maximum size of one expansion. A larger spec field would not fit in a log entry.
+/// Maximum size of one expansion. A larger spec field would not fit in a raft log entry.
 const EXPANDED_BYTES_MAX: usize = 1_048_576;
 
 /// A template syntax or evaluation error.

@@ -11,7 +11,7 @@ pub(super) enum Node {
     If(Branch),
     With(Branch),
     Range(Branch),
-    /// Well-formed, but not evaluated here.
+    /// Well-formed, but not implemented by `eval`.
     Unsupported,
 }
 
@@ -69,8 +69,8 @@ pub(super) fn parse(template: &str, custom: &[&str]) -> Result<Vec<Node>, Templa
         depth: 0,
     };
     match parser.list()? {
-        (nodes, Terminator::Template) => Ok(nodes),
-        (_, Terminator::Block) => Err(error("unexpected {{end}}")),
+        (nodes, Terminator::EndOfInput) => Ok(nodes),
+        (_, Terminator::End) => Err(error("unexpected {{end}}")),
         (_, Terminator::Else(_)) => Err(error("unexpected {{else}}")),
     }
 }
@@ -85,18 +85,17 @@ struct Parser<'m> {
     pieces: std::vec::IntoIter<Piece>,
     /// Names of the variables in scope, the root variable `$` (empty name) first.
     variables: Vec<String>,
-    /// Enclosing ranges.
+    /// Number of enclosing `range` blocks.
     range_depth: usize,
-    /// Enclosing blocks and parentheses.
+    /// Number of enclosing blocks and parentheses.
     depth: usize,
 }
 
 /// The terminator of a node list.
 enum Terminator {
-    /// The end of the input.
-    Template,
+    EndOfInput,
     /// `end`.
-    Block,
+    End,
     /// `else`, with the rest of an `else if` or `else with`.
     Else(Vec<Token>),
 }
@@ -116,8 +115,8 @@ impl Parser<'_> {
             match action.keyword() {
                 Some("end") => {
                     action.skip();
-                    action.expect_end("end")?;
-                    return Ok((nodes, Terminator::Block));
+                    action.expect_finished("end")?;
+                    return Ok((nodes, Terminator::End));
                 }
                 Some("else") => {
                     action.skip();
@@ -126,7 +125,7 @@ impl Parser<'_> {
                 _ => nodes.push(self.action(action)?),
             }
         }
-        Ok((nodes, Terminator::Template))
+        Ok((nodes, Terminator::EndOfInput))
     }
 
     fn action(&mut self, mut action: Action) -> Result<Node, TemplateError> {
@@ -139,7 +138,7 @@ impl Parser<'_> {
             "break" | "continue" if self.range_depth == 0 => {
                 Err(error(format!("{{{{{keyword}}}}} outside {{{{range}}}}")))
             }
-            "break" | "continue" => action.expect_end(&keyword).map(|()| Node::Unsupported),
+            "break" | "continue" => action.expect_finished(&keyword).map(|()| Node::Unsupported),
             "template" => {
                 action.expect_name(&keyword)?;
                 if !action.is_finished() {
@@ -157,14 +156,14 @@ impl Parser<'_> {
         if keyword == "block" {
             self.pipeline(&mut action, keyword)?;
         } else {
-            action.expect_end(keyword)?;
+            action.expect_finished(keyword)?;
         }
         self.enter_nested()?;
         let (_, end) = self.list()?;
         self.depth -= 1;
         match end {
-            Terminator::Block => Ok(Node::Unsupported),
-            Terminator::Template => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            Terminator::End => Ok(Node::Unsupported),
+            Terminator::EndOfInput => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
             Terminator::Else(_) => Err(error("unexpected {{else}}")),
         }
     }
@@ -177,9 +176,9 @@ impl Parser<'_> {
         let (then, end) = self.list()?;
         self.range_depth -= usize::from(keyword == "range");
         let otherwise = match end {
-            Terminator::Block => Vec::new(),
+            Terminator::End => Vec::new(),
             Terminator::Else(rest) => self.otherwise(keyword, rest)?,
-            Terminator::Template => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            Terminator::EndOfInput => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         };
         self.variables.truncate(scope);
         self.depth -= 1;
@@ -202,11 +201,11 @@ impl Parser<'_> {
             action.skip();
             return Ok(vec![self.branch(keyword, action)?]);
         }
-        action.expect_end("else")?;
+        action.expect_finished("else")?;
         match self.list()? {
-            (nodes, Terminator::Block) => Ok(nodes),
+            (nodes, Terminator::End) => Ok(nodes),
             (_, Terminator::Else(_)) => Err(error("expected {{end}}, found {{else}}")),
-            (_, Terminator::Template) => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
+            (_, Terminator::EndOfInput) => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         }
     }
 
@@ -218,7 +217,8 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Parses a pipeline up to the end of the action or a closing parenthesis.
+    /// Parses a pipeline up to the end of the action or a closing parenthesis. `context` names the
+    /// enclosing construct: a keyword, `command` or `parenthesis`.
     fn pipeline(&mut self, action: &mut Action, context: &str) -> Result<Pipeline, TemplateError> {
         let (variables, declares) = action.declarations(context == "range")?;
         if !declares {
@@ -238,7 +238,7 @@ impl Parser<'_> {
             }
         }
         if context != "parenthesis" {
-            action.expect_end(context)?;
+            action.expect_finished(context)?;
         }
         check_commands(&commands)?;
         if declares {
@@ -425,7 +425,7 @@ impl Action {
         self.peek().is_none()
     }
 
-    fn expect_end(&mut self, context: &str) -> Result<(), TemplateError> {
+    fn expect_finished(&mut self, context: &str) -> Result<(), TemplateError> {
         if self.is_finished() {
             return Ok(());
         }

@@ -74,7 +74,7 @@ impl Sample {
     }
 }
 
-/// The development of one resource over the run.
+/// The use of one resource over the run.
 #[derive(serde::Serialize)]
 struct Trend {
     resource: &'static str,
@@ -208,7 +208,8 @@ async fn run_cycle(testbed: &Testbed, fixed_services: &[String], cycle: usize) -
             })
         });
     futures::future::try_join_all(label_updates).await?;
-    // Only the first stack's tasks are replaced, so that the task history fills during the warm-up.
+    // Only the first stack's tasks are replaced, so that their history reaches its limit during the
+    // warm-up and does not look like a leak.
     let replace_tasks =
         |spec: &mut ServiceSpec| spec.task.get_or_insert_default().force_update += 1;
     services::update_service(

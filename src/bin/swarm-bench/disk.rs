@@ -1,4 +1,4 @@
-//! The disk's sync rate, which is printed with every result because results depend on it.
+//! The disk's sync rate, which is printed with most results because they depend on it.
 
 use std::fmt;
 use std::path::Path;
@@ -34,7 +34,8 @@ impl DiskSpeed {
         DiskSpeed::measure(dir, Duration::from_secs(1))
     }
 
-    /// Prints this baseline with a benchmark's result: `text` or the object `json`.
+    /// Prints this baseline with a benchmark's result, given as `text` for tables and as the object
+    /// `json` for JSON output.
     pub fn print_with_result(
         &self,
         format: Format,

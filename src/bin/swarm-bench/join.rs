@@ -1,7 +1,7 @@
 //! `swarm-bench join`: measures write latency while a manager joins over a slow link.
 //!
-//! One manager is the hardest case: if the joiner counted towards the quorum before it had caught
-//! up, every write would wait for it.
+//! The cluster has one manager, which is the hardest case: if the joiner counted towards the quorum
+//! before it had caught up, every write would wait for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use swarm_manager::cli::output::{Format, print_json, print_text};
 
 /// The delay between measured writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// How long writes are measured after the promotion or the fault; several election timeouts.
+/// How long writes are measured after the joiner became a voter or was killed or frozen. This spans
+/// several election timeouts.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
 /// The time allowed for a join, in addition to three times the pure transfer time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,7 +55,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     for (number, (outcome, fault)) in (1..).zip(cases) {
         eprintln!("join {number} of {}", cases.len());
-        let link = Arc::new(Link::new(args.mbit));
+        let link = Arc::new(ThrottledLink::new(args.mbit));
         let (join_time, latencies) =
             measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
         let writes = latencies.len();
@@ -80,13 +81,13 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Joins a manager, sending it `fault` halfway through the transfer. Returns the time until the
-/// promotion or the fault, and the write latencies.
+/// Joins a manager, sending it the signal `fault`, if any, halfway through the state transfer.
+/// Returns the time until that signal or the promotion to voter, and the write latencies.
 async fn measure(
     args: &ClusterArgs,
     cluster: &Cluster,
     number: u8,
-    link: Arc<Link>,
+    link: Arc<ThrottledLink>,
     state_bytes: u64,
     fault: Option<Signal>,
 ) -> anyhow::Result<(Duration, Vec<Duration>)> {
@@ -140,34 +141,34 @@ async fn measure(
 }
 
 /// A TCP proxy whose connections share a limited bandwidth towards the target.
-struct Link {
-    mbit: u64,
+struct ThrottledLink {
+    mbit_per_second: u64,
     /// When the bytes accepted so far will have been transmitted.
     busy_until: parking_lot::Mutex<Instant>,
     forwarded_bytes: AtomicU64,
 }
 
-impl Link {
-    fn new(mbit: u64) -> Link {
-        Link {
-            mbit,
+impl ThrottledLink {
+    fn new(mbit_per_second: u64) -> ThrottledLink {
+        ThrottledLink {
+            mbit_per_second,
             busy_until: Instant::now().into(),
             forwarded_bytes: AtomicU64::new(0),
         }
     }
 
     fn transfer_time(&self, bytes: u64) -> Duration {
-        Duration::from_micros(bytes * 8 / self.mbit)
+        Duration::from_micros(bytes * 8 / self.mbit_per_second)
     }
 
-    async fn serve(self: Arc<Link>, listener: TcpListener, target: SocketAddr) {
+    async fn serve(self: Arc<ThrottledLink>, listener: TcpListener, target: SocketAddr) {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(self.clone().forward(client, target));
         }
     }
 
     async fn forward(
-        self: Arc<Link>,
+        self: Arc<ThrottledLink>,
         mut client: TcpStream,
         target: SocketAddr,
     ) -> std::io::Result<()> {

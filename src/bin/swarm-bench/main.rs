@@ -1,6 +1,6 @@
 //! `swarm-bench`: benchmarks for disks and managers.
 //!
-//! Each subcommand has a module of the same name. Most start a temporary [`cluster`]; a
+//! Each benchmark has a module named after its subcommand. Most start a temporary [`cluster`]; a
 //! [`testbed`] adds simulated nodes to it. `docs/benchmarks.md` describes the method.
 
 mod agents;
@@ -89,7 +89,8 @@ async fn main() -> ExitCode {
     let cli = Cli::parse();
     raise_open_files_limit();
     let handles_signals = matches!(cli.command, Command::Agents(_));
-    // Dropping the future kills its child processes and removes their directories.
+    // On a signal, dropping the benchmark's future kills its child processes and removes their
+    // directories.
     let result = tokio::select! {
         result = run(cli) => result,
         signal_result = shutdown_signal(), if !handles_signals => {

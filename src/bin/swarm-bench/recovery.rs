@@ -74,7 +74,7 @@ async fn measure(args: &RecoveryArgs) -> anyhow::Result<Duration> {
     .context("cannot write after the recovery")?;
     let elapsed = start.elapsed();
 
-    // The count includes the probe.
+    // The count includes the config that `probe_write` created.
     let configs = survivor
         .status()
         .await?

@@ -95,7 +95,8 @@ pub async fn fill_with_configs(control: &mut Control, total_bytes: u64) -> tonic
     Ok(())
 }
 
-/// Attempts one small write. Gives up quickly, since it may have been forwarded to a dead leader.
+/// Attempts one small write. Gives up quickly, since the write may have been forwarded to a dead
+/// leader.
 pub async fn probe_write(control: &mut Control) -> anyhow::Result<()> {
     tokio::time::timeout(
         Duration::from_millis(500),

@@ -26,11 +26,11 @@ const SERVICES_PER_POLL: usize = 50;
 pub struct Testbed {
     node_processes: Vec<NodeProcess>,
     pub cluster: Cluster,
-    /// The leader's position in the cluster, as of the last [`Self::follow_leader`].
+    /// The leader's position in the cluster, as of the last [`Self::connect_to_leader`].
     pub leader_position: usize,
     /// A client of the leader.
     pub control: Control,
-    /// The limit of each wait.
+    /// The timeout of each wait.
     timeout: Duration,
 }
 
@@ -63,7 +63,7 @@ impl Testbed {
     }
 
     /// Waits for a leader with `voters` healthy voters, and connects to it.
-    pub async fn follow_leader(&mut self, voters: usize) -> anyhow::Result<()> {
+    pub async fn connect_to_leader(&mut self, voters: usize) -> anyhow::Result<()> {
         self.leader_position = self.cluster.wait_leader_of(voters).await?;
         self.control = self.leader().control().await?;
         Ok(())
@@ -74,7 +74,7 @@ impl Testbed {
         let leader = &mut self.cluster.managers[self.leader_position];
         leader.kill();
         leader.spawn(&[])?;
-        self.follow_leader(self.cluster.managers.len()).await
+        self.connect_to_leader(self.cluster.managers.len()).await
     }
 
     /// Starts a process of simulated nodes and waits until all of them have a session.
@@ -151,7 +151,7 @@ impl Testbed {
     }
 
     /// Waits until the services, which have `replicas` in total, run all their tasks. On an Engine
-    /// they must be the only services.
+    /// they must be the only services, because its gauge counts all running tasks.
     pub async fn wait_running(&self, service_ids: &[String], replicas: u64) -> anyhow::Result<()> {
         let start = Instant::now();
         let mut last_progress = start;
@@ -232,8 +232,8 @@ impl Testbed {
         value.with_context(|| format!("the Engine does not export {series}"))
     }
 
-    /// Waits until every worker is stored as ready by a write after `since`. An older status
-    /// would say nothing about the node's session with the current leader.
+    /// Waits until every worker is ready and its node object was updated after `since`. An older
+    /// status would say nothing about the node's session with the current leader.
     pub async fn wait_nodes_ready(&self, since: SystemTime) -> anyhow::Result<()> {
         let is_ready = |node: &Node| {
             let updated_at = SystemTime::try_from(node.meta().updated_at.unwrap_or_default());

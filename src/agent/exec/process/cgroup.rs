@@ -16,7 +16,8 @@ const PARENT: &str = "swarmd";
 const CPU_PERIOD_US: i64 = 100_000;
 /// The kernel's minimum CFS quota.
 const CPU_QUOTA_MIN_US: i64 = 1_000;
-/// Maximum kill rounds on cgroup v1. Each catches the processes forked during the previous one.
+/// Maximum kill rounds without `cgroup.kill`. Each catches the processes forked during the previous
+/// one.
 const KILL_ROUNDS: usize = 100;
 
 /// The resource limits of a task. 0 means unlimited.
@@ -73,7 +74,7 @@ impl Limits {
     }
 }
 
-/// Creates a task's cgroups and returns the directories it must join. Cleans up on error.
+/// Creates a task's cgroups and returns their directories. Cleans up on error.
 pub(crate) fn create(task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>> {
     create_in(Path::new(ROOT), task_id, limits)
 }
@@ -159,7 +160,7 @@ pub(crate) fn open_procs(dir: &Path) -> io::Result<std::os::fd::OwnedFd> {
     Ok(fs::OpenOptions::new().write(true).open(procs)?.into())
 }
 
-/// Kills every process in a group.
+/// Kills every process in a cgroup.
 pub(crate) fn kill_all(dir: &Path) {
     if fs::write(dir.join("cgroup.kill"), "1").is_ok() {
         return;

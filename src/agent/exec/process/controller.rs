@@ -1,4 +1,4 @@
-//! The controller of a task that runs as a host process.
+//! The controller of a task that runs as a host process, under a supervisor process (see `shim`).
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use super::plan::Plan;
 use super::record::{BoundPort, ExitRecord, FailedStep};
 use super::shim::LaunchResponse;
 use super::spawn::{Spawn, UserIds};
-use super::workspace::{Exit, Phase, Workspace, disk_error};
+use super::workspace::{Exit, Phase, Workspace, classify_io_error};
 use super::{ExecutorState, cgroup, check, launch};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::port_config::PublishMode;
@@ -35,7 +35,7 @@ pub(crate) struct ProcessController {
     shared: Arc<ExecutorState>,
     task: Arc<Task>,
     workspace: Workspace,
-    /// An error if the task cannot run here. It may still need to be stopped and removed.
+    /// An error if the task cannot run here. Such a task may still need to be stopped and removed.
     plan: Result<Plan, TaskError>,
     /// The in-flight preparation, which yields warnings.
     preparation: Mutex<Option<InFlight<Vec<String>>>>,
@@ -99,7 +99,8 @@ impl ProcessController {
         }
         let workspace = self.workspace.clone();
         let strict = self.shared.config.strictness.strict_limits;
-        let preparation = spawn_shared(move || prepare(&workspace, &plan, &payloads, strict));
+        let preparation =
+            spawn_shared(move || prepare_workspace(&workspace, &plan, &payloads, strict));
         *self.preparation.lock() = Some(preparation.clone());
         let warnings = preparation.await?;
         let mut all_warnings = self.plan()?.warnings.clone();
@@ -254,6 +255,7 @@ impl ProcessController {
     /// Runs health checks until the task becomes unhealthy.
     async fn monitor_health(&self, health: &HealthCheck) -> Result<(), TaskError> {
         let mut tracker = HealthTracker::new(health);
+        // The task is running, so it has already passed a check.
         tracker.observe(true, Duration::ZERO);
         self.check_until(health, &mut tracker, None).await
     }
@@ -367,14 +369,14 @@ impl ProcessController {
 }
 
 /// Creates the task's directories, files and cgroups. Returns warnings.
-fn prepare(
+fn prepare_workspace(
     workspace: &Workspace,
     plan: &Plan,
     payloads: &[Payload],
     strict_limits: bool,
 ) -> Result<Vec<String>, TaskError> {
     let ids = resolve_user(plan)?;
-    let context = |action: &'static str| move |error: io::Error| disk_error(action, &error);
+    let context = |action: &'static str| move |error: io::Error| classify_io_error(action, &error);
     workspace
         .control
         .create()
@@ -382,16 +384,16 @@ fn prepare(
     make_task_dir(&workspace.dir, ids.as_ref()).map_err(context("create the task's directory"))?;
     for payload in payloads {
         write_payload(workspace, payload).map_err(|error| {
-            disk_error(
+            classify_io_error(
                 &format!("write {} {}", payload.kind.name(), payload.file.id),
                 &error,
             )
         })?;
     }
-    if !plan.limits.any_set() {
+    if !plan.cgroup_limits.any_set() {
         return Ok(Vec::new());
     }
-    match cgroup::create(&workspace.id, &plan.limits) {
+    match cgroup::create(&workspace.id, &plan.cgroup_limits) {
         Ok(_) => Ok(Vec::new()),
         Err(error) if strict_limits => Err(TaskError::Fatal(format!(
             "process executor: cannot enforce limits: {error}"
@@ -400,7 +402,7 @@ fn prepare(
     }
 }
 
-/// Returns whether the task's files exist. They are on a tmpfs and do not survive a reboot.
+/// Returns whether the task's files exist. On a tmpfs, they do not survive a reboot.
 fn is_prepared(workspace: &Workspace, plan: &Plan) -> bool {
     workspace.dir.exists()
         && payload::files(plan)
@@ -443,7 +445,7 @@ fn write_payload(workspace: &Workspace, payload: &Payload) -> io::Result<()> {
     fs::set_permissions(&path, fs::Permissions::from_mode(file.mode))
 }
 
-/// Spawns blocking work that survives cancellation.
+/// Spawns blocking work that continues even if the returned future is dropped.
 fn spawn_shared<T: Clone + Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, TaskError> + Send + 'static,
 ) -> InFlight<T> {
@@ -456,7 +458,7 @@ fn spawn_shared<T: Clone + Send + Sync + 'static>(
 async fn wait_for_in_flight<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
     let in_flight = work.lock().clone();
     if let Some(in_flight) = in_flight {
-        // The outcome is visible on disk.
+        // The result is not needed: callers read the task's state from the disk.
         let _ = in_flight.await;
         *work.lock() = None;
     }

@@ -22,7 +22,7 @@ pub(crate) struct HealthCheck {
     pub(crate) timeout: Duration,
     pub(crate) retries: u32,
     pub(crate) start_period: Duration,
-    /// Interval during the start period.
+    /// Interval during the start period, until the first success.
     pub(crate) start_interval: Duration,
 }
 
@@ -109,12 +109,12 @@ impl HealthTracker {
         self.state
     }
 
-    /// Returns the number of consecutive counted failures.
+    /// Returns the number of consecutive failures, without those that the start period ignores.
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// Returns the delay before the next check.
+    /// Returns the delay before the next check of a task that started `age` ago.
     pub(crate) fn next_delay(&self, health: &HealthCheck, age: Duration) -> Duration {
         if self.state == HealthState::Starting && age < self.start_period {
             health.start_interval

@@ -1,4 +1,4 @@
-//! Launching of a task's shim. All functions here block.
+//! Launching of a task's shim, its supervisor process. The I/O in this module is blocking.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
@@ -15,12 +15,12 @@ use super::record::{BoundPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
 use super::spawn::{Detach, Spawn, UserIds};
 use super::users::Users;
-use super::workspace::{Workspace, disk_error};
+use super::workspace::{Workspace, classify_io_error};
 use super::{ExecutorState, cgroup};
 use crate::agent::exec::TaskError;
 use crate::api::types::Task;
 
-/// Timeout for the shim's response, which includes synced disk writes.
+/// Timeout for the shim's response. The shim syncs its records to disk before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fallback when the agent has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -44,7 +44,7 @@ pub(crate) fn launch(
         env: environment(shared, workspace, task, plan, &ports),
         dir: working_dir(workspace, plan),
         ids: resolve_user(plan)?,
-        limits: plan.resource_limits.clone(),
+        limits: plan.ulimits.clone(),
         cgroups: cgroup::task_cgroups(&workspace.id),
         stop_signal: plan.stop_signal,
         grace: plan.grace,
@@ -129,7 +129,7 @@ pub(crate) fn environment(
     env.into_iter().collect()
 }
 
-/// Returns the working directory.
+/// Returns the spec's working directory, or else the task's own directory.
 pub(crate) fn working_dir(workspace: &Workspace, plan: &Plan) -> PathBuf {
     plan.dir.clone().unwrap_or_else(|| workspace.dir.clone())
 }
@@ -141,7 +141,7 @@ fn choose_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
     for plan in plans {
         let published = match plan.published {
             0 => free_port(plan.is_udp(), &mut sockets)
-                .map_err(|error| disk_error("find a free port", &error))?,
+                .map_err(|error| classify_io_error("find a free port", &error))?,
             published => published,
         };
         ports.push(BoundPort {
@@ -181,7 +181,8 @@ pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
         "" => agent_uid.to_string(),
         user => user.to_owned(),
     };
-    let users = Users::read().map_err(|error| disk_error("read the user database", &error))?;
+    let users =
+        Users::read().map_err(|error| classify_io_error("read the user database", &error))?;
     let ids = users.ids(&user, &plan.groups).map_err(reject)?;
     if agent_uid != 0 {
         let gid = rustix::process::getegid().as_raw();

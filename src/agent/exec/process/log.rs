@@ -1,14 +1,16 @@
 //! The encrypted, rotated log of a task's stdout and stderr.
 //!
 //! The log is a series of files `<n>.log`, numbered from 1. A file is a sequence of frames, each a
-//! 4-byte little-endian length followed by sealed bytes. A frame holds complete entries:
+//! 4-byte little-endian length followed by that many sealed (encrypted and authenticated) bytes. A
+//! frame holds whole entries, each with these fields and sizes in bytes:
 //!
 //! ```text
 //! time 8 (Unix ns, LE) | stream 1 | partial 1 | length 4 (LE) | text
 //! ```
 //!
-//! Frames are authenticated with their task, file and position, so moving or dropping one is
-//! detected. A truncated frame, left by a killed writer, ends its file.
+//! Frames are authenticated with their task, file and position, so moving a frame, or dropping any
+//! but the last ones of a file, is detected. A truncated frame, left by a killed writer, ends its
+//! file.
 //!
 //! If a write fails, its lines are dropped and the next frame reports how many. Logging must never
 //! block the task.
@@ -30,7 +32,7 @@ const ENTRY_BYTES_MAX: usize = 16 << 10;
 const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// Time, stream, partial flag, length.
 const ENTRY_HEADER_BYTES: usize = 8 + 1 + 1 + 4;
-/// File bytes after which a cursor returns its batch.
+/// A cursor ends a batch once it has read this many bytes.
 const BATCH_BYTES: u64 = 64 << 10;
 
 /// The location and retention of a task log.
@@ -50,9 +52,9 @@ pub(crate) struct LogWriter {
     sealer: Sealer,
     file_number: u64,
     frame_index: u64,
-    bytes: u64,
+    file_bytes: u64,
     file: File,
-    /// The unterminated line of each stream.
+    /// The unterminated lines of stdout and stderr, in that order.
     partial_lines: [Vec<u8>; 2],
     /// Entries dropped since the last successful write.
     dropped_entries: u64,
@@ -68,7 +70,7 @@ impl LogWriter {
             file: create(&config.dir, file_number)?,
             file_number,
             frame_index: 0,
-            bytes: 0,
+            file_bytes: 0,
             partial_lines: Default::default(),
             dropped_entries: 0,
             config,
@@ -127,7 +129,7 @@ impl LogWriter {
     }
 
     fn append(&mut self, body: &[u8]) -> io::Result<()> {
-        if self.bytes >= self.config.file_bytes_max {
+        if self.file_bytes >= self.config.file_bytes_max {
             self.rotate()?;
         }
         let sealed = self
@@ -139,10 +141,10 @@ impl LogWriter {
         record.extend_from_slice(&sealed);
         if let Err(error) = self.file.write_all(&record) {
             // Remove the partial frame, which would hide all later ones from readers.
-            self.file.set_len(self.bytes)?;
+            self.file.set_len(self.file_bytes)?;
             return Err(error);
         }
-        self.bytes += record.len() as u64;
+        self.file_bytes += record.len() as u64;
         self.frame_index += 1;
         Ok(())
     }
@@ -151,7 +153,7 @@ impl LogWriter {
         self.file = create(&self.config.dir, self.file_number + 1)?;
         self.file_number += 1;
         self.frame_index = 0;
-        self.bytes = 0;
+        self.file_bytes = 0;
         for file_number in file_numbers(&self.config.dir)? {
             if file_number + self.config.files_max <= self.file_number {
                 std::fs::remove_file(file_path(&self.config.dir, file_number))?;
@@ -230,7 +232,8 @@ impl FileCursor {
             self.frame_index += 1;
             self.offset += 4 + sealed.len() as u64;
         }
-        // The entries of a frame share one time, but clients resume by timestamp.
+        // The entries of a frame share one time. Make the times unique, because clients resume by
+        // timestamp.
         for entry in &mut entries {
             entry.time_ns = entry.time_ns.max(self.last_time_ns.saturating_add(1));
             self.last_time_ns = entry.time_ns;
@@ -241,8 +244,8 @@ impl FileCursor {
 
 impl LogCursor for FileCursor {
     fn read(&mut self) -> io::Result<Vec<LogEntry>> {
-        // List the files before reading: a file that already has a successor cannot grow after it
-        // was read.
+        // List the files before reading. A file with a listed successor is complete, so moving on
+        // to that successor skips no entries.
         let mut numbers = empty_if_missing(file_numbers(&self.dir))?;
         numbers.retain(|file_number| *file_number >= self.file_number);
         for file_number in numbers {
@@ -489,7 +492,7 @@ mod tests {
         log.write(LogStream::Stdout, b"one\n");
         // Simulate how `append` handles a partial write.
         log.file.write_all(b"the beginning").unwrap();
-        log.file.set_len(log.bytes).unwrap();
+        log.file.set_len(log.file_bytes).unwrap();
         log.write(LogStream::Stdout, b"two\n");
         assert_eq!(read_all(&config), ["out one", "out two"]);
     }

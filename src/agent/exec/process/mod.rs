@@ -10,8 +10,9 @@
 //!   └──── shim.json, exit.json ◀────┘
 //! ```
 //!
-//! A process gets the environment and user in its spec and inherits no file descriptors. Secrets
-//! are written only to a tmpfs, and the state directory holds no user data in plaintext.
+//! A process gets the environment and user in its spec and inherits none of the agent's file
+//! descriptors. Secrets are written only to a tmpfs, and the state directory holds no user data in
+//! plaintext.
 
 mod cgroup;
 mod check;
@@ -72,7 +73,8 @@ pub struct ShimCommand {
 }
 
 impl Default for ShimCommand {
-    /// Returns the running executable, even if its file has been replaced.
+    /// Returns a command for the running executable, which works even if its file has been
+    /// replaced.
     fn default() -> ShimCommand {
         ShimCommand {
             program: PathBuf::from("/proc/self/exe"),
@@ -163,7 +165,7 @@ fn create_root_dirs(config: &ProcessConfig) -> io::Result<RootDirs> {
     let control = config.worker_dir.join("run");
     files::create_directory(&control, 0o700)?;
     let create_on_tmpfs = |root: &Path| -> io::Result<RootDirs> {
-        // Other users' tasks may traverse these directories but not list them.
+        // Tasks that run as other users may traverse these directories but not list them.
         files::create_directory(root, 0o711)?;
         let tasks = root.join(&config.node_id);
         files::create_directory(&tasks, 0o711)?;
@@ -253,7 +255,8 @@ impl Executor for ProcessExecutor {
             let node = describe(&self.shared.config)
                 .map_err(|error| TaskError::Temporary(error.to_string()))?;
             let plan = plan::plan(&task, &node, self.shared.config.strictness);
-            // A task started under another configuration must still be stopped and removed.
+            // A rejected task still gets a controller if it has a control directory: an agent with
+            // another configuration may have started it, and it must be stopped and removed.
             if let Err(error) = &plan
                 && !workspace.control.0.exists()
             {

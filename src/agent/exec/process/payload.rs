@@ -13,7 +13,7 @@ use crate::api::types::Driver;
 /// The only supported template driver.
 const GOLANG: &str = "golang";
 
-/// The source object of a file.
+/// The kind of object that a file is made from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Secret,
@@ -21,7 +21,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns the kind's name. Its plural is the name of the directory.
+    /// Returns the kind's name. Its plural names the directory that holds such files.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Secret => "secret",
@@ -111,7 +111,7 @@ fn unexpanded(
     })
 }
 
-/// Expands a template and returns whether it used a secret. Errors use Docker's wording.
+/// Expands a template and also returns whether it used a secret. Errors use Docker's wording.
 fn expand(
     text: &str,
     plan: &Plan,

@@ -1,7 +1,7 @@
 //! Translation of a task spec into a launch plan, without I/O.
 //!
-//! Unsupported features are rejected here by name. Whether resource limits can be enforced depends
-//! on the host and is decided during preparation.
+//! Unsupported features are rejected here, with an error that names them. Whether resource limits
+//! can be enforced depends on the host and is decided during preparation.
 
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -36,8 +36,9 @@ pub struct Strictness {
 /// A file made from a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FilePlan {
+    /// The ID of the secret or config.
     pub(crate) id: String,
-    /// The name in the spec, by which templates refer to it.
+    /// The name in the spec, by which templates refer to the file.
     pub(crate) target: String,
     /// Path relative to the task's `secrets` or `configs` directory.
     pub(crate) path: PathBuf,
@@ -62,16 +63,15 @@ pub(crate) struct Plan {
     /// The spec's expanded environment, without the variables that the executor adds.
     pub(crate) env: Vec<(String, String)>,
     pub(crate) dir: Option<PathBuf>,
-    /// The spec's unexpanded environment, for payload templates.
+    /// The spec's unexpanded environment, for templates in secrets and configs.
     pub(crate) spec_env: Vec<String>,
     /// User and groups as in the spec. Names are resolved when the task starts.
     pub(crate) user: String,
     pub(crate) groups: Vec<String>,
-    /// The ulimits.
-    pub(crate) resource_limits: Vec<ResourceLimit>,
-    /// The cgroup limits.
-    pub(crate) limits: Limits,
+    pub(crate) ulimits: Vec<ResourceLimit>,
+    pub(crate) cgroup_limits: Limits,
     pub(crate) stop_signal: i32,
+    /// Time between the stop signal and `SIGKILL`.
     pub(crate) grace: Duration,
     pub(crate) health: Option<HealthCheck>,
     pub(crate) secrets: Vec<FilePlan>,
@@ -128,8 +128,8 @@ pub(crate) fn plan(
         dir: working_dir(&container)?,
         user: container.user.clone(),
         groups: container.groups.clone(),
-        resource_limits: resource_limits(&container)?,
-        limits: Limits {
+        ulimits: ulimits(&container)?,
+        cgroup_limits: Limits {
             memory_bytes: limits.map_or(0, |limits| limits.memory_bytes.max(0)),
             nano_cpus: limits.map_or(0, |limits| limits.nano_cpus.max(0)),
             pids: container.pids_limit.max(0),
@@ -255,7 +255,7 @@ fn working_dir(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> 
     }
 }
 
-fn resource_limits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, TaskError> {
+fn ulimits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, TaskError> {
     let bound = |value: i64| u64::try_from(value).ok();
     container
         .ulimits
@@ -660,14 +660,14 @@ mod tests {
         spec.pids_limit = -1;
         let plan = plan_of(spec.clone()).unwrap();
         assert_eq!(
-            plan.resource_limits,
+            plan.ulimits,
             [ResourceLimit {
                 resource: "nofile".to_owned(),
                 soft: Some(10),
                 hard: None
             }]
         );
-        assert_eq!(plan.limits, Limits::default());
+        assert_eq!(plan.cgroup_limits, Limits::default());
         spec.ulimits = vec![ulimit("beer")];
         assert!(plan_error(spec).contains("beer"));
     }

@@ -1,4 +1,4 @@
-//! The files through which the agent and a task's shim communicate.
+//! The files through which the agent and a task's shim (its supervisor process) communicate.
 //!
 //! They are in the task's control directory, `worker/run/<task ID>/`:
 //!
@@ -48,7 +48,8 @@ impl ProcessId {
         })
     }
 
-    /// Opens a pidfd if the process is still running. An error means that this is unknown.
+    /// Opens a pidfd if the process is still running. Fails only if the agent lacks the resources
+    /// to find out.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
         match self.try_open() {
             Err(error) if is_resource_exhaustion(&error) => Err(error),
@@ -137,7 +138,7 @@ fn boot_id() -> io::Result<String> {
     Ok(id.trim().to_owned())
 }
 
-/// A port bound for a task.
+/// A host port chosen for a task, which binds it itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BoundPort {
     pub(crate) target: u32,
@@ -150,7 +151,7 @@ pub(crate) struct BoundPort {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShimRecord {
     pub(crate) shim: ProcessId,
-    /// The program, once it is started.
+    /// The task's main process, once it is started.
     pub(crate) program: Option<ProcessId>,
     pub(crate) ports: Vec<BoundPort>,
 }
@@ -169,7 +170,8 @@ impl ShimRecord {
             let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
-            // The shim is the session leader. Neither ID is reused while it has members.
+            // The program's PID is the group ID and the shim's PID is the session ID. The kernel
+            // reuses neither while the group or session has members.
             let is_member = Stat::read(pid).is_ok_and(|stat| {
                 stat.alive && (stat.group, stat.session) == (program.pid, self.shim.pid)
             });

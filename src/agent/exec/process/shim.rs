@@ -1,11 +1,12 @@
 //! The shim: a per-task supervisor process that outlives the agent.
 //!
 //! The shim is this executable, started with a hidden argument in its own session. It logs the
-//! task's output, stops it on request and records its exit status, so the agent can crash or be
-//! upgraded without affecting the task or losing an exit code.
+//! task's output, stops the task on request and records its exit status, so the agent can crash or
+//! be upgraded without affecting the task or losing an exit code.
 //!
 //! - A task is started at most once, however many shims are launched for it.
-//! - The task dies if its shim is killed, and none of its descendants outlive it.
+//! - The task's main process dies if the shim is killed. When that process exits, the shim kills
+//!   its descendants.
 //! - The exit record is retried until it is written.
 //!
 //! The agent sends the launch request once, over a private socket on stdin. Afterwards it uses
@@ -43,7 +44,7 @@ pub const SHIM_ARGUMENT: &str = "__shim";
 const REQUEST_BYTES_MAX: u32 = 16 << 20;
 /// Timeout for reading the request, which the agent sends immediately.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time allowed for draining output after exit. An escaped descendant may hold the pipes open.
+/// Time allowed for draining output after exit. A surviving descendant may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for killing leftover descendants.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,7 +120,7 @@ fn run() -> io::Result<()> {
     })
 }
 
-/// Takes the socket from stdin and replaces it with `/dev/null`.
+/// Takes the socket from stdin and points stdin at `/dev/null`.
 fn take_socket() -> io::Result<UnixStream> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let null = File::open("/dev/null")?;
@@ -167,6 +168,7 @@ struct Shim {
     /// Held for the shim's lifetime.
     _lock: File,
     child: Child,
+    /// The PID of `child`, which is also the ID of the task's process group.
     program: Pid,
     output_done: mpsc::Receiver<()>,
     cgroups: Vec<PathBuf>,

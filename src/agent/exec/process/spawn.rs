@@ -1,9 +1,9 @@
-//! Spawning of child processes. All children must be started through this module.
+//! Spawning of child processes. All children of `swarmd` must be started through this module.
 //!
-//! raft-engine opens its files without close-on-exec, so a child could pin a dead manager's log and
-//! disk space. Every descriptor above 2 is therefore marked close-on-exec after the fork. A child
-//! also gets its own process group and an explicit environment, and inherits neither the signal
-//! mask nor the umask.
+//! raft-engine opens its files without close-on-exec, so a child could keep the raft log open, and
+//! its disk space in use, after the manager has exited. Every descriptor above 2 is therefore
+//! marked close-on-exec after the fork. A child also gets its own process group, an explicit
+//! environment and the umask 022.
 
 use std::ffi::OsString;
 use std::io;
@@ -147,7 +147,7 @@ impl Spawn {
         }
     }
 
-    /// Starts the program. After an error it has not run.
+    /// Starts the program. An error means that it was never executed.
     pub fn start(self) -> io::Result<Child> {
         let mut command = Command::new(&self.program);
         command.args(&self.args).env_clear().envs(self.env);
@@ -238,7 +238,7 @@ impl ChildSetup {
                 return Err(io::Error::from_raw_os_error(libc::EPERM));
             }
         }
-        // A change of user clears the death signal, so this comes last.
+        // A change of user clears the parent-death signal, so this comes last.
         if let Some(parent) = self.parent {
             rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
             if rustix::process::getppid() != Some(parent) {

@@ -51,7 +51,7 @@ impl Users {
         for group in groups {
             gids.push(self.gid(group)?);
         }
-        // The kernel reads this ID as "leave unchanged", which would keep root.
+        // The kernel reads this ID as "leave unchanged", so the task would keep running as root.
         if uid == u32::MAX || gids.contains(&u32::MAX) {
             return Err(format!("invalid user or group ID {}", u32::MAX));
         }

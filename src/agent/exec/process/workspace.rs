@@ -1,4 +1,4 @@
-//! A task's resources on this node: its directories, shim and cgroups.
+//! A task's resources on this node: its directories, shim (supervisor process) and cgroups.
 //!
 //! A [`Workspace`] needs only the task ID and reads all state from the disk and the kernel. It is
 //! therefore accurate after a restart and works for tasks that the agent no longer knows.
@@ -15,7 +15,7 @@ use crate::agent::exec::TaskError;
 use crate::runtime::blocking;
 use crate::storage::files;
 
-/// Poll interval while a shim is claiming the task.
+/// Poll interval while a shim holds the task's lock but has not written its record yet.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum polls of such a shim: 10 s in total.
 const CLAIM_POLLS_MAX: u32 = 500;
@@ -23,9 +23,9 @@ const CLAIM_POLLS_MAX: u32 = 500;
 /// The parent directories of all tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RootDirs {
-    /// Control directories, on disk.
+    /// The parent of the control directories, which hold the shims' records and logs on disk.
     pub(crate) control: PathBuf,
-    /// Task working directories.
+    /// The parent of the tasks' default working directories.
     pub(crate) tasks: PathBuf,
     /// Whether `tasks` is in memory, and may therefore hold secrets.
     pub(crate) on_tmpfs: bool,
@@ -91,11 +91,11 @@ impl RootDirs {
 }
 
 fn io_error(action: &'static str) -> impl Fn(io::Error) -> TaskError {
-    move |error| disk_error(action, &error)
+    move |error| classify_io_error(action, &error)
 }
 
 /// Classifies an I/O error. Resource exhaustion and interruptions are temporary.
-pub(crate) fn disk_error(action: &str, error: &io::Error) -> TaskError {
+pub(crate) fn classify_io_error(action: &str, error: &io::Error) -> TaskError {
     let text = format!("process executor: cannot {action}: {error}");
     match error.kind() {
         _ if is_resource_exhaustion(error) => TaskError::Temporary(text),
@@ -148,7 +148,8 @@ impl Workspace {
         }
     }
 
-    /// Signals the shim and waits for the exit. A task that has not started never will.
+    /// Signals the shim and waits for the exit. If the task has not started, prevents its start
+    /// instead.
     pub(crate) async fn stop(&self, signal: Signal) -> Result<Exit, TaskError> {
         for _ in 0..CLAIM_POLLS_MAX {
             match self.phase()? {
@@ -182,7 +183,7 @@ impl Workspace {
         let cancel_error = io_error("mark the task as stopped");
         let lock = match self.control.lock() {
             Ok(lock) => lock,
-            // The task was never prepared, and shims do not create the directory.
+            // The task was never prepared, and no shim can start it without the control directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
             Err(error) => return Err(cancel_error(error)),
         };
@@ -207,13 +208,13 @@ impl Workspace {
     }
 }
 
-/// Kills the descendants of a task whose shim was killed. Only the main process dies with it.
+/// Kills the descendants of a task whose shim was killed. Only the main process dies with the shim.
 fn kill_orphans(shim: &ShimRecord) -> Result<(), TaskError> {
     let group = shim
         .live_group()
         .map_err(io_error("find the task's remaining processes"))?;
     if let Some(group) = group {
-        // It may be gone by now.
+        // The group may have exited by now.
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
     }
     Ok(())
@@ -258,9 +259,15 @@ mod tests {
     #[test]
     fn full_disk_is_temporary_and_permission_error_fatal() {
         let full = io::Error::from_raw_os_error(libc::ENOSPC);
-        assert!(matches!(disk_error("x", &full), TaskError::Temporary(_)));
+        assert!(matches!(
+            classify_io_error("x", &full),
+            TaskError::Temporary(_)
+        ));
         let denied = io::Error::from_raw_os_error(libc::EACCES);
-        assert!(matches!(disk_error("x", &denied), TaskError::Fatal(_)));
+        assert!(matches!(
+            classify_io_error("x", &denied),
+            TaskError::Fatal(_)
+        ));
     }
 
     #[tokio::test]

@@ -14,7 +14,8 @@ use crate::api::types::{ContainerStatus, Task};
 pub(crate) struct SimController {
     task_id: String,
     timeline: Timeline,
-    /// Start of the run. It restarts from zero after an agent restart.
+    /// The time of the first `wait`. It is not stored, so the run starts over after an agent
+    /// restart.
     started: Mutex<Option<Instant>>,
 }
 

@@ -62,6 +62,7 @@ impl Default for Capacity {
 pub struct SimExecutor {
     pub(crate) plan: Plan,
     capacity: Capacity,
+    /// The number of forced reconnects, which is the value of `ROUND_LABEL`.
     round: AtomicU64,
 }
 

@@ -34,7 +34,7 @@ pub enum DurationDistribution {
     Fixed(Duration),
     /// Uniformly distributed between two inclusive bounds.
     Uniform(Duration, Duration),
-    /// Exponentially distributed around this mean.
+    /// Exponentially distributed with this mean.
     Exponential(Duration),
 }
 

@@ -17,6 +17,7 @@ use crate::timing::retry;
 
 /// Set in the environment once this process runs in its private namespaces.
 const ISOLATED_VARIABLE: &str = "SWARM_BENCH_ISOLATED";
+/// Time allowed for `dockerd` to serve its API.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Replaces this process with the same command in private namespaces, unless it is there already.

@@ -123,7 +123,7 @@ impl Manager {
         })
     }
 
-    /// Starts the process, with `extra_flags` for this start only. It must not be running.
+    /// Starts the process, with `extra_flags` for this start only. The manager must not be running.
     pub fn spawn(&mut self, extra_flags: &[&str]) -> anyhow::Result<()> {
         let mut command = match &self.program {
             Program::Swarmd(path) => Command::new(path),
@@ -222,8 +222,8 @@ impl Manager {
             .map(|sum| sum as u64))
     }
 
-    /// Returns whether this manager is the leader and has at least `voters` healthy voters: reachable
-    /// and, for `swarmd`, caught up. Engines do not report replication progress.
+    /// Returns whether this manager is the leader and has at least `voters` healthy voters. Healthy
+    /// means reachable and, for `swarmd`, caught up. Engines do not report replication progress.
     pub(super) async fn is_leader_of(&self, voters: usize) -> anyhow::Result<bool> {
         if self.is_engine() {
             let mut members = manager_statuses(self.control().await?).await?;

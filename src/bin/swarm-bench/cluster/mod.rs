@@ -101,7 +101,8 @@ impl Cluster {
         self.wait_leader_of(self.managers.len()).await
     }
 
-    /// Waits for a leader with `voters` reachable voters, itself included. Returns its position.
+    /// Waits for a leader with `voters` healthy voters, itself included. Returns its position in
+    /// `managers`.
     pub async fn wait_leader_of(&self, voters: usize) -> anyhow::Result<usize> {
         let find_leader = async || {
             for (position, manager) in self.managers.iter().enumerate() {

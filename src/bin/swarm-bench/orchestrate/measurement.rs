@@ -8,7 +8,8 @@ use crate::cluster::usage::{self, Usage};
 use crate::testbed::Testbed;
 use swarm_manager::cli::output::Row;
 
-/// One row of the result. CPU time and memory are those of the manager that leads at its end.
+/// One row of the result. CPU time and memory are those of the manager that leads at the end of the
+/// step.
 #[derive(serde::Serialize)]
 pub struct Measurement {
     /// A description of the step.
@@ -58,6 +59,7 @@ pub struct Stopwatch {
     start: Instant,
     /// The usage of every manager, since any of them may lead at the end.
     usage_by_pid: HashMap<u32, Usage>,
+    /// The leader's last raft log index, or `None` for an Engine.
     last_index: Option<u64>,
     generator_cpu: Duration,
 }

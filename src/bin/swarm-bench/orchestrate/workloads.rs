@@ -145,8 +145,8 @@ impl Run {
         self.record(&stopwatch, work).await
     }
 
-    /// Creates single-replica services one at a time, and reports the latency of the first tenth,
-    /// the middle and the last tenth. Then reports the latency of listing them.
+    /// Creates single-replica services one at a time, and reports the p99 latency of the first 10%,
+    /// the middle 80% and the last 10%. Then reports the latency of listing them.
     pub async fn service_latency(&mut self) -> Result<()> {
         self.testbed.add_nodes(self.nodes).await?;
         let network_id = self.create_large_overlay().await?;
@@ -221,12 +221,12 @@ impl Run {
         self.create_large_services().await?;
         let testbed = &mut self.testbed;
         let managers = testbed.cluster.managers.len();
-        testbed.follow_leader(managers).await?;
+        testbed.connect_to_leader(managers).await?;
 
         let stopwatch = Stopwatch::start(testbed).await?;
         let killed_at = SystemTime::now();
         testbed.cluster.managers[testbed.leader_position].kill();
-        testbed.follow_leader(managers - 1).await?;
+        testbed.connect_to_leader(managers - 1).await?;
         let spec = || service_spec(1, bare_container(), None);
         let service_id = testbed
             .wait(async || services::create_service(&testbed.control, spec()).await)
@@ -290,7 +290,8 @@ impl Run {
         Ok(service_id)
     }
 
-    /// Forces the first update of a service and waits until it completes.
+    /// Forces an update of a service and waits until it completes. It must be the service's first
+    /// update, or the wait could see the status of an earlier one.
     async fn replace_tasks(&self, service_id: &str, parallelism: u64) -> Result<()> {
         let control = &self.testbed.control;
         services::update_service(control, service_id, |spec| {

@@ -230,7 +230,7 @@ async fn shutdown_is_graceful_then_forced() {
     controller.remove().await.unwrap();
 }
 
-/// Includes descendants that left the process group and session.
+/// Descendants are killed even if they have left the process group and session.
 #[tokio::test]
 async fn descendants_are_killed_on_exit() {
     let host = Host::new();
@@ -294,7 +294,8 @@ async fn concurrent_starts_launch_task_once() {
     assert_eq!(host.lines(LogStream::Stdout), ["started"]);
 }
 
-/// An agent was killed during a start, and its successor arrives before the shim's record.
+/// An agent was killed during a start, and the next agent retries the start before the shim has
+/// written its record.
 #[tokio::test]
 async fn start_in_progress_is_temporary_error() {
     let host = Host::new();
