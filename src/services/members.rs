@@ -91,7 +91,7 @@ pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Me
 /// Fills in a node's manager status if it is a member.
 pub(super) fn fill_manager_status(members: &[Member], node: &mut Node) {
     if let Some(member) = of_node(members, &node.id) {
-        // Tools count reachable managers to assess the quorum, so a learner must not be one.
+        // Tools count reachable managers to assess the quorum, so a learner must not count.
         let reachability = if member.learner {
             Reachability::Unknown
         } else if member.reachable {

@@ -1,7 +1,7 @@
 //! Extension and resource RPCs. An extension registers a kind of user-defined resource.
 //!
 //! The manager stores its own records, such as join tokens, as resources of reserved kinds (see
-//! [`records`]). These RPCs can read those but not change them.
+//! [`records`]). These RPCs can read such records but not change them.
 
 use std::sync::Arc;
 

@@ -95,8 +95,9 @@ pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
     })
 }
 
-/// Selects the tasks of a stack's services, and of removed services, whose stack is unknown.
-/// `docker stack rm` polls this list without pause, so it must not read every task.
+/// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
+/// any of them may have belonged to the stack. `docker stack rm` polls this list without pause, so
+/// it must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
         service

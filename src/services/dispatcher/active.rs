@@ -315,7 +315,7 @@ impl ActiveTerm {
     ///
     /// Also wakes four times per period to detect that this process was suspended or starved, in
     /// which case missed deadlines are not the nodes' fault. A node expires after three periods, so
-    /// a pause too short to detect is harmless.
+    /// an undetected pause of about one period is harmless.
     async fn run_timers(&self) -> anyhow::Result<()> {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let mut in_use = PeriodInUse::new(configured, Instant::now());
@@ -342,20 +342,20 @@ impl ActiveTerm {
                 self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();
-            // A lagging manager may have unprocessed heartbeats.
+            // After a late wakeup, heartbeats may still be queued, so no node is marked late.
             if overslept < period / 5 {
                 self.mark_late_nodes(&mut in_use);
             }
         }
     }
 
-    /// Marks nodes that missed one heartbeat as disconnected, two periods before they expire. They
-    /// receive no new tasks, and tasks they have not accepted are rescheduled.
+    /// Marks nodes that missed one heartbeat as disconnected, about one period before they expire.
+    /// They receive no new tasks, and tasks they have not accepted are rescheduled.
     fn mark_late_nodes(&self, in_use: &mut PeriodInUse) {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
         let period = in_use.update(configured, self.settings.grace_periods, now);
-        // A node this close to its deadline has been silent for 1.8 of its three periods.
+        // A node within 1.2 periods of its deadline has been silent for 1.8 of its three periods.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
             for node_id in registry.mark_late(limit) {
@@ -375,7 +375,8 @@ impl ActiveTerm {
         self.writer.update_node(Arc::clone(node_id), update);
     }
 
-    /// Returns the node's extra grace period, capped at the orphaning delay.
+    /// Returns the node's extra grace period, capped at the orphaning delay. It is the longest of
+    /// the node's label, the time to replace a lost forwarding manager, and the cluster-wide grace.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let node = self.store.view(|tx| tx.get::<Node>(node_id));
         let mut extra_grace = node

@@ -1,13 +1,14 @@
 //! The `Assignments` stream: a node's tasks, secrets and configs, followed by their changes.
 //!
 //! The first message is complete and comes from one consistent view. Later messages form a chain
-//! without gaps, since agents reopen the stream when they see one. If the store subscription lags,
-//! the stream compares its state with a new view and sends the difference as the next message.
+//! without gaps, since agents reopen the stream when they see a gap. If the store subscription
+//! lags, the stream compares its state with a new view and sends the difference as the next
+//! message.
 //!
 //! An [`AssignmentSet`] tracks what one stream has sent. It stores fingerprints instead of tasks
 //! and keeps only the latest pending change per object. A secret or config is sent with the first
-//! task that uses it and removed with the last. Driver secrets are resolved just before sending.
-//! Volumes are not sent.
+//! task that uses it and removed with the last. The values of secrets that come from a driver
+//! plugin are fetched just before sending. Volumes are not sent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -64,8 +65,8 @@ enum PendingChange {
 pub type Fingerprint = u64;
 
 /// Maximum encoded size of the stopped tasks in a complete set. An Engine keeps a task's container
-/// and logs only while the task is assigned, so recent history is sent. All of it could exceed the
-/// 4 MiB that older Engines accept.
+/// and logs only while the task is assigned, so recently stopped tasks are sent too. All stopped
+/// tasks together could exceed the 4 MiB that older Engines accept.
 const HISTORY_BYTES_MAX: usize = 1 << 20;
 
 /// A task that has been sent to the agent.
@@ -224,10 +225,10 @@ impl AssignmentSet {
     }
 
     /// Removes a task as a user of its dependencies, and queues the removal of unused ones. Returns
-    /// whether there were any.
+    /// whether a removal was queued.
     ///
     /// This includes dependencies never sent on this stream: the agent may hold them from an
-    /// earlier one.
+    /// earlier stream.
     fn release(&mut self, task_id: &Arc<str>, dependencies: &BTreeSet<Key>) -> bool {
         let mut released = false;
         for key in dependencies {
@@ -668,14 +669,14 @@ mod tests {
             AssignmentAction::Update => '+',
             AssignmentAction::Remove => '-',
         };
-        let (kind, id, id_only_item) = match item {
+        let (kind, id, has_only_id) = match item {
             Item::Task(task) => ("task", &task.id, task.spec.is_none()),
             Item::Secret(secret) => ("secret", &secret.id, secret.spec.is_none()),
             Item::Config(config) => ("config", &config.id, config.spec.is_none()),
             Item::Volume(volume) => ("volume", &volume.id, false),
         };
         assert!(
-            sign == '+' || id_only_item,
+            sign == '+' || has_only_id,
             "a removed {kind} carries more than its ID"
         );
         format!("{sign}{kind} {id}")

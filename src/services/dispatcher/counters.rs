@@ -43,12 +43,15 @@ counters!(
     heartbeats,
     /// Accepted task status reports.
     task_reports,
-    /// Written batches, with their total objects and duration in microseconds.
+    /// Batches of status updates written to the store.
     batches,
+    /// Objects in those batches.
     batch_objects,
+    /// Time spent writing those batches, in microseconds.
     batch_micros,
-    /// Assignment messages, and the changes in them.
+    /// Assignment messages sent.
     assignment_messages,
+    /// Changes in those messages.
     assignment_changes,
     /// The encoded size of those messages.
     assignment_bytes,

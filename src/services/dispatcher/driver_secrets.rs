@@ -1,4 +1,4 @@
-//! Resolution of driver secrets in outgoing assignment messages.
+//! Resolution of driver secrets, whose values come from a plugin, in outgoing assignment messages.
 //!
 //! A reusable value is fetched once per stream and sent under the secret's ID. A task-specific one
 //! is fetched per task, sent as `SECRET.TASK`, and removed when the task releases the secret. If a

@@ -15,7 +15,7 @@ pub enum DispatcherError {
     /// Ends a session stream when the dispatcher stops.
     #[error("node must disconnect")]
     MustDisconnect,
-    /// The node has no entry in the registry, for example because its heartbeat expired.
+    /// The node has no session, for example because its heartbeat expired.
     #[error("node not registered")]
     NotRegistered,
     /// The session ID is empty or outdated.

@@ -1,7 +1,7 @@
 //! A channel from a dispatcher task to a gRPC response stream.
 //!
 //! Every stream ends with an error. The error is stored outside the queue, so a slow reader neither
-//! blocks the sender's exit nor misses it.
+//! blocks the sender's exit nor misses the error.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -129,7 +129,8 @@ impl Dispatcher {
         active.registry.lock().report(node_id, Instant::now())
     }
 
-    /// Keeps nodes that lose their session from being marked down for `grace`, within this term.
+    /// Gives nodes that lose their session until `grace` from now to reconnect before they are
+    /// marked down. Applies only to the current term.
     pub(crate) fn expect_reconnects(&self, grace: Duration) {
         if let Ok(active) = self.active() {
             *active.grace_until.lock() = Instant::now() + grace;
@@ -137,7 +138,7 @@ impl Dispatcher {
     }
 
     /// Ends a node's session if it passes through one of `managers`, so that the agent chooses a
-    /// manager again. Returns true once the node is connected through none of them.
+    /// manager again. Returns true once the node has an open session that avoids all of them.
     pub(crate) fn move_session_off(&self, node_id: &str, managers: &[String]) -> bool {
         let Ok(active) = self.active() else {
             return false;

@@ -94,8 +94,8 @@ impl ActiveTerm {
     }
 }
 
-/// Truncates the messages of an oversized status, which may quote the task's spec. Rejecting it
-/// would end every session of the node, because agents retry until it is accepted.
+/// Truncates the messages of an oversized status, which may quote the task's spec. A rejection
+/// would end the node's session, and the agent would send the same status in every new session.
 fn truncate_messages(status: &mut TaskStatus) {
     if status.encoded_len() <= STATUS_BYTES_MAX {
         return;
@@ -153,11 +153,10 @@ impl DispatcherApi for Dispatcher {
         let caller = caller(&request)?;
         let active = self.active()?;
         let period = active.jittered_period();
-        let heartbeat_deadline = active.heartbeat_deadline(period);
+        let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
-        let heartbeat = |registry: &mut Registry| {
-            registry.heartbeat(&caller.node_id, session_id, heartbeat_deadline)
-        };
+        let heartbeat =
+            |registry: &mut Registry| registry.heartbeat(&caller.node_id, session_id, deadline);
         if let Some(late_node) = active.with_registry(heartbeat)? {
             active.writer.update_node(late_node, NodeUpdate::ready());
         }

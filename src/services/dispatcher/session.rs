@@ -366,7 +366,7 @@ impl ActiveTerm {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
         let (session, was_late_or_down) = self.with_registry(|registry| {
-            // The registry has already been cleared.
+            // The end of the term clears the registry, so a session added now would never end.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }

@@ -63,7 +63,8 @@ pub struct Settings {
     /// Queue limits for status reports, above which callers wait.
     pub queued_reports_max: usize,
     pub queued_report_bytes_max: usize,
-    /// Maximum wait for a report or registration. Agents abandon a session request after 5 s.
+    /// Maximum wait to queue a status report or to complete a registration. Agents abandon a
+    /// session request after 5 s.
     pub write_wait_max: Duration,
     /// Maximum number of concurrent registrations.
     pub registrations_max: usize,

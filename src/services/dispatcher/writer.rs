@@ -42,7 +42,7 @@ impl WriteQueue {
         self.tasks.is_empty() && self.nodes.is_empty() && self.nodes_to_orphan.is_empty()
     }
 
-    fn is_full(&self, settings: &Settings) -> bool {
+    fn has_full_batch(&self, settings: &Settings) -> bool {
         let items_max = settings.write_items_max;
         self.tasks.len() >= items_max || self.nodes.len() >= items_max
     }
@@ -163,7 +163,7 @@ impl Writer {
         }
     }
 
-    /// Moves the reports into the queue if it is below its limits, even if they then exceed them.
+    /// Moves the reports into the queue if it is below its limits. The queue may then exceed them.
     fn try_queue_reports(&self, unqueued: &mut Option<Vec<TaskReport>>) {
         self.with_queue(|queued| {
             let has_capacity = queued.tasks.len() < self.settings.queued_reports_max
@@ -176,13 +176,14 @@ impl Writer {
         });
     }
 
-    /// Lets `put` modify the queue, and wakes the flush loop if it became non-empty or full.
+    /// Lets `put` modify the queue, and wakes the flush loop if the queue became non-empty or now
+    /// holds a full batch.
     fn with_queue(&self, put: impl FnOnce(&mut WriteQueue)) {
         let mut queued = self.queued.lock();
-        let (was_empty, was_full) = (queued.is_empty(), queued.is_full(&self.settings));
+        let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch(&self.settings));
         put(&mut queued);
         let became_non_empty = was_empty && !queued.is_empty();
-        let became_full = !was_full && queued.is_full(&self.settings);
+        let became_full = !was_full && queued.has_full_batch(&self.settings);
         drop(queued);
         if became_non_empty || became_full {
             self.flush_needed.notify_one();
@@ -216,12 +217,12 @@ impl Writer {
         }
     }
 
-    /// Waits until the queue is full, or is non-empty and `due` has passed.
+    /// Waits until the queue holds a full batch, or is non-empty and `due` has passed.
     async fn wait_for_batch(&self, due: Instant) {
         loop {
             let (empty, full) = {
                 let queued = self.queued.lock();
-                (queued.is_empty(), queued.is_full(&self.settings))
+                (queued.is_empty(), queued.has_full_batch(&self.settings))
             };
             if full || (!empty && Instant::now() >= due) {
                 return;

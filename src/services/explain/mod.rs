@@ -1,5 +1,5 @@
 //! The `swarmmanager.v1.Orchestration` service: explains why tasks are not running, simulates
-//! placement and rebalances services.
+//! placement, lists a service's updates and rebalances services.
 //!
 //! Each response is computed from one store view and the leader's scheduler state, using the
 //! scheduler's own filters. Only rebalancing writes to the store. Concurrency and the length of all

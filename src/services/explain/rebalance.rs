@@ -28,7 +28,7 @@ use crate::storage::{By, Store};
 /// Maximum number of moves per plan.
 const MOVES_MAX: usize = 1_000;
 
-/// Maximum number of skipped services to report.
+/// Maximum number of notes about skipped services, or about tasks that cannot leave a node.
 const NOTES_MAX: usize = 20;
 
 /// Minimum time between attempts to move a task off a node.
@@ -150,7 +150,7 @@ pub(super) fn plan(
     Ok((response, ReadyMoves { steps, factory }))
 }
 
-/// Plans start-first moves for all running replicated tasks of a paused node.
+/// Plans start-first moves for all running replicated tasks of a paused or drained node.
 pub(super) fn plan_drain(
     context: &ExplainContext<'_>,
     request: &RebalanceRequest,
@@ -276,7 +276,7 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's tasks from their digests and collects the movable ones.
+/// Counts a service's tasks from the store's task summaries and collects the movable ones.
 fn survey(
     context: &ExplainContext<'_>,
     service: Arc<Service>,
@@ -295,7 +295,8 @@ fn survey(
             waiting.push(id);
         }
     }
-    // Move targets that already run beside their old task; those still starting are added below.
+    // Each running task beyond the replica count is a replacement that runs beside its old task.
+    // Replacements that are still starting are added below.
     let mut moving = running.saturating_sub(task::replicas(&service));
     for id in waiting.iter().take(MOVES_MAX) {
         let task = context.view.get::<Task>(id)?;
@@ -314,8 +315,9 @@ fn survey(
     Ok((candidate, example.map(|example| Movable { example, tasks })))
 }
 
-/// Returns the task with the service's current placement, which its replacement will use. The two
-/// can differ, since a placement change does not replace tasks that still satisfy it.
+/// Returns the task with the service's current placement, which its replacement will use. The
+/// task's own placement can be older, since a placement change does not replace tasks that still
+/// satisfy it.
 fn with_current_placement(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
     let spec = service.spec().task.as_ref();

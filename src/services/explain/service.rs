@@ -23,7 +23,8 @@ use crate::storage::By;
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
 const GROUPS_MAX: usize = 10;
 
-/// Stage, state, error, spec version and, if it is unreachable, the node.
+/// The stage, observed state, error, spec version and node ID that a group's tasks share. The node
+/// ID is empty unless the node is unreachable.
 type GroupKey = (Stage, i32, String, Option<u64>, String);
 
 /// The result of scanning a service's tasks.

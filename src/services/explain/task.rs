@@ -19,7 +19,7 @@ use crate::services::orchestrator::task::{
 use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::requirements::rejection::Reason;
 
-/// Time in one state after which the node's log is suggested.
+/// Time that a starting task may stay in one state before the user is pointed to the node's log.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The stage of a task's lifecycle.

@@ -9,7 +9,7 @@ use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{Example, RejectionGroup};
 
-/// Maximum number of reasons per task, which may have any number of constraints.
+/// Maximum number of reasons listed per task. Each of a task's constraints can add one.
 const REASONS_MAX: usize = 20;
 
 /// Maximum number of nodes named in a suggestion.
@@ -56,7 +56,7 @@ fn decimal(value: i128, unit: i128) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Returns the resource's name in JSON output.
+/// Returns the resource's name in API responses.
 fn resource_name(resource: &Resource) -> &str {
     match resource {
         Resource::Cpu => "cpu",

@@ -63,7 +63,7 @@ type Engines = HashMap<String, Engine>;
 impl Rendezvous {
     /// Runs until the store closes or the future is dropped.
     pub async fn run(self) {
-        // Only an Engine on this host can reach a loopback address, and it needs the port.
+        // Only a local Engine can reach a loopback address, and that Engine needs the port itself.
         if self.advertise.is_loopback() {
             return;
         }
@@ -112,7 +112,8 @@ impl Rendezvous {
         }
     }
 
-    /// Reports whether to hold the port. A local Engine keeps it while down, for its restart.
+    /// Reports whether to hold the port. It is left free even for a local Engine that is down, so
+    /// that the Engine can bind it after a restart.
     fn is_needed(&self, engines: &Engines) -> bool {
         let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
         let mut local: Vec<IpAddr> = interfaces.iter().map(if_addrs::Interface::ip).collect();

@@ -38,7 +38,7 @@ const LENGTH_PREFIX_BYTES: usize = 2;
 /// Protocol versions 1 to 5 are understood and 2 is spoken, as by Engines.
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 
-// Bounds on the state that a member holding the keys can create.
+// Bounds on the state that a member holding the gossip keys can make this one keep.
 const BROADCASTS_MAX: usize = 4096;
 const RELAYS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;
@@ -457,7 +457,8 @@ impl Swim {
             let left_at = (event.kind == wire::EVENT_LEAVE).then_some(now);
             let is_new = match self.networks.get(&key) {
                 Some(existing) => existing.lamport_time < lamport_time,
-                // Members would otherwise pass a reaped departure back and forth indefinitely.
+                // A departure without an entry is ignored. Members would otherwise pass an already
+                // reaped departure back and forth indefinitely.
                 None => left_at.is_none() && self.networks.len() < NETWORK_ENTRIES_MAX,
             };
             if !is_new || event.network_id.len() > NAME_BYTES_MAX {
@@ -492,7 +493,8 @@ impl Swim {
         }
     }
 
-    /// Sends one packet of broadcasts. Health comes first: events of unknown members are ignored.
+    /// Sends one packet of broadcasts. Health broadcasts come first, because the receiver ignores
+    /// the events of members that it does not know yet.
     fn gossip_to(&mut self, peer: SocketAddr) {
         let limit = RETRANSMITS * self.member_count_digits();
         let mut queue: Vec<_> = self.broadcasts.iter_mut().collect();

@@ -100,7 +100,7 @@ impl Sim {
     }
 
     /// Delivers a network event of host 2 to host 1.
-    fn announce(&mut self, kind: i32, lamport_time: u64) {
+    fn deliver_event(&mut self, kind: i32, lamport_time: u64) {
         let (node_name, now) = (self.host(2).state().networks.node_name, self.now);
         let event = Event {
             kind,
@@ -145,7 +145,7 @@ fn suspect_member_refutes() {
 #[test]
 fn dead_member_is_forgotten_and_can_rejoin() {
     let mut sim = Sim::new(4);
-    sim.announce(wire::EVENT_JOIN, 5);
+    sim.deliver_event(wire::EVENT_JOIN, 5);
     sim.run(180, |from, _| from == addr(2));
     assert_eq!(sim.peer_counts(), [2, 0, 2, 2]);
     let state = sim.host(3).state();
@@ -163,7 +163,7 @@ fn latest_network_event_is_relayed() {
         (wire::EVENT_LEAVE, 7, true),
         (wire::EVENT_JOIN, 6, true),
     ] {
-        sim.announce(kind, time);
+        sim.deliver_event(kind, time);
         sim.run(2, |_, _| false);
         assert_eq!(sim.host(3).state().networks.entries[0].leaving, leaving);
     }
@@ -250,7 +250,7 @@ fn oversized_input_is_rejected() {
 #[test]
 fn mutated_packets_never_panic() {
     let mut sim = Sim::new(3);
-    sim.announce(wire::EVENT_JOIN, 5);
+    sim.deliver_event(wire::EVENT_JOIN, 5);
     let now = sim.now;
     let member = sim.host(1);
     let state = Message::PushPull(member.state()).encode();

@@ -145,8 +145,8 @@ impl<'a> Transport<'a> {
         Ok(())
     }
 
-    /// Exchanges state with missing seeds, which heals partitions sooner than an Engine's own retry
-    /// once a minute, and with random members, which repairs lost broadcasts.
+    /// Exchanges state with seeds that are not members, to heal partitions sooner than an Engine's
+    /// own retry once a minute. Also exchanges it with random members, to repair lost broadcasts.
     async fn sync(&self) {
         let mut synced_at = Instant::now();
         loop {

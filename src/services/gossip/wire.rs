@@ -54,9 +54,9 @@ const FRAME_INFLATED_BYTES_MAX: usize = 20 << 20;
 const PACKET_INFLATED_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of messages, including wrappers, in a UDP packet.
 const MESSAGES_MAX: usize = 1024;
-/// Maximum number of members in a state, besides its sender.
+/// Maximum number of members in a push/pull state, besides its sender.
 pub const MEMBERS_MAX: usize = 20_000;
-/// Maximum number of network entries in a state.
+/// Maximum number of network entries in a push/pull state.
 pub const NETWORK_ENTRIES_MAX: usize = 250_000;
 /// Deepest nesting of wrappers, and of MessagePack values. Engines use four levels.
 const DEPTH_MAX: usize = 8;
@@ -427,7 +427,7 @@ pub fn compress(message: &[u8]) -> Result<Vec<u8>> {
     Ok(pack(vec![COMPRESSED], &Compressed { algo: 0, buf }))
 }
 
-/// Decodes a decrypted UDP packet. Skips endpoint tables, which a rendezvous does not keep.
+/// Decodes a decrypted UDP packet. Skips endpoint tables, which only Engines keep.
 pub fn decode(plain: &[u8]) -> Result<Vec<Message>> {
     Decoder::run(plain, PACKET_INFLATED_BYTES_MAX, MESSAGES_MAX)
 }

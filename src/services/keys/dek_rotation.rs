@@ -1,8 +1,8 @@
 //! Background rotation of this manager's data encryption key (DEK), independent of leadership.
 //!
 //! The node key file records that a rotation is due, as a flag or as a pending key left by an
-//! interrupted run. A dedicated thread checks it periodically and when woken, and retries failures.
-//! The pending key stays in the file until all data has been re-encrypted.
+//! interrupted run. A dedicated thread checks the file periodically and when woken, and retries
+//! failures. The pending key stays in the file until all data has been re-encrypted.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub struct Rekey {
 
 struct Shared {
     keys: Arc<KeyFile>,
-    /// Checkpoints, which are also sealed with the old key.
+    /// Local checkpoints of the store. A rotation deletes them, since they need the old key.
     checkpoints: Arc<Checkpoints>,
     progress: watch::Sender<RotationProgress>,
     stopped: AtomicBool,

@@ -1,11 +1,12 @@
-//! Autolock: rotation of the KEK that encrypts this manager's key file.
+//! Autolock: rotation of the key encryption key (KEK) that encrypts this manager's key file.
 //!
 //! The KEK is the unlock key in the cluster object. Every manager watches it and atomically
 //! re-encrypts its key file when it changes (`KeyFile::follow_kek`). A manager that was offline
 //! needs its old key to start, and then catches up.
 //!
-//! When autolock is first enabled, the manager's keys have been on disk in plaintext. It therefore
-//! rotates its DEK and renews its certificate with a new key, both in the background.
+//! When autolock is first enabled, the manager's keys have been on disk in plaintext. The manager
+//! therefore rotates its data encryption key and renews its certificate with a new key, both in the
+//! background.
 
 use std::sync::Arc;
 use std::time::Duration;

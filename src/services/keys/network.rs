@@ -29,7 +29,7 @@ pub const KEYS_PER_SUBSYSTEM: usize = 3;
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// Minimum time between two rotations by one leader, even if its clock jumps.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
-/// Interval between checks. It also lets nodes reconnect to a new leader before the first one.
+/// Interval between checks. It also lets nodes reconnect to a new leader before it rotates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RECORD_ID: &str = "network-key-rotation";
 
@@ -103,7 +103,8 @@ fn rotate_if_due(
         Some(rotation) => rotation.unix_seconds,
         None => cluster.meta().created_at.unwrap_or_default().seconds,
     };
-    // A time in the future came from a wrong clock; `waited` keeps it from suspending rotation.
+    // A wrong clock may have stored a `rotated_at` in the future. `waited` then triggers the
+    // rotation instead.
     let age = u64::try_from(now.saturating_sub(rotated_at)).unwrap_or(0);
     if Duration::from_secs(age).max(waited) < ROTATION_PERIOD {
         return Ok(None);

@@ -1,8 +1,9 @@
-//! Rotation of the root CA KEK: the passphrase that encrypts the CA key in the cluster object.
+//! Rotation of the root CA's key encryption key (KEK): the passphrase that encrypts the CA key in
+//! the cluster object.
 //!
-//! It runs at the start of each leadership term and on `RootKey.Protect`. A single transaction
-//! reads the key, applies [`CaPassphrases::protect`] and writes it back, so it cannot undo a
-//! concurrent root change. The new key of a root rotation is covered too.
+//! The rotation runs at the start of each leadership term and on `RootKey.Protect`. A single
+//! transaction reads the key, applies [`CaPassphrases::protect`] and writes it back, so it cannot
+//! undo a concurrent root change. The new key of a root rotation is covered too.
 //!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
 //! while an Engine is a manager. Engines are recognized by their node description.
@@ -120,7 +121,8 @@ impl RootKey for RootKeyService {
     }
 }
 
-/// Re-encrypts the current and the rotation key atomically.
+/// Re-encrypts the current CA key and, during a root rotation, the new one. Returns whether either
+/// changed.
 fn protect(
     tx: &mut Tx,
     cluster_id: &str,

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::Store;
 
-/// Time allowed for a service to load its state. Loading takes seconds with a million tasks, so
-/// longer means a hang, and another manager should take over within 30 seconds.
+/// Time allowed for a service to load its state. Even a million tasks load in seconds, so a timeout
+/// indicates a hang. The limit lets another manager take over within 30 seconds.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time allowed for a cancelled service to return, within the manager's ten-second shutdown.

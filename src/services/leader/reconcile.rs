@@ -85,9 +85,9 @@ pub trait Reconciler: Send + 'static {
         work: Self::Work,
     ) -> BoxFuture<'static, Result<Self::Outcome, StoreError>>;
 
-    /// Receives the result of the work. Its own changes and concurrent ones have already been
-    /// observed, so the result may be stale. If it says to wait for a change, that change may
-    /// already have happened.
+    /// Receives the result of the work. `observe` has already seen the work's own changes and
+    /// concurrent ones, so the result may be stale: a change that the work was waiting for may
+    /// already have happened, and will not be delivered again.
     fn settle(&mut self, outcome: Self::Outcome, now: Now);
 }
 
@@ -216,8 +216,8 @@ struct EventsSince {
 }
 
 impl EventsSince {
-    /// Delivers the queued changes up to log index `applied`. The store publishes a change before it
-    /// acknowledges the write, so these include all completed writes.
+    /// Delivers the queued changes up to log index `applied`. The store publishes a change before
+    /// it acknowledges the write, so the queue includes all completed writes.
     fn catch_up(
         &mut self,
         reconciler: &mut impl Reconciler,

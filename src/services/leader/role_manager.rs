@@ -246,6 +246,7 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
             }
             let mut node = Arc::unwrap_or_clone(node);
             node.role = role as i32;
+            // The Engine paired with this `swarmd` holds a copy of its role.
             if let Some(id) = pair::engine_id(&node)
                 && let Some(engine) = tx.get::<Node>(id)?
             {
@@ -566,7 +567,8 @@ mod tests {
     }
 
     // A node stopped right after demotion has a manager certificate but no raft data, so it
-    // rejoins. Once it becomes a worker, it would remain an unreachable member forever.
+    // rejoins. Unless it is removed again, it would turn into a worker and remain an unreachable
+    // member forever.
     #[tokio::test]
     async fn worker_in_raft_group_is_removed() {
         let nodes = [

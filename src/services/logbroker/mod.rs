@@ -7,8 +7,9 @@
 //!
 //! Nothing is stored. A full buffer slows the publishers through HTTP/2 flow control, and a client
 //! that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, a stream always
-//! ends: it delivers the available logs, then `UNKNOWN` with the missing nodes, if any. All streams
-//! end with `UNAVAILABLE` when leadership changes; [`LogReader`] then subscribes again.
+//! ends: it delivers the available logs, then, if some are missing, an `UNKNOWN` status with the
+//! reasons. All streams end with `UNAVAILABLE` when leadership changes; [`LogReader`] then
+//! subscribes again.
 
 mod broker;
 mod positions;

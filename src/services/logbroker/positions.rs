@@ -9,8 +9,9 @@ use crate::api::types::LogMessage;
 /// Maximum number of task outputs whose position is tracked. Further ones may repeat their lines.
 const POSITIONS_MAX: usize = 100_000;
 
-/// The position in each task's stdout and stderr, by a hash of node, task and output. Nodes choose
-/// the task IDs that they send; only the node ID is authenticated.
+/// The position in each task's stdout and stderr, by a hash of node, task and output. The key
+/// includes the authenticated node ID, so that a node cannot suppress another node's lines by
+/// sending its task IDs.
 #[derive(Default)]
 pub(super) struct Positions {
     outputs: HashMap<u64, Position>,
@@ -18,10 +19,11 @@ pub(super) struct Positions {
 }
 
 struct Position {
-    stream: u64,
+    /// The gRPC stream that last carried this output.
+    stream_id: u64,
     /// The timestamp of the latest line, in nanoseconds.
     latest: i128,
-    /// The value of `latest` when `stream` began.
+    /// The value of `latest` when that stream began.
     resumed_at: i128,
 }
 
@@ -33,7 +35,7 @@ impl Positions {
     }
 
     /// Records a line. Returns false if another stream has delivered it.
-    pub fn advance(&mut self, stream: u64, message: &LogMessage) -> bool {
+    pub fn advance(&mut self, stream_id: u64, message: &LogMessage) -> bool {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };
@@ -47,7 +49,7 @@ impl Positions {
                 self.outputs.insert(
                     key,
                     Position {
-                        stream,
+                        stream_id,
                         latest,
                         resumed_at: i128::MIN,
                     },
@@ -55,8 +57,8 @@ impl Positions {
             }
             return true;
         };
-        if position.stream != stream {
-            (position.stream, position.resumed_at) = (stream, position.latest);
+        if position.stream_id != stream_id {
+            (position.stream_id, position.resumed_at) = (stream_id, position.latest);
         }
         let is_new = latest > position.resumed_at;
         if is_new {

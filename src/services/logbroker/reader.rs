@@ -91,13 +91,13 @@ impl LogReader {
         }
     }
 
-    /// Prepares the next subscription. A tail would skip lines written in between, so it is
-    /// replaced by the time at which the reader started.
+    /// Prepares the next subscription. When following, a `tail` option could skip lines written
+    /// during the interruption, so it is replaced by `since` with the reader's start time.
     fn prepare_resubscribe(&mut self) {
         self.stream = None;
         self.interrupted = true;
         self.stream_id = self.delivered.open_stream();
-        // A `tail` of `-n - 1` requests the last `n` lines. Keep it if none has arrived yet.
+        // A `tail` of `-n - 1` requests the last `n` lines. Keep it until a line has arrived.
         let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
         if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);

@@ -44,10 +44,10 @@ pub struct Subscription {
     pub ended: CancellationToken,
     /// Notified when a node finishes.
     pub node_finished: Notify,
-    /// The lines published so far. A node that reconnects starts from the beginning.
+    /// The latest line published per task, to drop the lines that a reconnecting node resends.
     pub(super) positions: Mutex<Positions>,
     nodes: Mutex<BTreeMap<String, Progress>>,
-    /// Bounded by `buffer`, so that the final status always fits.
+    /// Unbounded, so that the final status always fits. `buffer` limits the queued batches.
     queue: mpsc::UnboundedSender<Item>,
     buffer: Arc<Semaphore>,
     /// Time at which the client last read a batch.

@@ -1,9 +1,9 @@
 //! The order in which promoted Engines join the raft group.
 //!
 //! An Engine dials its [`pair::join_addr`] as soon as it has a manager certificate. That address
-//! usually belongs to another Engine that was promoted in the same transaction. If it does not
-//! respond yet, the Engine restarts its swarm node. Under autolock it then has to be unlocked,
-//! which interrupts its overlay networks. The leader therefore delays the certificate.
+//! usually belongs to another Engine that was promoted in the same transaction. If nothing responds
+//! there yet, the joining Engine restarts its swarm node. Under autolock that Engine then has to be
+//! unlocked, which interrupts its overlay networks. The leader therefore delays the certificate.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! The manager's side of a migration from and to Docker Engine managers.
 //!
-//! An Engine leader does not know about [`pair`]s, and would evict the `node.role == manager` tasks
-//! of a paired Engine that is a worker. Engines therefore change their roles in one transaction:
-//! after the last has left the raft group, and before the first joins it. If a demotion is
-//! interrupted, the Engines that were removed are still managers and rejoin by themselves.
+//! An Engine leader does not know that a `swarmd` and the Engine on its host form a [`pair`], and
+//! would evict the `node.role == manager` tasks of a paired Engine that is a worker. Engines
+//! therefore change their roles in one transaction: a demotion after the last Engine has left the
+//! raft group, a promotion before the first joins it. If a demotion is interrupted, the Engines
+//! that were removed are still managers and rejoin by themselves.
 
 mod join_order;
 mod requests;
@@ -34,8 +35,8 @@ use crate::runtime::blocking;
 use crate::storage::snapshot::OutgoingSnapshot;
 use crate::storage::{By, Store, StoreError, Tx};
 
-/// The wait for a removed Engine to stop its manager. After 16 s as a manager outside the group,
-/// an Engine starts to renew its certificate, and after 32 s it rejoins.
+/// Maximum wait for a removed Engine to stop its manager. It must be short: after 16 s as a manager
+/// outside the group, an Engine starts to renew its certificate, and after 32 s it rejoins.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
@@ -44,8 +45,8 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(90);
 /// The most nodes that an error names.
 const NAMES_MAX: usize = 10;
 
-/// The `Migration` gRPC service. As a leader service, it reports unknown fields before any other
-/// service can rewrite them.
+/// The `Migration` gRPC service. As a leader service, it logs the stored protobuf fields that this
+/// release does not know, before another service's update can drop them.
 #[derive(Clone)]
 pub(crate) struct MigrationService {
     pub dispatcher: Dispatcher,
@@ -179,7 +180,7 @@ impl MigrationService {
                 check_engine_promotion(tx, &engine, self.allow_engine_managers)?;
                 set_role(tx, id, NodeRole::Manager)?;
             }
-            // An Engine leader would schedule containers on it.
+            // Unless drained, the `swarmd` node would be assigned containers by an Engine leader.
             let mut node = Arc::unwrap_or_clone(node);
             node.spec
                 .get_or_insert_default()

@@ -1,6 +1,7 @@
 //! The health checks and their thresholds: a pure function from facts to findings.
 //!
-//! Commands name nodes by ID, because a node chooses its own hostname.
+//! Suggested commands name nodes by ID, because a node chooses its own hostname and could inject
+//! shell syntax through it.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this, and writes at 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
-/// Share of its lifetime left at which a certificate is reported. Nodes renew with at least 20%.
+/// Share of its lifetime left at which a certificate is reported. Nodes renew while at least 20% is
+/// left.
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 /// The earliest that a long-lived certificate, such as the root, is reported before it expires.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
@@ -36,7 +38,7 @@ const PENDING_SECS_MAX: i64 = 30;
 /// task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
 const CRASH_LOOP_FAILURES: u64 = 3;
-/// Further findings of a check are merged into one.
+/// Maximum findings listed per check. The rest are counted in one additional finding.
 const FINDINGS_PER_CHECK_MAX: usize = 20;
 
 /// The subject of findings about no particular object.
@@ -205,7 +207,7 @@ impl Checks<'_> {
             );
         }
         for warning in &facts.local.status.warnings {
-            // These two have their own checks.
+            // Split brain and possibly locked managers have their own checks.
             if !warning.starts_with(SPLIT_BRAIN_PREFIX) && !warning.ends_with(MAYBE_LOCKED_SUFFIX) {
                 self.add(
                     "manager_unhealthy",
@@ -302,7 +304,7 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports down workers. Draining a node marks its absence as planned.
+    /// Reports down nodes, except drained ones, whose absence is planned, and unreachable managers.
     fn nodes(&mut self) {
         let members = &self.facts.group().members;
         for (id, node) in &self.facts.workload.nodes {

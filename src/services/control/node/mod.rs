@@ -35,7 +35,7 @@ use removed::Removal;
 /// Time for which a certificate stays revoked after it expires, to tolerate clock skew.
 const REVOCATION_GRACE_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of revocations to purge per transaction.
-const PURGED_MAX: usize = 50;
+const PURGED_REVOCATIONS_MAX: usize = 50;
 
 impl ControlService {
     pub(super) async fn get_node(
@@ -207,8 +207,8 @@ fn membership_unknown() -> ControlError {
     ControlError::precondition("raft membership is unknown: this manager is not a raft member")
 }
 
-/// Rejects the promotion of an Engine that could not join the raft group or sign certificates. It
-/// would stop working while it tries to join.
+/// Rejects the promotion of an Engine that could not join the raft group or sign certificates. Such
+/// an Engine would stop working while it tries to join.
 pub(in crate::services) fn check_engine_promotion(
     tx: &Tx,
     node: &Node,
@@ -282,7 +282,8 @@ pub(super) fn remove(
             )));
         }
     }
-    // A demoted node may still be a raft member, and its peers reject it once it is removed.
+    // A demoted node may still be a raft member, and its peers reject it once its certificate is
+    // revoked. Removing the node therefore also takes its vote away.
     let members = members.unwrap_or_default();
     if let Some(member) = members::of_node(members, id)
         && let Err(shortage) = members::check_removal(members, member.raft_id)
@@ -330,8 +331,9 @@ fn waits_for_first_certificate(node: &Node) -> bool {
     status.map(IssuanceStatus::state) == Some(issuance_status::State::Pending)
 }
 
-/// Returns the time by which all certificates of a node have expired, including replaced ones. If
-/// the `current` one's expiry is unknown, it is assumed to have been issued just now.
+/// Returns the time by which all certificates of a node have expired, including replaced ones.
+/// `current` is the expiry of the current certificate in Unix seconds; if it is `None`, the
+/// certificate is assumed to have been issued just now.
 fn revocation_expiry(
     tx: &Tx,
     cluster: &Cluster,
@@ -349,10 +351,10 @@ fn revocation_expiry(
     })
 }
 
-/// Deletes up to [`PURGED_MAX`] revocations that are past their grace period, with their removal
+/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period, with their removal
 /// records. Revocations without an expiry are given one.
 pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
-    // Version 0.1 left the expiry unset if the certificate was unknown.
+    // A revocation written by an older `swarmd` has no expiry if the certificate was unknown.
     let fallback_expiry = revocation_expiry(tx, cluster, None)?;
     for revoked in cluster.blacklisted_certificates.values_mut() {
         revoked.expiry.get_or_insert(fallback_expiry);
@@ -363,7 +365,10 @@ pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
         let expiry = revoked.expiry.as_ref();
         expiry.is_some_and(|expiry| expiry.seconds <= keep_after)
     });
-    let expired: Vec<String> = expired.map(|(id, _)| id.clone()).take(PURGED_MAX).collect();
+    let expired: Vec<String> = expired
+        .map(|(id, _)| id.clone())
+        .take(PURGED_REVOCATIONS_MAX)
+        .collect();
     for id in expired {
         cluster.blacklisted_certificates.remove(&id);
         removed::delete_record(tx, &id)?;

@@ -18,14 +18,15 @@ use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::{By, ProposeError, ReadTx, Store, StoreError, Tx};
 
-/// Limits on the tasks that are orphaned in the node's removal transaction. That entry also holds
-/// the cluster and the node, and is limited to 1.5 MiB.
+/// Limits on the tasks that are orphaned in the node's removal transaction. Its log entry also
+/// holds the cluster and the node, and is limited to 1.5 MiB.
 const INLINE_TASKS_MAX: usize = 200;
 const INLINE_BYTES_MAX: usize = 768 * 1024;
 
 /// The result of orphaning tasks in the node's removal transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OrphanOutcome {
+    /// All live tasks were orphaned.
     All,
     /// The tasks do not fit into one entry, and none was changed.
     TooMany,

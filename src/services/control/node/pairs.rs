@@ -1,5 +1,5 @@
-//! Transactions on pairs of a `swarmd` node and an Engine, and their merged view.
-//! [`crate::api::pair`] describes how a pair is stored.
+//! Transactions on pairs of a `swarmd` node and the Engine on its host, and the merged view, which
+//! shows each pair as one node. [`crate::api::pair`] describes how a pair is stored.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ pub(super) fn create(
     let mut swarmd = fetch_mut::<Node>(tx, "node", manager_id)?;
     let mut engine = fetch_mut::<Node>(tx, "node", &request.engine_id)?;
     let join_addr = Some(request.join_addr.as_str()).filter(|addr| !addr.is_empty());
-    // A node update by an Engine leader erases one side of the record.
+    // Already paired. Both links are checked, because a Docker Engine that leads the cluster erases
+    // a node's link when it updates that node.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
         if pair::join_addr(&engine) != join_addr {
@@ -41,7 +42,8 @@ pub(super) fn create(
             engine.id
         )));
     }
-    // An Engine that joins again has a new ID, but is the same host to placement constraints.
+    // An Engine that joins again has a new ID, so it inherits the labels and availability of its
+    // previous node to keep satisfying placement constraints.
     let previous = pair::engine_id(&swarmd)
         .map(|id| tx.get::<Node>(id))
         .transpose()?
@@ -101,7 +103,7 @@ pub(super) fn remove_swarmd<T>(
 }
 
 /// Returns `node` as the Docker API shows it: a paired Engine takes the role and manager status of
-/// its `swarmd`, which is hidden.
+/// its `swarmd`, and that `swarmd` is hidden (`None`).
 pub(super) fn merge(
     tx: &ReadTx,
     members: &[Member],

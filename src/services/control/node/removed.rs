@@ -32,7 +32,7 @@ use crate::services::control::{ControlService, required};
 use crate::services::records::{self, Record};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
-/// Maximum length of the cluster's revocation list, which then takes about 400 kB.
+/// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
 
 impl Record for StoredRemovedNode {
@@ -41,8 +41,9 @@ impl Record for StoredRemovedNode {
     const DESCRIPTION: &'static str = "audit and restore data of removed nodes";
 }
 
-/// The origin (a node ID) and time of a node's removal.
+/// The origin and time of a node's removal.
 pub(crate) struct Removal {
+    /// The requesting node's ID. Empty for an automatic removal.
     pub by: String,
     pub unix_seconds: i64,
 }

@@ -122,8 +122,8 @@ fn first_iteration() -> JobStatus {
     }
 }
 
-/// Adds an endpoint's ports to the index. Runs on the blocking pool, because the index may have to
-/// load all services.
+/// Adds an endpoint's published ports to the port index. If there are any, runs on the blocking
+/// pool, because the index may have to load all services.
 pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,

@@ -177,7 +177,7 @@ impl PortClaim {
     }
 
     /// Returns the services that may use one of the ports. This covers every earlier write, because
-    /// a claim is dropped only after its event has been published.
+    /// a write keeps its claim until the store has published the write's event.
     fn candidates(&self) -> Result<BTreeSet<Arc<str>>, StoreError> {
         let mut candidates = BTreeSet::new();
         if self.ports.is_empty() {

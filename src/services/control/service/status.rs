@@ -56,7 +56,8 @@ fn lost_tasks(tx: &ReadTx) -> ControlResult<LostTasks> {
     Ok(lost)
 }
 
-/// Counts a service's tasks without decoding them, using digests for jobs and counters otherwise.
+/// Counts a service's tasks without decoding them, using the store's task summaries (digests) for
+/// jobs and its per-state counters otherwise.
 fn status_of(tx: &ReadTx, id: &str, lost: &LostTasks) -> ControlResult<ServiceStatus> {
     let lost = |iteration| lost.get(&(id.to_owned(), iteration)).copied().unwrap_or(0);
     let service = tx.get::<Service>(id)?;

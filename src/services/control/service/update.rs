@@ -92,7 +92,8 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     Ok(tx.update(service)?)
 }
 
-/// Rejects changes to the deprecated `ServiceSpec.networks`, except a move into the task spec.
+/// Rejects changes to the deprecated `ServiceSpec.networks` unless the task spec's networks change
+/// too, as they do when the networks are moved there.
 fn check_network_migration(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult<()> {
     if old.networks != new.networks && old.task().networks == new.task().networks {
         return Err(ControlError::Unimplemented(

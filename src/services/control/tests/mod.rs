@@ -46,7 +46,7 @@ pub(super) struct Fixture {
 pub(super) struct FakeMembership {
     pub members: Mutex<Option<Vec<Member>>>,
     pub read_authority: Mutex<Result<ReadFrom, ProposeError>>,
-    /// The recorded changes of the forced-removal flag, by raft ID.
+    /// The arguments of each `set_force_removal` call, in order.
     pub forced: Mutex<Vec<(u64, bool)>>,
 }
 

@@ -110,7 +110,8 @@ async fn down_workers_expire_if_retention_is_set() {
     assert!(cluster.blacklisted_certificates.contains_key("gone"));
 }
 
-// Joins are retried indefinitely while an external CA is down.
+// Joins are retried indefinitely while an external CA is down, so revoking each attempt would fill
+// the revocation list.
 #[tokio::test]
 async fn nodes_without_a_certificate_leave_no_revocation() {
     let env = Fixture::new();

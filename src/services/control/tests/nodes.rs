@@ -324,7 +324,7 @@ async fn removal_needs_the_cluster() {
     assert!(env.get::<Node>("w1").is_some());
 }
 
-/// Returns a revocation that expires `seconds` from now, if given.
+/// Returns a revocation that expires `seconds` from now, or has no expiry.
 fn revoked(id: &str, seconds: Option<i64>) -> (String, BlacklistedCertificate) {
     let expiry = seconds.map(|seconds| Timestamp {
         seconds: time::now().seconds + seconds,
@@ -491,7 +491,7 @@ async fn revocations_overflow_instead_of_growing_the_cluster_object() {
     }
 }
 
-/// The tasks take several times the size limit of a log entry.
+/// Together, the tasks are several times the size limit of a log entry.
 #[tokio::test]
 async fn removal_orphans_many_tasks_in_batches() {
     let env = Fixture::new();

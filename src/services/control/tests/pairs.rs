@@ -1,4 +1,4 @@
-//! Pairing, and the node RPCs on the merged view.
+//! Pairing of a `swarmd` with an Engine, and the node RPCs that show the two as one merged node.
 
 use super::*;
 use crate::api::admin::PairEngineRequest;

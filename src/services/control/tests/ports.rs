@@ -131,8 +131,8 @@ async fn removed_and_allocated_ports() {
         ports: vec![port(30_000, Ingress)],
         ..Default::default()
     });
-    let store: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(allocated)).await;
-    store.unwrap();
+    let written: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(allocated)).await;
+    written.unwrap();
     let conflict = env
         .try_create(spec_with_ports(
             "fourth",

@@ -180,7 +180,7 @@ async fn resources_and_policies() {
             |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: the amount of 'gpu' is negative",
         ),
-        // Too large to be updated or restarted later.
+        // An update or restart puts two copies of the spec into one log entry.
         (
             |s| container_mut(s).env = vec!["x".repeat(800_000)],
             "InvalidArgument: the service spec has 800",

@@ -1,5 +1,5 @@
-//! Validation of container specs: secret and config references, templates, image, mounts and health
-//! check.
+//! Validation of container specs: secret and config references, templates, image, mounts, stop
+//! grace period and health check.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ const HEALTH_DURATION_NANOS_MIN: i128 = 1_000_000;
 
 const ESCAPE_HINT: &str = r#"write {{"{{"}} for literal braces"#;
 
-/// Checks a container spec of a service with these annotations.
+/// Checks a container spec. `service` supplies the name and labels that templates can use.
 pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> ControlResult<()> {
     check_secrets(&container.secrets)?;
     check_configs(container)?;

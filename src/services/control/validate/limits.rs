@@ -66,7 +66,7 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
         .first()
         .and_then(|cluster| max_replicas(cluster.spec.as_ref()?).ok())
         .unwrap_or(DEFAULT_MAX_REPLICAS);
-    // A lower replica limit does not lower the others.
+    // A replica limit below the default does not lower the completion and size limits.
     let scaled = |factor| {
         replicas_max
             .max(DEFAULT_MAX_REPLICAS)

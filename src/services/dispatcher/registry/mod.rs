@@ -1,8 +1,8 @@
 //! The sessions, deadlines and registration counts of all nodes during one term.
 //!
-//! The registry does no I/O: time is an argument and required writes are return values. Each node
-//! has at most one deadline, and one timer serves them all. Replacing a session replaces its
-//! deadline, so an old deadline cannot expire a new session.
+//! The registry does no I/O: callers pass in the deadlines and perform the writes that it returns.
+//! Each node has at most one deadline, and one timer serves them all. Replacing a session replaces
+//! its deadline, so an old deadline cannot expire a new session.
 
 pub mod duplicate_node;
 pub mod session;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use self::session::{EndReason, LiveSession, SessionRecord};
 use super::error::DispatcherError;
 
-/// Sessions remembered per node, for diagnosing flapping.
+/// Sessions remembered per node, to detect two processes that share its identity.
 pub const HISTORY_MAX: usize = 8;
 
 /// Status message after a missed heartbeat.
@@ -207,7 +207,8 @@ impl Registry {
         }
     }
 
-    /// Records a heartbeat and moves the expiry to `deadline`. Returns the node ID if it was late.
+    /// Records a heartbeat and moves the expiry to `deadline`. Returns the node ID if the node had
+    /// been marked late.
     pub fn heartbeat(
         &mut self,
         node_id: &str,
@@ -274,8 +275,8 @@ impl Registry {
         }
     }
 
-    /// Returns whether a node is connected through a follower that is silent itself, or that
-    /// registered again within the last `window`.
+    /// Returns whether the follower that forwards a node's calls appears to have failed: the
+    /// follower is late, has no open stream, or had to register again within the last `window`.
     pub fn lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
         let entry = self.entries.get(node_id);
         let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
@@ -286,8 +287,8 @@ impl Registry {
         })
     }
 
-    /// Grants expiring nodes their extra grace period, once per outage. Returns those that have
-    /// one; they are now late.
+    /// Grants expiring nodes their extra grace period, once per outage. Marks the nodes with a
+    /// non-zero grace period as late and returns them.
     pub fn grant_extra_grace(
         &mut self,
         now: Instant,
@@ -689,10 +690,10 @@ mod tests {
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();
         assert_eq!(registry.expire(clock.advance(20), DAY).len(), 1);
-        let (_, was_down) = registry.register("n1", None, clock.0 + GRACE);
-        assert!(was_down);
-        let (_, was_down) = registry.register("n1", None, clock.0 + GRACE);
-        assert!(!was_down);
+        let (_, was_late_or_down) = registry.register("n1", None, clock.0 + GRACE);
+        assert!(was_late_or_down);
+        let (_, was_late_or_down) = registry.register("n1", None, clock.0 + GRACE);
+        assert!(!was_late_or_down);
     }
 
     #[test]

@@ -332,7 +332,7 @@ async fn legacy_stream_sends_full_list() {
     assert_eq!(ids(next(&mut feed).await), ["t2", "t3"]);
 }
 
-/// Serves a secret plugin named `vault` whose values are the requests themselves.
+/// Serves a secret plugin named `vault` that returns each request as the secret's value.
 fn serve_secret_plugin(dir: &std::path::Path, error: &'static str, task_specific: bool) {
     let respond = move |request: String| async move {
         let value = data_encoding::BASE64.encode(request.as_bytes());

@@ -1,4 +1,4 @@
-//! Tests of the dispatcher's RPCs over a real store, in virtual time.
+//! Tests of the dispatcher's RPCs over a real store, mostly in virtual time.
 
 mod assignments;
 mod nodes;

@@ -269,10 +269,10 @@ async fn manager_list_is_never_empty() {
         [manager(LEADER, "10.0.0.1:2377")]
     );
     harness.managers.send_replace(Vec::new());
-    let refused_at = Instant::now();
+    let start = Instant::now();
     let session = harness.session("n1", "", None).await;
     assert_eq!(session.err().unwrap().code(), Code::Unavailable);
-    assert!(refused_at.elapsed() < seconds(10));
+    assert!(start.elapsed() < seconds(10));
 }
 
 #[tokio::test(start_paused = true)]
