@@ -170,7 +170,7 @@ async fn post(socket: PathBuf, body: String) -> Result<PluginResponse, DriverErr
             err: Some(error), ..
         }) if !error.is_empty() => Err(failed(error)),
         Ok(response) if head.status.is_success() => Ok(response),
-        // A parse error could quote the secret.
+        // The parse error is omitted, because it could quote the secret.
         _ => Err(failed(format!(
             "invalid response with status {}",
             head.status

@@ -117,7 +117,7 @@ async fn run(
         let next = next_step(
             policy(&store),
             store.applied(),
-            checkpoints.newest(),
+            checkpoints.newest_and_count(),
             has_space,
         );
         if next == Step::Nothing {

@@ -11,7 +11,7 @@ use crate::services::admin::consistency::Comparison;
 #[derive(Default)]
 pub(super) struct Facts {
     pub local: Manager,
-    /// The other managers that responded. Empty for a scrape: Prometheus scrapes them itself.
+    /// The other managers that responded. Empty for `/metrics`, as Prometheus scrapes each manager.
     pub peers: Vec<Manager>,
     /// Empty if the store is locked or unreadable.
     pub workload: Arc<Workload>,
@@ -96,8 +96,8 @@ impl Facts {
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
     }
 
-    /// Returns whether the leader's last consistency check failed. Replacing a member, which is the
-    /// remedy, voids the result.
+    /// Returns whether the leader's last consistency check failed. The result is ignored once a
+    /// checked member has left, because replacing the diverged member is the remedy.
     pub fn states_differ(&self) -> bool {
         let report = self
             .leader()

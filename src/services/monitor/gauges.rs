@@ -1,4 +1,4 @@
-//! The Prometheus form of the facts. Names match SwarmKit's where it has an equivalent.
+//! Prometheus metrics derived from `Facts`. Metrics that SwarmKit also has use its names.
 //!
 //! These metrics are built for each scrape, so no series outlives its object. Counters and
 //! histograms of events live in the default registry, beside the code that they measure.

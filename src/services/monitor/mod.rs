@@ -154,7 +154,7 @@ impl Collector {
         facts
     }
 
-    /// Returns the tasks of each node. The grid is empty if the store is unreadable.
+    /// Returns the tasks of each node. The grid is empty if the store is locked or unreadable.
     async fn grid(&self) -> Arc<page::Grid> {
         let Some(sources) = self.sources() else {
             return Arc::default();
@@ -174,7 +174,7 @@ impl Collector {
 }
 
 impl Sources {
-    /// Returns this manager's facts. Blocks.
+    /// Returns this manager's facts. Blocks on disk I/O.
     fn describe(&self) -> ManagerFacts {
         let credentials = self.security.current();
         let (not_before, not_after) = credentials.validity();

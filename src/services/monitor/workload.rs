@@ -1,7 +1,7 @@
 //! A summary of the nodes, services and tasks in one store view.
 //!
-//! Only pending and restarted tasks, and the tasks of services that are being updated, are decoded.
-//! All ages are in seconds.
+//! To keep the scan cheap, a service's tasks are decoded only if it has an unfinished update or
+//! tasks that are starting or have exited. All ages are in seconds.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -22,7 +22,7 @@ use crate::storage::{By, ReadTx, StoreError};
 
 /// The running time that ends a crash loop.
 const STABLE_SECS: i64 = 5 * 60;
-/// The restart delay from which a service is taken to run periodically, and to exit on purpose.
+/// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = 60;
 
 /// The maximum length of names and errors that nodes report, in characters.
@@ -41,11 +41,11 @@ pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("no_node", "no suitable node"),
     (REASON_ADDRESSES, "addresses free"),
 ];
-/// The reason of tasks on an exhausted network.
+/// The pending reason for tasks whose network has no free address.
 pub(super) const REASON_ADDRESSES: &str = "addresses";
-/// The reason of tasks with any other allocation error.
+/// The pending reason for tasks with any other allocation error.
 pub(super) const REASON_ALLOCATION: &str = "allocation";
-/// The reason of tasks that have not been processed yet.
+/// The pending reason for tasks that have not been processed yet.
 pub(super) const REASON_QUEUED: &str = "queued";
 
 #[derive(Default)]
@@ -67,8 +67,9 @@ pub(super) struct NodeFacts {
     pub name: String,
     pub state: State,
     pub availability: Availability,
-    /// True for the `swarmd` half of a pair, which runs no tasks.
-    pub has_engine: bool,
+    /// True for a `swarmd` node that leaves its tasks to the host's Docker Engine
+    /// (`--pair-engine`).
+    pub is_paired: bool,
 }
 
 #[derive(Default)]
@@ -200,7 +201,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         name: truncate(if name.is_empty() { &node.id } else { &name }),
         state: node.status().state(),
         availability: node.spec().availability(),
-        has_engine: pair::engine_id(node).is_some(),
+        is_paired: pair::engine_id(node).is_some(),
     }
 }
 

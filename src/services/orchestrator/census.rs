@@ -1,7 +1,7 @@
 //! A check that a replicated service needs no work other than scaling up.
 //!
-//! That is the usual case, and deciding it takes a few bytes per task. The full reconciliation holds
-//! all of the service's tasks in memory.
+//! Such a service is called *steady*, which is the usual case. The check keeps a few bytes per
+//! task, whereas a full reconciliation holds all of the service's tasks in memory.
 
 use super::task;
 use super::updater::{is_dirty, is_in_progress};
@@ -25,8 +25,9 @@ impl SlotCensus {
         }
     }
 
-    /// Returns the occupied slots in ascending order, provided that no update is in progress, no slot
-    /// is surplus, and every slot with tasks has exactly one runnable task, which is up to date.
+    /// Returns the occupied slots in ascending order, provided that no update is in progress, the
+    /// slots do not outnumber the replicas, and every slot with tasks has exactly one runnable
+    /// task, which is up to date.
     pub fn into_steady_slots(self, service: &Service) -> Option<Vec<u64>> {
         let mut slots = self.runnable;
         slots.sort_unstable();

@@ -66,7 +66,7 @@ impl NodeRequirements {
     }
 }
 
-/// Returns true if the service may create tasks on the node.
+/// Returns true if the global service should have a task on the node.
 pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
     NodeRequirements::of(service).eligibility(node) == Eligibility::Eligible
 }
@@ -76,8 +76,8 @@ pub(crate) fn is_process(spec: &TaskSpec) -> bool {
     matches!(&spec.runtime, Some(Runtime::Container(container)) if is_host_image(&container.image))
 }
 
-/// Returns whether the node can run this kind of task. A node that advertises no executor runs
-/// containers, `process` runs host processes, and `none` runs nothing.
+/// Returns whether the node can run this kind of task. A node runs host processes if it advertises
+/// the executor `process`, nothing if it advertises `none`, and containers by default.
 pub(crate) fn has_executor(node: &Node, is_process: bool) -> bool {
     let engine = node.description().engine.as_ref();
     let advertised = engine.and_then(|engine| {

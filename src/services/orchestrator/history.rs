@@ -291,8 +291,8 @@ mod tests {
         assert!(!history.should_restart(&task(1, 105, 106, windowed()), &key(), false));
     }
 
-    /// The policy allows three restarts in ten minutes. Only the last two tasks count: the others
-    /// have an old spec or are outside the window.
+    /// The policy allows three restarts in ten minutes. Only the last two tasks count as restarts:
+    /// the others have an old spec or are outside the window.
     #[test]
     fn history_is_rebuilt_from_tasks() {
         let windowed = || policy(RestartCondition::Any, 3, 600);
@@ -316,16 +316,16 @@ mod tests {
     #[test]
     fn eviction_does_not_count_as_a_restart() {
         let once = || policy(RestartCondition::Any, 1, 0);
-        let mut stopped_by_manager = task(1, 0, 0, once());
-        let status = stopped_by_manager.status.get_or_insert_default();
+        let mut evicted = task(1, 0, 0, once());
+        let status = evicted.status.get_or_insert_default();
         status.state = task::REJECTED;
         status.message = task::EVICTED_MESSAGE.to_owned();
         let mut history = RestartHistory::default();
-        let tasks = [stopped_by_manager.clone(), task(1, 10, 0, once())];
+        let tasks = [evicted.clone(), task(1, 10, 0, once())];
         history.rebuild(&key(), tasks.iter().filter_map(RestartRecord::of).collect());
         assert!(history.should_restart(&tasks[1], &key(), false));
         history.record(&task(1, 20, 0, once()), key(), at(20));
         assert!(!history.should_restart(&task(1, 20, 30, once()), &key(), false));
-        assert!(history.should_restart(&stopped_by_manager, &key(), false));
+        assert!(history.should_restart(&evicted, &key(), false));
     }
 }

@@ -1,9 +1,9 @@
 //! Orchestration: turning services into tasks.
 //!
-//! Orchestrators run on the leader. They only create tasks and raise desired states; the scheduler
-//! assigns nodes and agents report observed states. A task is never modified to run a new spec or
-//! moved to another node. Instead it is replaced by a new task in the same *slot*, which is a
-//! replica number or, for global services, a node.
+//! Orchestrators run on the leader. They create and delete tasks and raise desired states; the
+//! scheduler assigns nodes and agents report observed states. A task is never modified to run a new
+//! spec or moved to another node. Instead it is replaced by a new task in the same *slot*, which is
+//! a replica number or, for global services, a node.
 //!
 //! There is one [`reconciler::Orchestrator`] each for [`replicated`] services, replicated [`jobs`]
 //! and [`global`] services. Each collects store events and handles them in a [`pass`]. Tasks are

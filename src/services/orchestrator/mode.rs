@@ -17,11 +17,11 @@ use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for logs.
     const NAME: &'static str;
-    /// Also removes the tasks of deleted services of any mode. Exactly one mode sets this.
+    /// Whether this mode removes the tasks of all deleted services. Exactly one mode sets this.
     const REMOVES_OWNERLESS_TASKS: bool = false;
-    /// Tasks are bound to their nodes, and a change to a healthy node may require new tasks.
+    /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
     const NODE_BOUND: bool = false;
-    /// Supports [`super::rebalance`].
+    /// Whether this mode supports [`super::rebalance`].
     const SUPPORTS_REBALANCE: bool = false;
 
     /// Returns true if the service has this mode.
@@ -43,7 +43,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         restart(tx, task, service, context)
     }
 
-    /// Handles changed nodes. By default, queues their misplaced tasks for repair.
+    /// Handles changed nodes. By default, queues their tasks that have terminated or must leave.
     fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -97,7 +97,7 @@ pub struct Pass<M> {
     pub mode: M,
     /// Update steps that are due.
     pub updates: UpdatePass,
-    /// Results of update steps, and surveys of reconciled services.
+    /// Results of update steps, and the outdated slots found in the reconciled services.
     pub update_results: UpdateResults,
     pub factory: TaskFactory,
 }

@@ -1,8 +1,8 @@
 //! One pass of an orchestrator.
 //!
-//! A pass handles removed services, due starts, update steps, task repairs and then whole services,
-//! so that replicas are counted after failed tasks have been replaced. Each change is its own
-//! transaction within a batch, and rereads the task and service it depends on.
+//! A pass handles removed services, due starts, update steps, changed nodes, task repairs and then
+//! whole services, so that replicas are counted after failed tasks have been replaced. Each change
+//! is its own transaction within a batch, and rereads the task and service it depends on.
 
 use tracing::{debug, info};
 
@@ -17,7 +17,7 @@ use crate::services::leader::reconcile::{read, update_items};
 use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
-/// restarts of others. Unit tests use a limit that their services exceed.
+/// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
 pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
 /// Runs one pass.

@@ -2,7 +2,7 @@
 //!
 //! A move creates a second task in the slot and stops the old one, either first or once the new one
 //! runs. Labels on the new task name the old one, so any leader can finish the move. If the new
-//! task fails, the move is abandoned and the old task stays.
+//! task fails while the old one still runs, the move is abandoned and the old task stays.
 
 use super::slots::{MOVED_TASK_LABEL, predecessor};
 use super::stop::StopReason;
@@ -14,7 +14,8 @@ use crate::storage::{StoreError, Tx};
 /// Label on the new task of a move. Its value is the ID of the old task's node.
 const MOVED_NODE_LABEL: &str = "swarmmanager.moved-node";
 
-/// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced.
+/// Starts moving a task. Returns `false` if it is not running, is outdated or is being replaced, or
+/// if its service is not replicated or has an unfinished update.
 pub fn begin(
     tx: &mut Tx,
     task_id: &str,

@@ -250,7 +250,8 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.pending.tasks.remove(&task.id);
             return;
         }
-        // A restart schedules its own delay. Any other prepared task starts as soon as it can.
+        // A restart schedules its own delay. Any other task created as READY starts as soon as it
+        // can.
         if action == Action::Create
             && task.desired_state == READY
             && !self.delays.is_delayed(&task.id)

@@ -20,7 +20,7 @@ pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 /// Base of the backoff for a policy without a delay.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
-/// Lifetime after which a failure no longer continues a crash loop.
+/// A task that ran this long before failing resets the count of consecutive failures.
 const STABLE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The inputs of a restart that are not in the store.
@@ -31,7 +31,7 @@ pub struct RestartContext<'a> {
 
 /// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
 /// after the commit, or `None` if the restart policy forbids a replacement or the slot already has
-/// one.
+/// a successor.
 ///
 /// The task's own restart delay must have elapsed.
 pub fn restart(

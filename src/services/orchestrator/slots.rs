@@ -15,8 +15,8 @@ pub struct Slots {
     pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
-/// Groups tasks by slot. A stopped task occupies its slot unless it `may_restart` or `refill` is
-/// set, as it is during a rollback.
+/// Groups tasks by slot. A stopped task keeps its slot occupied if `may_restart` returns false for
+/// it. `refill`, which a rollback sets, frees such slots too.
 pub fn group(
     tasks: Vec<Arc<Task>>,
     refill: bool,
@@ -58,8 +58,9 @@ pub fn occupants(
     }
 }
 
-/// Orders slots by priority to keep when scaling down. Running slots come first, and the fullest
-/// nodes lose the most. Slots without a node or with several tasks come last.
+/// Orders slots by priority to keep when scaling down. The order takes one slot from each node in
+/// turn, running slots first, so the fullest nodes lose the most. Slots without a node or with
+/// several tasks come last.
 pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let mut order: Vec<(u64, &[Arc<Task>])> = occupied
         .iter()
@@ -102,7 +103,7 @@ pub(crate) fn predecessor(task: &Task) -> Option<&String> {
     task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
 }
 
-/// Drops the target of a move in progress from a slot's tasks.
+/// Drops the new task of an unfinished rebalance move from a slot's tasks.
 pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     let is_move_target = |new: &Arc<Task>| {
         let old = predecessor(new);
@@ -156,8 +157,8 @@ mod tests {
         let slots = group(tasks(), false, |_| true);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"])]);
         assert_eq!(ids(&slots.unused), [(2, vec!["b1"]), (3, vec!["c1"])]);
-        // A task that may not restart occupies its slot, unless it is being removed or a rollback
-        // refills.
+        // A task that may not restart occupies its slot, unless it is being removed or `refill` is
+        // set.
         let slots = group(tasks(), false, |_| false);
         assert_eq!(ids(&slots.occupied), [(1, vec!["a2"]), (2, vec!["b1"])]);
         assert_eq!(ids(&slots.unused), [(3, vec!["c1"])]);

@@ -1,15 +1,16 @@
 //! Starting prepared tasks.
 //!
-//! A replacement is stored with desired state READY, so that its agent can pull the image. It is
-//! started only by [`try_start`], which checks the slot in the same transaction. That check is the
-//! stop-first guarantee for updates, restarts, drains and scaling alike: a task does not start
-//! while another task of its slot may be running on a node that is up. There is no timeout, since
-//! the agent kills a task after its grace period and an unresponsive node is marked down.
+//! A replacement is *prepared*: stored with desired state READY, so that its agent can pull the
+//! image. It is started only by [`try_start`], which checks the slot in the same transaction. That
+//! check is the stop-first guarantee for updates, restarts, drains and scaling alike: a task does
+//! not start while another task of its slot may be running on a node that is up. There is no
+//! timeout, since the agent kills a task after its grace period and an unresponsive node is marked
+//! down.
 //!
 //! A node that misses heartbeats counts as up, even for tasks that it has not accepted: it may have
 //! started them without being able to report it.
 //!
-//! [`DelayedStarts`] decides when to try. It is bounded by the number of prepared tasks.
+//! [`DelayedStarts`] decides when to try. Its size is bounded by the number of prepared tasks.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -76,7 +77,7 @@ pub fn try_start(
 }
 
 /// Stores a new task in a free slot, whose stopped tasks are in `slot`. If one of them is
-/// still shutting down, the new task is only prepared.
+/// still shutting down, the new task gets desired state READY and starts later.
 pub fn create(
     tx: &mut Tx,
     service: &Service,

@@ -83,7 +83,7 @@ pub fn is_inactive(task: &Task) -> bool {
     is_terminal(task) || observed_state(task) < ASSIGNED
 }
 
-/// Returns true if the task is running, or may be without the manager knowing yet.
+/// Returns true if the task is running, or may have started without the manager knowing yet.
 pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
     if is_runnable(task) {
         return task.desired_state > READY && !is_terminal(task);
@@ -308,14 +308,14 @@ impl Default for IdSource {
 /// A factory for tasks.
 #[derive(Debug, Clone)]
 pub struct TaskFactory {
-    /// Source of defaults.
+    /// Supplies the default log driver.
     pub cluster: Option<Arc<Cluster>>,
     pub ids: IdSource,
     pub now: Timestamp,
 }
 
 impl TaskFactory {
-    /// Builds a task from the current spec, for `slot` or, if not empty, `node_id`. Its desired
+    /// Builds a task from the current spec. A global task has slot 0 and a `node_id`. The desired
     /// state is RUNNING, or COMPLETE for a job.
     pub fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
@@ -371,7 +371,7 @@ pub enum EditOutcome {
 }
 
 /// Applies `change` to a stored task and writes it, unless `change` returns `false` or lowers a
-/// state. Leader services make all task updates through this function.
+/// state. The orchestrators and the scheduler make all task updates through this function.
 pub fn edit(
     tx: &mut Tx,
     id: &str,
@@ -417,7 +417,7 @@ pub(crate) fn raise_desired(
     })
 }
 
-/// Raises a prepared task's desired state to RUNNING, or COMPLETE for a job.
+/// Raises a task's desired state from READY to RUNNING, or COMPLETE for a job.
 pub(crate) fn start_now(tx: &mut Tx, id: &str) -> Result<EditOutcome, StoreError> {
     edit(tx, id, |task| {
         if task.desired_state >= RUNNING {

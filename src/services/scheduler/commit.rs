@@ -1,6 +1,6 @@
 //! Commits scheduling decisions, revalidating the task and the node in each transaction.
 //!
-//! The task may have been told to stop or the node drained since the decision. A stale decision is
+//! The task may have been told to stop or the node drained since the decision. A stale placement is
 //! rejected and returned with the current task.
 
 use std::sync::Arc;
@@ -54,9 +54,9 @@ pub struct Placement {
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum CommitResult {
-    /// The decision is stored.
+    /// The decision is stored, or was an explanation or shutdown that is no longer needed.
     Done,
-    /// The decision is stale. Holds the current task, if it still exists.
+    /// The placement is stale or the write failed. Holds the current task, if it still exists.
     Rejected(Option<Arc<Task>>),
 }
 
@@ -125,7 +125,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
 /// Returns whether the node still exists and passes the filters that do not depend on load.
 fn is_still_valid(tx: &Tx, placement: &Placement) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&placement.node_id)?;
-    Ok(node.is_some_and(|node| placement.requirements.rejected_by_node(&node).is_none()))
+    Ok(node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none()))
 }
 
 /// Edits a task if it is still pending and still has `node_id`.

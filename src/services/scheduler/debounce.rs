@@ -1,10 +1,10 @@
-//! Debouncing of scheduling passes: shortly after a burst of changes, with a bounded delay.
+//! Debouncing of scheduling passes. A pass runs once changes pause, or after a maximum delay.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// SwarmKit's quiet period and maximum delay.
+/// SwarmKit's quiet period and maximum delay, which simulations use.
 const QUIET: Duration = Duration::from_millis(50);
 const BURST_MAX: Duration = Duration::from_secs(1);
 

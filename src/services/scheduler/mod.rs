@@ -50,7 +50,7 @@ use state::State;
 
 const NAME: &str = "scheduler";
 
-/// The scheduler's leader service. Clones share their view.
+/// The scheduler's leader service. Clones share one `SchedulerView`.
 #[derive(Debug, Default, Clone)]
 pub struct Scheduler {
     view: SchedulerView,
@@ -186,7 +186,7 @@ impl Reconciler for SchedulerLoop {
         let mut state = self.state.lock();
         for (task_id, result) in results {
             if let CommitResult::Rejected(task) = result {
-                state.reject(&task_id, task.as_deref(), now.instant);
+                state.undo_decision(&task_id, task.as_deref(), now.instant);
             }
         }
     }

@@ -16,12 +16,13 @@ use crate::api::types::port_config::PublishMode;
 use crate::api::types::{GenericResource, Node, Resources, Task};
 use crate::services::orchestrator::task::{COMPLETE, reservations};
 
-/// The slot of a node. It is reused once the node is removed and its tasks have terminated.
+/// The position of a node in `Nodes`. It is reused once the node is removed and its tasks have
+/// terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeIndex(u32);
 
 impl NodeIndex {
-    /// Returns the index into a vector of [`Nodes::slots`] entries.
+    /// Returns the index into a vector of [`Nodes::index_count`] entries.
     pub fn position(self) -> usize {
         self.0 as usize
     }
@@ -98,7 +99,7 @@ pub struct NodeInfo {
     host_ports: BTreeMap<HostPort, u32>,
     /// Number of tasks that hold resources.
     tasks: u32,
-    /// Number of those that are desired to run.
+    /// Number of those tasks that are desired to run.
     active: u32,
 }
 
@@ -217,8 +218,8 @@ impl Nodes {
         }
     }
 
-    /// Returns the number of slots, including free ones.
-    pub fn slots(&self) -> usize {
+    /// Returns the number of node indexes, including free ones.
+    pub fn index_count(&self) -> usize {
         self.infos.len()
     }
 
@@ -295,7 +296,7 @@ impl Nodes {
         index
     }
 
-    /// Removes a node. Its slot remains while tasks hold resources on it.
+    /// Removes a node. Its index remains allocated while tasks hold resources on it.
     pub fn remove_node(&mut self, id: &str) {
         let Some(index) = self.find(id) else {
             return;
@@ -308,7 +309,7 @@ impl Nodes {
         self.release_if_empty(index);
     }
 
-    /// Returns the slot of a node, allocating one if needed.
+    /// Returns the index of a node, allocating one if needed.
     pub fn index_of(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
@@ -416,7 +417,7 @@ impl Nodes {
     }
 
     /// Selects generic resources without assigning them. Returns `None` if the node lacks them.
-    pub fn claim(
+    pub fn select_generic(
         &self,
         index: NodeIndex,
         reservations: &[GenericResource],

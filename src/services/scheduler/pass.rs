@@ -16,8 +16,8 @@ use super::requirements::{Filter, FilterCounts};
 use super::state::State;
 use crate::services::orchestrator::task::RUNNING;
 
-/// Limits that keep a pass to a fraction of a second, since no other runs until it is committed.
-/// The placement limit is raised to the node count, to amortize sorting the nodes.
+/// Limits that keep a pass to a fraction of a second, since the next pass waits for its commit.
+/// The placement limit is at least the node count, to amortize sorting the nodes.
 const PLACEMENTS_MAX: usize = 10_000;
 const EXPLANATIONS_MAX: usize = 2_000;
 
@@ -41,7 +41,7 @@ impl State {
         let changed_nodes = self.nodes.take_changed();
         let mut decisions = Vec::new();
         let mut budget = Budget {
-            placements: PLACEMENTS_MAX.max(self.nodes.slots()),
+            placements: PLACEMENTS_MAX.max(self.nodes.index_count()),
             explanations: EXPLANATIONS_MAX,
             next_pass_at: None,
         };
@@ -56,7 +56,8 @@ impl State {
         (decisions, budget.next_pass_at)
     }
 
-    /// Shuts down withdrawn, unplaced tasks of old spec versions, which would stay pending forever.
+    /// Shuts down tasks of old spec versions that were told to stop before they got a node. No
+    /// agent has them, so they would stay pending forever.
     fn shut_down_outdated(&mut self, decisions: &mut Vec<Decision>) {
         let mut outdated: Vec<Arc<str>> = Vec::new();
         for (service, tasks) in &self.withdrawn {
@@ -107,7 +108,7 @@ impl State {
         let placement = Placement {
             node_id: Arc::clone(&info.id),
             requirements: Arc::clone(requirements),
-            generic: self.nodes.claim(index, &requirements.generic)?,
+            generic: self.nodes.select_generic(index, &requirements.generic)?,
         };
         self.place_tentatively(&task_id, index, usage, &placement.generic);
         Some(Decision {
@@ -116,7 +117,7 @@ impl State {
         })
     }
 
-    /// Places as many tasks of a group as possible and explains the rest.
+    /// Places as many tasks of a group as possible and records why the rest stay pending.
     fn schedule_group(
         &mut self,
         group: &mut Group,
@@ -162,7 +163,7 @@ impl State {
         decisions: &mut Vec<Decision>,
     ) {
         let mut candidates = self.candidates(group, now);
-        let mut reasons: Vec<Option<Filter>> = vec![None; self.nodes.slots()];
+        let mut reasons: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
             if budget.placements == 0 {
                 budget.request_pass_at(now);
@@ -224,7 +225,7 @@ impl State {
                 reasons[index.position()] = rejected;
                 continue;
             }
-            let Some(generic) = self.nodes.claim(index, &requirements.generic) else {
+            let Some(generic) = self.nodes.select_generic(index, &requirements.generic) else {
                 reasons[index.position()] = Some(Filter::Resource);
                 continue;
             };

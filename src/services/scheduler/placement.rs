@@ -1,14 +1,14 @@
 //! Node ranking, for one task at a time.
 //!
-//! For each task, descend the spread preference tree into the branch with the fewest tasks of the
-//! service that can still accept one. In the leaf, pick the best node that passes the filters.
-//! Nodes are ordered by recent failures (above a threshold), active tasks of the service, total
-//! active tasks, and ID.
+//! Spread preferences arrange the nodes in a tree, with one level per label and one branch per
+//! label value. For each task, descend into the branch with the fewest tasks of the service that
+//! can still accept one. In the leaf, pick the best node that passes the filters. Nodes are ordered
+//! by recent failures (above a threshold), active tasks of the service, total active tasks, and ID.
 //!
-//! [`Flat`] handles groups without preferences lazily, taking nodes without the service straight
-//! from the global ranking. [`Tree`] keeps a queue per leaf. While a group is placed, a node's key
-//! changes only when it gets a task, and a rejected node stays rejected. Each node is thus
-//! evaluated once, plus once per task it receives.
+//! [`Flat`] handles a group of interchangeable tasks without preferences. It lazily takes nodes
+//! that do not run the service from the global ranking. [`Tree`] keeps a queue per leaf. While a
+//! group is placed, a node's key changes only when it gets a task, and a rejected node stays
+//! rejected. Each node is thus evaluated once, plus once per task it receives.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};

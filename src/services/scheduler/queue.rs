@@ -27,8 +27,8 @@ pub type GroupKey = (Arc<str>, Option<u64>);
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
-/// Memory limit for the cached rejections of all groups. Groups over it are reevaluated on all
-/// nodes in every pass.
+/// Memory limit for the cached rejections of all groups. Groups that do not fit are reevaluated on
+/// all nodes in every pass.
 const REASONS_BYTES_MAX: usize = 32 << 20;
 
 /// Interchangeable tasks.
@@ -48,20 +48,20 @@ struct WrittenExplanation {
     text: String,
     /// Tasks to which `text` has not been written yet.
     unwritten: BTreeSet<Arrival>,
-    /// The earliest time at which it may be rewritten.
+    /// The earliest time at which `text` may change.
     next_rewrite: Option<Instant>,
 }
 
 /// The reasons why a group fits on no node.
 #[derive(Debug)]
 pub struct Blocked {
-    /// The rejecting filter per node slot, or `None` if over the memory limit.
+    /// The rejecting filter per node index, or `None` if over the memory limit.
     reasons: Option<Vec<Option<Filter>>>,
     filter_counts: FilterCounts,
 }
 
 impl Blocked {
-    /// Counts `reasons`, which has one entry per node slot.
+    /// Counts `reasons`, which has one entry per node index.
     pub fn new(reasons: Vec<Option<Filter>>) -> Blocked {
         let mut filter_counts = FilterCounts::default();
         for filter in reasons.iter().flatten() {
@@ -88,7 +88,7 @@ impl Blocked {
         let Some(reasons) = &mut self.reasons else {
             return false;
         };
-        reasons.resize(nodes.slots(), None);
+        reasons.resize(nodes.index_count(), None);
         for index in changed_nodes {
             let reason = match requirements.run_filters(nodes, *index, &key.0) {
                 Some((_, None)) => return false,
@@ -149,7 +149,8 @@ impl Group {
             }
         }
         if !explanations.tasks.is_empty() && text != self.explanation.text {
-            // The tasks now disagree, so force a rewrite even if the reason reverts.
+            // The tasks now have different explanations, so force a rewrite even if the reason
+            // reverts.
             self.explanation.text.clear();
         }
         if !self.explanation.unwritten.is_empty() {

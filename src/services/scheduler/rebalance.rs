@@ -1,8 +1,8 @@
 //! Planning of task moves that improve the spread.
 //!
 //! On a copy of the model, a task is removed from the service's most loaded node and placed again
-//! by the normal rules. The move is kept only if it strictly lowers the spread score, which
-//! guarantees termination.
+//! by the normal rules. The move is kept only if the new node has a strictly lower `SpreadScore`,
+//! which guarantees termination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,8 +33,9 @@ pub struct Move {
     pub to: Arc<str>,
 }
 
-/// A node's load for a service, compared in order: the service's tasks in each enclosing branch,
-/// its tasks on the node, and all tasks on the node.
+/// A node's load for a service, compared in order: the service's tasks in each enclosing branch of
+/// the spread preferences (such as zone, then rack), the service's tasks on the node, and all tasks
+/// on the node.
 type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
@@ -75,7 +76,7 @@ impl State {
         while let Some(index) = candidates.next(&self.nodes) {
             let result = requirements.run_filters(&self.nodes, index, &service_id);
             let fits = result.is_some_and(|(_, rejected)| rejected.is_none());
-            if fits && let Some(generic) = self.nodes.claim(index, &requirements.generic) {
+            if fits && let Some(generic) = self.nodes.select_generic(index, &requirements.generic) {
                 found = Some((index, generic));
                 break;
             }
@@ -84,7 +85,7 @@ impl State {
         let score = |index| branches.score(&self.nodes, &service_id, &requirements.spread, index);
         let better = found.filter(|(to, _)| *to != from && score(*to) < score(from));
         let Some((to, generic)) = better else {
-            let generic = self.nodes.claim(from, &requirements.generic);
+            let generic = self.nodes.select_generic(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
             self.nodes.add(from, &task_id, &usage, &generic);
             return None;

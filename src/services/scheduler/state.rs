@@ -2,8 +2,8 @@
 //!
 //! Every task from `PENDING` to `RUNNING` is queued, awaiting confirmation on its preassigned node,
 //! withdrawn (told to stop while still pending), or holding resources. A decision counts against
-//! its node immediately and is tentative until its own event arrives. Until then, older events for
-//! that task are ignored.
+//! its node immediately and is tentative until the store event of its commit arrives. Until then,
+//! older events for that task are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -285,7 +285,7 @@ impl State {
     }
 
     /// Rolls back a rejected decision. `task` is the stored version.
-    pub fn reject(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
+    pub fn undo_decision(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
         if !self.is_tentative(task_id) {
             return;
         }
@@ -376,7 +376,7 @@ impl State {
             return deactivated && !self.queue.is_empty();
         }
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
-        // Forgetting the task may release the node's slot, so look it up again.
+        // Forgetting the task may release the node's index, so look it up again.
         self.forget(id);
         let index = self.nodes.index_of(&task.node_id);
         let usage = TaskUsage::of(self.intern_service_id(&task.service_id), task);

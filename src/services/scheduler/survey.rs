@@ -50,7 +50,7 @@ pub struct Example {
 
 impl Example {
     /// Returns the sort key: the missing amount of each resource, then the node ID.
-    fn distance(&self) -> (Vec<i128>, &str) {
+    fn sort_key(&self) -> (Vec<i128>, &str) {
         let shortages = self.shortages.iter();
         let missing = shortages.map(|shortage| shortage.needed - shortage.free);
         (missing.collect(), &self.node.id)
@@ -58,7 +58,7 @@ impl Example {
 }
 
 impl SchedulerView {
-    /// Evaluates all nodes, or only the preassigned `preassigned_node`. Returns `None` if no model
+    /// Evaluates all nodes, or only `preassigned_node` if it is given. Returns `None` if no model
     /// is loaded.
     pub fn survey(
         &self,
@@ -179,9 +179,9 @@ fn survey(
 }
 
 impl RejectionGroup {
-    /// Adds an example, keeping only the closest ones.
+    /// Adds an example, keeping only those with the smallest shortages.
     fn add_example(&mut self, example: Example) {
-        let is_closer = |other: &Example| other.distance() <= example.distance();
+        let is_closer = |other: &Example| other.sort_key() <= example.sort_key();
         let at = self.examples.partition_point(is_closer);
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);

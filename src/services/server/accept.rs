@@ -225,7 +225,7 @@ impl Acceptor {
 
     async fn handshake_control(&self, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.authenticated, None)?;
-        // Reads bypass the one-byte buffer after the first byte.
+        // Peek at the first byte to detect TLS. Later reads bypass a buffer this small.
         let mut stream = BufReader::with_capacity(1, stream);
         let transport: Box<dyn Io> = if stream.fill_buf().await? == [TLS_HANDSHAKE] {
             let tls = TlsAcceptor::from(self.security.server_config());

@@ -49,7 +49,7 @@ pub enum ControlSocketError {
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
-    /// Device and inode of our file, so that a successor's is not removed.
+    /// Device and inode of our file, so that `drop` does not remove a socket that replaced it.
     file_id: (u64, u64),
 }
 
@@ -70,8 +70,8 @@ impl ControlSocket {
                 source,
             }
         };
-        // Bind and chmod in a private directory, then rename. The socket is thus never exposed by
-        // the umask and never missing.
+        // Bind and chmod in a private directory, then rename. The socket is thus never reachable
+        // with the umask's permissions, and replaces a stale one atomically.
         let staging_dir = tempfile::Builder::new()
             .prefix(".s")
             .tempdir_in(directory)

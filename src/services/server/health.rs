@@ -1,13 +1,13 @@
-//! The `Health` gRPC service and detection of wedged components.
+//! The `Health` gRPC service and detection of stalled components.
 //!
 //! Each listener has its own [`HealthService`], with `Raft` registered on the remote port and
 //! `ControlAPI` on the control socket. Joining and voting members check it before they rely on a
-//! manager, so it never blocks.
+//! manager, so a check must never block.
 //!
 //! A component can hang while raft heartbeats continue, so no election would replace the leader.
 //! The raft thread watches the applier and [`Liveness`] watches the store's writer lock; both
-//! transfer leadership on a stall. A failed leader service is reported until the next term may
-//! start.
+//! transfer leadership on a stall. After a leader service fails, the manager is unhealthy until the
+//! next term may start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,7 +153,7 @@ impl Liveness {
                 .await
                 .is_err()
             {
-                // The lock is contended, not stuck.
+                // Entries are still being applied, so the lock is contended, not stuck.
                 if store.applied() != applied {
                     applied = store.applied();
                     continue;

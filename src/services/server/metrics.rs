@@ -1,6 +1,6 @@
 //! The standard `grpc_server_*` metrics, as a tower service.
 //!
-//! Only methods in the authorization table are counted, so clients cannot create series.
+//! Only methods in the authorization table are counted, so made-up paths create no series.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, OnceLock};

@@ -7,10 +7,10 @@
 //! Handshakes, connections, streams and shutdown time are all bounded. Authenticated and anonymous
 //! clients have separate [`quota`]s, so anonymous ones cannot lock out cluster members.
 //!
-//! - [`accept`]: the accept loop and handshakes.
+//! - [`accept`], `handshake_error`: the accept loop, handshakes and their failures.
 //! - [`streaming`]: the long-lived streams of agents, and paged lists.
 //! - [`control_socket`]: the socket file and its permissions.
-//! - [`health`], [`metrics`]: health checks and RPC metrics.
+//! - [`health`], [`metrics`], `oversized`: health checks, RPC metrics and message size errors.
 
 pub(crate) mod accept;
 pub(crate) mod control_socket;

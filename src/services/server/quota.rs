@@ -1,8 +1,9 @@
 //! Shared resource limits with a per-caller cap.
 //!
 //! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
-//! out the others. This includes managers: a removed one still has its certificate, and forwarded
-//! requests are complete and held only briefly. The control socket has no per-caller cap.
+//! out the others. Managers are capped too, because a removed manager still has its certificate.
+//! The cap does not hinder forwarding, since forwarded requests arrive complete and are held only
+//! briefly. The control socket has no per-caller cap.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -2,8 +2,8 @@
 //!
 //! tonic keeps one buffer per stream, of at least 8 KiB and as large as the largest message sent.
 //! Every node has three streams open for days, and one assignment set can have megabytes, so these
-//! methods bypass the generated server and free each message once it is written. Paged lists
-//! use the same routes, because their methods are declared as unary.
+//! methods bypass the generated server and free each message once it is written. Paged lists also
+//! bypass it: they send several messages, but their methods are declared as unary.
 
 use std::convert::Infallible;
 use std::future::ready;

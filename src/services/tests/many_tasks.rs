@@ -201,7 +201,7 @@ fn crash_loop_history_is_bounded() {
 }
 
 /// Several restarts fit between two passes of the reaper. Every stored task may be sent to the
-/// node, so this also bounds its assignments.
+/// node, so this also bounds the node's assignments.
 #[test]
 fn fast_crash_loop_history_is_bounded() {
     let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));

@@ -226,7 +226,7 @@ fn terminated_tasks_release_resources() {
     world.advance(duration);
     let created = crate::services::testutil::NEXT_TASK_ID.get();
     assert!(created > cycles, "{created} tasks in {duration:?}");
-    // Stop the loop at the next task.
+    // End the crash loop. The last task must be the only one that reserves the CPU.
     world.agents = Agents::Silent;
     world.advance(10 * SECOND);
     let counts = world.scheduler.counts();
@@ -268,7 +268,7 @@ fn crash_loop_backs_off() {
     }
 }
 
-/// Nodes paused during an update are updated one at a time once reactivated.
+/// Nodes paused during an update are updated once they are active again.
 #[test]
 fn paused_nodes_catch_up_with_an_update() {
     let mut global = service("global");
@@ -370,7 +370,7 @@ fn update_survives_node_removal() {
             set_state(&mut world, &lost_node, NodeState::Down);
             world.advance(SECOND);
         }
-        // The Control API orphans its tasks in the same transaction.
+        // The Control API orphans the node's tasks in the same transaction.
         world.update(|tx| {
             for task in tx.find::<Task>(By::NodeId(lost_node.clone()))? {
                 if task::observed_state(&task) < task::COMPLETE {
@@ -553,8 +553,8 @@ fn task_completed_elsewhere_is_not_rerun() {
     assert_eq!(world.tasks().len(), 2, "{}", world.trace);
 }
 
-/// This holds even if the first replacement is itself replaced, by a drain or another update,
-/// before it runs.
+/// The wait continues even if the first replacement is itself replaced, by a drain or another
+/// update, before it runs.
 #[test]
 fn replacement_waits_for_slow_stopping_task() {
     for (by_update, leader_changes) in [(false, false), (true, false), (false, true), (true, true)]
@@ -604,12 +604,12 @@ fn replacement_waits_for_slow_stopping_task() {
 }
 
 /// Counts running tasks with this image, or with the default image for `None`.
-fn running_with_image(world: &World, desired: Option<&str>) -> usize {
+fn running_with_image(world: &World, image: Option<&str>) -> usize {
     let tasks = world.tasks();
     let running = tasks
         .iter()
         .filter(|task| task::observed_state(task) == RUNNING);
     running
-        .filter(|task| crate::services::testutil::image(task) == desired)
+        .filter(|task| crate::services::testutil::image(task) == image)
         .count()
 }

@@ -68,7 +68,7 @@ impl EventGenerator {
         let id = NODES[self.0.random_range(0..NODES.len())];
         let stored = world.get::<Node>(id);
         if stored.is_some() && self.0.random_bool(0.1) {
-            // The Control API orphans its tasks in the same transaction.
+            // The Control API orphans the node's tasks in the same transaction.
             world.update(|tx| {
                 for task in tx.find::<Task>(By::NodeId(id.to_owned()))? {
                     if task::observed_state(&task) < COMPLETE {
@@ -239,7 +239,7 @@ fn with_ample_resources(mut node: Node) -> Node {
     node
 }
 
-/// Ten thousand events at full scale.
+/// Applies 10,000 events with `SWARM_TEST_SCALE=1`.
 #[test]
 fn counts_equal_a_recount() {
     let mut generator = EventGenerator(StdRng::seed_from_u64(6));

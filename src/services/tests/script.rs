@@ -163,7 +163,7 @@ impl World {
         self.update(|tx| tx.delete::<T>(id));
     }
 
-    /// Changes a service as the Control API does.
+    /// Applies `f` to a stored service and writes it back.
     fn change(
         &self,
         id: &str,

@@ -38,8 +38,8 @@ struct Simulation {
     /// Slots in which a task of the given `force_update` has run for the monitor period.
     passed_monitoring: HashSet<(SlotKey, u64)>,
     was_complete: bool,
-    /// Nodes that have changed since the services were last idle. A completion that is already
-    /// decided cannot take them into account.
+    /// Nodes that have changed since the leader services were last idle. The updater may have
+    /// decided to complete the update before it saw these changes.
     changed_nodes: HashSet<String>,
 }
 

@@ -184,7 +184,7 @@ fn start_first_rollback() {
     .run_with_leader_change_at_every_step();
 }
 
-/// This holds even with a task history limit of zero.
+/// The history limit is zero, but the reaper must keep the task that marks the slot as done.
 #[test]
 fn new_leader_does_not_rerun_completed_task() {
     let mut world = World::with_nodes(&["n1"], 0);

@@ -33,7 +33,7 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
 };
 
-/// Number of steps after which a scenario is considered not to converge.
+/// Number of calls to `World::turn` after which a scenario is considered not to converge.
 const STEPS_MAX: usize = 10_000;
 
 /// A scenario ends when nothing is due for this long.
@@ -42,7 +42,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The virtual start time, in Unix seconds.
 const START_UNIX_SECS: i64 = 1_700_000_000;
 
-/// Scales a count by `SWARM_TEST_SCALE`.
+/// Scales a count by `SWARM_TEST_SCALE`, which defaults to 0.1.
 pub fn scaled(count: usize) -> usize {
     let scale = std::env::var("SWARM_TEST_SCALE");
     let scale: f64 = scale.ok().and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -59,7 +59,7 @@ pub fn next_id() -> String {
     format!("task{number:06}")
 }
 
-/// A service under test.
+/// A leader service under test.
 pub trait SimulatedService {
     fn drain_events(&mut self, now: Now);
     fn due(&self) -> Option<Instant>;
@@ -153,7 +153,7 @@ pub enum TaskOutcome {
 }
 
 /// Derives the outcome from the image: `crashes`, `completes`, `fails`, or `odd`, which fails in
-/// every other slot.
+/// odd-numbered slots. Any other image runs.
 pub fn task_outcome(task: &Task) -> TaskOutcome {
     match image(task).unwrap_or_default() {
         "crashes" => TaskOutcome::Crashes,
@@ -172,7 +172,7 @@ pub fn image(task: &Task) -> Option<&str> {
     }
 }
 
-/// A store, services and agents.
+/// A simulated cluster: a store, the leader services and the agents.
 pub struct World {
     pub store: TestStore,
     pub runtime: Runtime,
@@ -319,8 +319,8 @@ impl World {
         due.min().map(|due| due.duration_since(self.started))
     }
 
-    /// Runs until nothing is due for ten minutes, changing leaders at the given steps. Returns the
-    /// number of steps.
+    /// Runs until nothing is due for ten minutes, changing leaders at the given turns. Returns the
+    /// number of turns.
     pub fn run_with_leader_changes(
         &mut self,
         leader_changes: &[usize],

@@ -22,7 +22,8 @@ pub fn action_bit(action: Action) -> i32 {
     }
 }
 
-/// A validated watch entry. A change matches if its new object meets every condition.
+/// A validated watch entry. A change matches if its object (after an update, the new version) meets
+/// every condition.
 pub struct Filter {
     table: Table,
     actions: i32,

@@ -8,7 +8,7 @@
 //!
 //! | Code | Cause |
 //! |---|---|
-//! | `RESOURCE_EXHAUSTED` | the client overflowed its queue in the store; resume |
+//! | `RESOURCE_EXHAUSTED` | the client fell too far behind; resume from the last version |
 //! | `UNAVAILABLE` | the manager is stopping; resume on another one |
 //! | `OUT_OF_RANGE` | the version was compacted; list the objects again |
 //! | `INVALID_ARGUMENT` | the version is ahead of this manager; resume on the leader |

@@ -6,7 +6,7 @@
 //! ```text
 //! raft/checkpoints/<index>/  named after its applied index
 //!   CHECKPOINT               metadata; written last
-//!   certificates             symlink to the node's, whose key file decrypts the database
+//!   certificates             symlink to the node's directory, which holds the database key
 //!   raft/FORMAT, raft/db/    as in a state directory
 //! ```
 //!
@@ -36,7 +36,7 @@ const PARTIAL: &str = ".partial";
 /// Maximum size of a `CHECKPOINT` file.
 const LABEL_BYTES_MAX: u64 = 64 << 10;
 
-/// A checkpoint's metadata.
+/// A checkpoint's metadata, stored as JSON in its `CHECKPOINT` file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
     /// The applied index.
@@ -68,7 +68,7 @@ impl Checkpoints {
     }
 
     /// Returns the newest checkpoint's index and the number of checkpoints.
-    pub fn newest(&self) -> (Option<u64>, usize) {
+    pub fn newest_and_count(&self) -> (Option<u64>, usize) {
         let indexes = self.indexes.lock();
         (indexes.last().copied(), indexes.len())
     }
@@ -89,7 +89,7 @@ impl Checkpoints {
             }
             Ok(index)
         });
-        // On failure, the next checkpoint removes it.
+        // If this removal fails, the next call removes the staging directory.
         let _ = files::remove_directory(&partial);
         result
     }
@@ -203,7 +203,7 @@ mod tests {
             .await
             .unwrap();
         let third = checkpoints.take(&store).unwrap();
-        assert_eq!(checkpoints.newest(), (Some(third), 3));
+        assert_eq!(checkpoints.newest_and_count(), (Some(third), 3));
 
         let listed = list(&dir).unwrap();
         let summary: Vec<_> = listed
@@ -222,7 +222,7 @@ mod tests {
         // Reopening removes a partial checkpoint and keeps the complete one.
         fs::create_dir_all(dir.raft_checkpoints().join(PARTIAL).join("raft")).unwrap();
         let reopened = Checkpoints::open(&dir).unwrap();
-        assert_eq!(reopened.newest(), (Some(third), 1));
+        assert_eq!(reopened.newest_and_count(), (Some(third), 1));
         assert_eq!(fs::read_dir(dir.raft_checkpoints()).unwrap().count(), 1);
     }
 
@@ -238,7 +238,7 @@ mod tests {
         checkpoints.take(&store).unwrap();
         fs::remove_dir_all(dir.raft_checkpoints().join(first.to_string())).unwrap();
         checkpoints.keep_newest(0).unwrap();
-        assert_eq!(checkpoints.newest(), (None, 0));
+        assert_eq!(checkpoints.newest_and_count(), (None, 0));
         assert!(list(&dir).unwrap().is_empty());
     }
 

@@ -3,7 +3,7 @@
 //! The key is derived with PBKDF2-HMAC-SHA-256 and a per-backup salt. Files are split into 1 MiB
 //! chunks, each sealed with AES-256-GCM and bound to its file name, index and last-chunk flag,
 //! which detects modification, reordering and truncation. The manifest is sealed the same way and
-//! bound to the plaintext label, so files cannot be swapped or dropped.
+//! bound to the backup's plaintext metadata, so files cannot be swapped or dropped.
 //!
 //! The nonce is the file number and chunk index. It is unique because each backup has its own key.
 
@@ -106,31 +106,31 @@ impl Cipher {
             .fill(&mut salt)
             .map_err(|_| BackupError::Crypto("generate a salt"))?;
         let (cipher, check) = derive(passphrase, &salt, ROUNDS)?;
-        let sealing = CipherParams {
+        let params = CipherParams {
             algorithm: ALGORITHM.to_owned(),
             rounds: ROUNDS,
             salt: HEXLOWER.encode(&salt),
             check: HEXLOWER.encode(&check),
         };
-        Ok((cipher, sealing))
+        Ok((cipher, params))
     }
 
     /// Derives the cipher of an existing backup and checks the passphrase.
     pub fn open(
         backup: &Path,
-        sealing: &CipherParams,
+        params: &CipherParams,
         passphrase: &Passphrase,
     ) -> Result<Cipher, BackupError> {
         let corrupt = |reason| BackupError::corrupt(backup, super::BACKUP_FILE, reason);
-        if sealing.algorithm != ALGORITHM || !(ROUNDS..=ROUNDS_MAX).contains(&sealing.rounds) {
+        if params.algorithm != ALGORITHM || !(ROUNDS..=ROUNDS_MAX).contains(&params.rounds) {
             return Err(corrupt("unsupported encryption parameters"));
         }
-        let salt = HEXLOWER.decode(sealing.salt.as_bytes()).unwrap_or_default();
+        let salt = HEXLOWER.decode(params.salt.as_bytes()).unwrap_or_default();
         if salt.len() != SALT_BYTES {
             return Err(corrupt("invalid salt"));
         }
-        let (cipher, check) = derive(passphrase, &salt, sealing.rounds)?;
-        if HEXLOWER.encode(&check) == sealing.check {
+        let (cipher, check) = derive(passphrase, &salt, params.rounds)?;
+        if HEXLOWER.encode(&check) == params.check {
             Ok(cipher)
         } else {
             Err(BackupError::WrongPassphrase {
@@ -146,18 +146,18 @@ impl Cipher {
         chunk: &mut Vec<u8>,
     ) -> Result<(), BackupError> {
         self.0
-            .seal_in_place_append_tag(nonce(position), Aad::from(context(position)), chunk)
+            .seal_in_place_append_tag(nonce(position), Aad::from(associated_data(position)), chunk)
             .map_err(|_| BackupError::Crypto("seal a backup"))
     }
 
     /// Opens a chunk in place. Returns `None` if it was modified or moved.
     pub(crate) fn unseal(&self, position: ChunkPosition<'_>, chunk: &mut Vec<u8>) -> Option<()> {
-        let plain = self
+        let plaintext_len = self
             .0
-            .open_in_place(nonce(position), Aad::from(context(position)), chunk)
+            .open_in_place(nonce(position), Aad::from(associated_data(position)), chunk)
             .ok()?
             .len();
-        chunk.truncate(plain);
+        chunk.truncate(plaintext_len);
         Some(())
     }
 }
@@ -169,7 +169,7 @@ fn nonce(position: ChunkPosition<'_>) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-fn context(position: ChunkPosition<'_>) -> Vec<u8> {
+fn associated_data(position: ChunkPosition<'_>) -> Vec<u8> {
     let last = [u8::from(position.is_last)];
     [b"swarm-manager backup", &last[..], position.name.as_bytes()].concat()
 }
@@ -227,12 +227,12 @@ mod tests {
     #[test]
     fn chunk_opens_only_at_its_position() {
         let passphrase = Passphrase::new(b"correct horse\n").unwrap();
-        let (cipher, sealing) = Cipher::create(&passphrase).unwrap();
+        let (cipher, params) = Cipher::create(&passphrase).unwrap();
         let mut sealed = b"some bytes".to_vec();
         let original = position(3, "a/b", 2, false);
         cipher.seal(original, &mut sealed).unwrap();
         assert_eq!(sealed.len(), 10 + CHUNK_OVERHEAD_BYTES);
-        let again = Cipher::open(Path::new("b"), &sealing, &passphrase).unwrap();
+        let again = Cipher::open(Path::new("b"), &params, &passphrase).unwrap();
         let mut opened = sealed.clone();
         again.unseal(original, &mut opened).unwrap();
         assert_eq!(opened, b"some bytes");
@@ -251,16 +251,16 @@ mod tests {
     #[test]
     fn wrong_passphrase_and_a_weak_derivation_are_rejected() {
         let passphrase = Passphrase::new(b"correct horse").unwrap();
-        let (_, sealing) = Cipher::create(&passphrase).unwrap();
+        let (_, params) = Cipher::create(&passphrase).unwrap();
         let wrong = Passphrase::new(b"battery staple").unwrap();
         assert!(matches!(
-            Cipher::open(Path::new("b"), &sealing, &wrong),
+            Cipher::open(Path::new("b"), &params, &wrong),
             Err(BackupError::WrongPassphrase { .. })
         ));
         for rounds in [1, ROUNDS - 1, u32::MAX] {
             let other = CipherParams {
                 rounds,
-                ..sealing.clone()
+                ..params.clone()
             };
             assert!(matches!(
                 Cipher::open(Path::new("b"), &other, &passphrase),

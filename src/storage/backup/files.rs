@@ -14,8 +14,8 @@ use super::manifest::FileEntry;
 use super::{BackupError, Observer, Progress, Step};
 use crate::storage::state_dir::FILE_MODE;
 
-/// Free space to preserve on a running manager's disk: its threshold for resuming writes after a
-/// full disk, plus headroom for writes during the backup.
+/// Free space to preserve on a running manager's disk: the manager's threshold for resuming writes
+/// after a full disk, plus headroom for writes during the backup.
 const RESERVE_BYTES: u64 = 256 << 20;
 
 /// The source of a backup file.
@@ -137,8 +137,8 @@ impl Writer<'_> {
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
     }
 
-    /// Protects the manager's free space. The backup may be on the same file system, and it pins
-    /// SST files that would otherwise be deleted.
+    /// Protects the manager's free space. The backup may be on the same file system, and its
+    /// checkpoint pins SST files that would otherwise be deleted.
     fn require_space(&self, bytes: u64) -> Result<(), BackupError> {
         match self.live_state_dir {
             Some(state_dir) => require_reserve(state_dir, bytes),

@@ -1,6 +1,6 @@
 //! The status page: static assets, and the JSON document that they poll.
 //!
-//! The page has no authentication, so the document lists its fields one by one. It has no specs,
+//! The page has no authentication, so the document contains only selected fields. It has no specs,
 //! labels or errors of failed tasks, any of which can contain credentials.
 
 use std::collections::{BTreeMap, HashMap};
@@ -31,9 +31,10 @@ pub(super) const ASSETS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// The number of task groups sent per node. The page draws no more cells than this.
+/// Maximum task groups sent per node; the page draws no more cells than this. A group is the tasks
+/// of one service in one phase.
 const GROUPS_PER_NODE_MAX: usize = 36;
-/// The number of task groups sent in all. Nodes of a large cluster get fewer each.
+/// Maximum task groups sent in all. Nodes of a large cluster get fewer each.
 const GROUPS_MAX: usize = 50_000;
 
 /// The tasks of each node, by node ID.
@@ -41,7 +42,7 @@ pub(super) type Grid = HashMap<String, NodeTasks>;
 
 pub(super) struct NodeTasks {
     total: u64,
-    /// The first task counts by phase and service ID.
+    /// Task counts, sorted by phase and service ID and truncated to the limit per node.
     groups: Vec<((Phase, String), u64)>,
 }
 
@@ -57,7 +58,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// Returns `None` for tasks that have not been assigned or have ended normally.
+    /// Returns `None` for tasks that have not been assigned, or have ended without failing.
     fn of(task: &TaskDigest) -> Option<Phase> {
         match task.state {
             FAILED | REJECTED => Some(Phase::Failed),
@@ -164,7 +165,7 @@ fn service_json(service: &ServiceFacts) -> Value {
 
 fn nodes_json(facts: &Facts, grid: &Grid) -> Value {
     let workload = &facts.workload;
-    let nodes = workload.nodes.iter().filter(|(_, node)| !node.has_engine);
+    let nodes = workload.nodes.iter().filter(|(_, node)| !node.is_paired);
     Value::from_iter(nodes.map(|(id, node)| {
         let groups = grid.get(id).into_iter().flat_map(|tasks| &tasks.groups);
         let tasks = groups.map(|((phase, service), count)| {

@@ -19,8 +19,9 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// Returns the IDs of the tasks to evict, oldest first. Older tasks keep their resources when
-    /// the node is overcommitted. Unassigned tasks hold no resources and are considered last.
+    /// Returns the IDs of the tasks to evict. Older tasks keep their resources when
+    /// the node is overcommitted. Preassigned tasks that are still pending hold no resources and
+    /// are considered last.
     pub fn tasks_to_evict(
         &mut self,
         view: &ReadTx,

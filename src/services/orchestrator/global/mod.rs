@@ -1,8 +1,9 @@
 //! Global services and global jobs, which run one task on every eligible node.
 //!
-//! A node is eligible if it is active, satisfies the constraints and has an executor for the image.
-//! A node change reconciles all services on that node; a service change reconciles it on all nodes.
-//! Restart policies apply as for replicated services, but a replacement stays on the same node.
+//! A node is eligible if it is active and not down, satisfies the constraints and has an executor
+//! for the image. A node change reconciles all services on that node; a service change reconciles
+//! that service on all nodes. Restart policies apply as for replicated services, but a replacement
+//! stays on the same node.
 
 mod create;
 mod nodes;
@@ -46,7 +47,7 @@ impl ServiceMode for GlobalMode {
         task::is_global(service)
     }
 
-    /// A task is replaced on its own node or not at all.
+    /// Restarts the task on its own node, or only stops it if that node is not eligible.
     fn repair_task(
         tx: &mut Tx,
         task: &Task,
@@ -120,7 +121,7 @@ struct Plan {
     vacant_nodes: Vec<String>,
     /// The tasks that occupy each of the other eligible nodes.
     occupied: Vec<Vec<Arc<Task>>>,
-    /// Tasks on ineligible nodes.
+    /// Tasks on ineligible or removed nodes.
     misplaced: Vec<String>,
     /// Tasks of other iterations of a job.
     stale: Vec<String>,

@@ -13,8 +13,8 @@ use crate::services::orchestrator::task;
 use crate::services::orchestrator::updater::{is_dirty, is_in_progress};
 use crate::storage::{By, ReadTx, Store, StoreError};
 
-/// Creates missing tasks on the nodes and queues misplaced ones for repair. Deletes the tasks of
-/// global services on removed nodes.
+/// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes for
+/// repair. Deletes the tasks of global services on removed nodes.
 pub async fn reconcile(
     store: &Store,
     pass: &mut Pass<GlobalMode>,

@@ -47,7 +47,8 @@ impl ServiceMode for JobMode {
         matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
     }
 
-    /// Ignores non-terminal status updates, which do not affect the slot.
+    /// Queues the task's slot for a recount, except for updates to a task that is still in
+    /// progress.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let in_progress = task::is_runnable(task) && !task::is_terminal(task);
         if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
@@ -82,7 +83,7 @@ impl ServiceMode for JobMode {
                 recount(store, pass, &service, &mut progress, changed).await?;
                 progress
             }
-            None => begin_iteration(store, pass, &service).await?,
+            None => load_iteration(store, pass, &service).await?,
         };
         let unfinished = fill_slots(store, pass, &service, job, &mut progress).await?;
         pass.mode.progress.insert(service.id.clone(), progress);
@@ -91,7 +92,7 @@ impl ServiceMode for JobMode {
 }
 
 /// Counts a job's slots and removes the tasks of other iterations.
-async fn begin_iteration(
+async fn load_iteration(
     store: &Store,
     pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
@@ -119,7 +120,8 @@ async fn begin_iteration(
     Ok(progress)
 }
 
-/// Counts slots from task digests. Also returns the IDs of tasks of other iterations.
+/// Builds the progress of `iteration` without decoding whole tasks. Also returns the IDs of tasks
+/// of other iterations.
 fn scan(
     view: &ReadTx,
     service_id: String,
@@ -175,8 +177,8 @@ async fn fill_slots(
     job: &ReplicatedJob,
     progress: &mut JobProgress,
 ) -> Result<bool, StoreError> {
-    let desired = match progress.vacancies(job) {
-        Ok(desired) => desired,
+    let vacancies = match progress.vacancies(job) {
+        Ok(vacancies) => vacancies,
         Err(error) => {
             error!(
                 service = service.id,
@@ -186,16 +188,16 @@ async fn fill_slots(
             return Ok(false);
         }
     };
-    if desired == 0 {
+    if vacancies == 0 {
         return Ok(false);
     }
     info!(
         service = service.id,
-        count = desired,
+        count = vacancies,
         "creating tasks of a job"
     );
     let mut batch = store.batch();
-    let free = progress.free_slots(desired.min(CREATIONS_MAX));
+    let free = progress.free_slots(vacancies.min(CREATIONS_MAX));
     let vacant = free.into_iter().map(|slot| VacantSlot {
         service_id: &service.id,
         slot,
@@ -213,5 +215,5 @@ async fn fill_slots(
         progress.set(vacant.slot, created.map(|()| SlotState::Active));
     }
     batch.commit().await?;
-    Ok(created_any && desired > CREATIONS_MAX)
+    Ok(created_any && vacancies > CREATIONS_MAX)
 }

@@ -17,7 +17,7 @@ pub enum SlotState {
     Complete,
 }
 
-/// The error for a job with more occupied slots than completions.
+/// The error for a job with more occupied slots than its `total_completions`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("underflow: {occupied} slots are taken, but the job has only {total}")]
 pub struct TooManySlots {
@@ -33,7 +33,7 @@ pub struct JobProgress {
     active: u64,
     /// Every slot with a lower number is occupied.
     occupied_below: u64,
-    /// Slots that have only failed or stopped tasks.
+    /// Slots with only failed or stopped tasks. The restart policy decides whether they are free.
     undecided: BTreeSet<u64>,
 }
 

@@ -40,7 +40,8 @@ const BATCH_ENTRIES_MAX: usize = 1000;
 /// Cluster label with the retention of failed tasks in removed slots, such as `10m`.
 pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
 
-/// Maximum number of restarts retained per slot for `max_attempts`. A new leader forgets the rest.
+/// Maximum number of restarts retained per slot for `max_attempts`. A new leader cannot count older
+/// ones.
 const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
 
 /// Default for [`FAILED_TASK_RETENTION_LABEL`].
@@ -70,7 +71,7 @@ pub struct Reaper {
     /// Slots that had several running tasks in the last pass. They join the next pass but do not
     /// trigger one.
     overlapping: BTreeSet<SlotKey>,
-    /// Tasks to delete outright.
+    /// Candidates for deletion regardless of the history limit.
     cleanup: BTreeSet<String>,
     failed_task_retention: Duration,
     /// Retained failed tasks, by expiry.
@@ -283,7 +284,8 @@ impl Reaper {
     }
 }
 
-/// Returns true if the task is marked for removal and no agent runs it.
+/// Returns true if the task is marked for removal and no agent runs it, or if it has terminated and
+/// has no service.
 fn is_discarded(task: &Task) -> bool {
     let state = task::observed_state(task);
     let on_agent = (ASSIGNED..COMPLETE).contains(&state);
@@ -319,8 +321,8 @@ fn remaining_retention(task: &Task, retention: Duration, now: Now) -> Duration {
     retention.saturating_sub(task::time_in_state(task, now.wall))
 }
 
-/// Returns the number of tasks to keep per slot, or `None` for all. With `max_attempts`, one more
-/// than that is kept so that a new leader can count restarts.
+/// Returns the number of tasks to keep per slot, or `None` for all. If restarts are limited, the
+/// number is `max_attempts + 1`, so that a new leader can count restarts.
 fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
     let spec = service.spec().task.as_ref();
     let limit = match task::restart_attempts_max(spec) {

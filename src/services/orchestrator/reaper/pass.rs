@@ -84,8 +84,8 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     })
 }
 
-/// Deletes a task that is marked for removal and has stopped. Returns the remaining retention if it
-/// is kept for diagnosis.
+/// Deletes a task that is marked for removal, once it has stopped or has lost both its service and
+/// its node. Returns the remaining retention if it is kept for diagnosis.
 fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
@@ -132,8 +132,8 @@ fn plan_slots<'a>(
     let Some(limit) = slot_limit(&service, history_limit) else {
         return Ok(Vec::new());
     };
-    // A service without history has nothing to delete. A lower limit can be exceeded by two running
-    // tasks, whose slot must then be checked again.
+    // Without stopped tasks there is nothing to delete. With a limit below 2, the slots are read
+    // anyway: two running tasks can exceed the limit, and their slot must be checked again later.
     let is_stopped = |desired, observed| desired > task::COMPLETE || observed > task::RUNNING;
     if limit >= 2 && view.tasks_of_service(&service.id).sum(is_stopped) == 0 {
         return Ok(Vec::new());
@@ -199,7 +199,7 @@ fn tasks_of(
     Ok(tasks_by_slot)
 }
 
-/// Selects the oldest finished tasks until at most `limit` remain, skipping those that `is_kept`.
+/// Selects the oldest finished tasks until at most `limit` remain. `is_kept` exempts a task.
 fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
     let mut plan = ReapPlan::default();
     let mut remaining = tasks.len();

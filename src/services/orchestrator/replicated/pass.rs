@@ -31,7 +31,8 @@ pub async fn reconcile(
         return Ok(false);
     };
     let slots = match tasks {
-        // Scaling up looks only at the slot numbers, and the survey skips slots without tasks.
+        // The task lists can stay empty: scaling up needs only the slot numbers, and there is no
+        // outdated task for the updater to find.
         Tasks::Steady(slots) => Slots {
             occupied: slots.into_iter().map(|slot| (slot, Vec::new())).collect(),
             ..Slots::default()
@@ -101,8 +102,8 @@ fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
     remaining_slots.collect()
 }
 
-/// Creates tasks in the lowest free slots, keeping their history, up to [`CREATIONS_MAX`] of the
-/// `missing` ones. Returns `false` if every creation failed.
+/// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the lowest free slots. Reused slots
+/// keep their task history. Returns `false` if every creation failed.
 async fn scale_up(
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
@@ -180,7 +181,7 @@ async fn create_tasks(
     Ok(created.iter().any(Option::is_some))
 }
 
-/// Deletes the tasks of unused slots. Tasks that may still be running are left to the reaper.
+/// Deletes the tasks of unused slots. Failed or possibly running tasks are left to the reaper.
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();

@@ -5,6 +5,7 @@
 //! records the outcome in the service's `update_status`. In each orchestrator pass,
 //! [`Updates::plan`] takes the due steps, [`UpdatePass::run`] executes them and [`Updates::settle`]
 //! receives the results.
+//!
 //! A slot's *serving task* is the old one that still runs, and its *candidate* is the new one that
 //! is not running yet. A task is *dirty* if it does not match the service's spec.
 //!
@@ -51,7 +52,7 @@ pub(crate) use policy::{Policy, has_unfinished_update, is_in_progress, is_rollin
 /// Maximum number of steps per pass, so that a large update does not delay restarts.
 const STEPS_MAX: usize = 2_000;
 
-/// Maximum number of skipped nodes to name.
+/// Maximum number of skipped, paused nodes named in an update's status message.
 const SKIPPED_NODES_MAX: usize = 10;
 
 /// Returns true if the service has an update that is about to start, in progress or paused, and
@@ -92,7 +93,8 @@ pub struct Updates {
     due: HashMap<String, Instant>,
     /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
     buffered: Option<Vec<(Arc<Task>, Action)>>,
-    /// No service has been surveyed since the last load, so updates in progress are inherited.
+    /// Set from a load that found updates in progress until the first surveys arrive. Runs that
+    /// begin meanwhile resume those updates, as after a leader change.
     taking_over: bool,
 }
 
@@ -103,7 +105,7 @@ impl Updates {
     }
 
     /// Rereads all tracked tasks after events or write results may have been lost. The caller must
-    /// then survey every service that is not steady.
+    /// then survey every service that is being updated or may have outdated tasks.
     pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.buffered = None;
         self.taking_over = false;
@@ -246,7 +248,7 @@ impl Updates {
         {
             let is_unreported = policy::is_in_progress(&survey.service) && !run.writes_status;
             if survey.service.update_status.is_none() || is_unreported {
-                run.rewrite_begin_status();
+                run.requeue_begin_status();
             }
             run.monitor_existing(&survey.current, now);
             run.add_slots(survey.dirty, survey.unplaced);
@@ -387,8 +389,8 @@ fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Out
     }
 }
 
-/// Applies a status change. A final status names its cause or what was skipped, and is added to
-/// the update history.
+/// Applies a status change. A final status names the failure's cause or the skipped paused nodes,
+/// and is added to the update history.
 fn write_status(
     tx: &mut Tx,
     before: &Service,

@@ -49,7 +49,7 @@ impl Monitor {
         }
     }
 
-    /// Records that a task has exited. Returns true if this fails its slot.
+    /// Records that a task has exited. Returns true if the exit counts as a failure of its slot.
     pub fn record_exit(&mut self, task_id: &str) -> bool {
         let Some(slot) = self
             .remove(task_id)

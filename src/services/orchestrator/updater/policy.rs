@@ -80,8 +80,8 @@ pub fn is_paused(service: &Service) -> bool {
     )
 }
 
-/// Returns true if no further task may be replaced. With the `continue` action, a pause only
-/// reports the failures.
+/// Returns true if no further task may be replaced. With the failure action `continue`, the paused
+/// state only reports that tasks failed, and replacement goes on.
 pub fn is_halted(service: &Service) -> bool {
     is_paused(service) && Policy::of(service, 1).on_failure != FailureAction::Continue
 }

@@ -25,8 +25,8 @@ impl Record for StoredUpdates {
 /// Number of updates kept per service.
 const UPDATES_MAX: usize = 10;
 
-/// Appends the outcome of an update. `before` and `after` are the service around its final status
-/// change.
+/// Appends the outcome of an update. `before` and `after` are the service before and after its
+/// final status change.
 pub fn append(
     tx: &mut Tx,
     before: &Service,
@@ -39,7 +39,7 @@ pub fn append(
     let last = updates.last().cloned().unwrap_or_default();
     let mut record = new_record(before, after, now);
     if record.from_version == 0 && record.from_image.is_empty() {
-        // An automatic rollback clears the previous spec.
+        // An automatic rollback clears the previous spec, so use the last update's target.
         record.from_version = last.to_version;
         record.from_image = last.to_image;
     }

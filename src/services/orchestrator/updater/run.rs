@@ -27,7 +27,7 @@ use crate::storage::Action;
 /// Interval at which an update without progress logs a warning.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tasks that a slot may try before the `continue` action reports it as failed.
+/// Number of failed tasks after which a slot's failure is final, with failure action `continue`.
 const CONTINUE_ATTEMPTS: usize = 3;
 
 /// A step of a run, executed as one transaction.
@@ -65,12 +65,13 @@ pub struct Run {
     in_flight: Vec<Step>,
     /// Slots in progress, by the ID of the new task that is not running yet.
     awaited: BTreeMap<String, SlotKey>,
-    /// New tasks that do not count towards parallelism. When one starts, it may have taken the
-    /// resources that an awaited task needs, so the two swap roles.
-    unscheduled: HashMap<String, SlotKey>,
+    /// Like `awaited`, but not counted towards parallelism: restarts and the new tasks of
+    /// `unplaced` slots. When one starts, it may take the resources that an awaited task needs, so
+    /// one awaited task moves here to keep the update going.
+    uncounted: HashMap<String, SlotKey>,
     /// Terminated new tasks whose restart has not been decided yet.
     exited: HashMap<String, SlotKey>,
-    /// Slots whose new task has been restarted or abandoned.
+    /// Slots whose new task terminated and has since been restarted or denied a restart.
     restarts_to_follow: VecDeque<SlotKey>,
     /// Expiry times of the delays after finished slots, ascending.
     delays: VecDeque<Instant>,
@@ -109,7 +110,7 @@ impl Run {
             recheck: VecDeque::new(),
             in_flight: Vec::new(),
             awaited: BTreeMap::new(),
-            unscheduled: HashMap::new(),
+            uncounted: HashMap::new(),
             exited: HashMap::new(),
             restarts_to_follow: VecDeque::new(),
             delays: VecDeque::new(),
@@ -128,7 +129,7 @@ impl Run {
         };
         run.awaited.extend(survey.starting);
         if taken_over {
-            run.unscheduled.extend(survey.unscheduled);
+            run.uncounted.extend(survey.unscheduled);
             for (task_id, slot) in survey.failed {
                 run.monitor.add(&task_id, slot);
                 run.task_exited(&task_id);
@@ -187,15 +188,15 @@ impl Run {
         policy::same_target(&self.service, service)
     }
 
-    /// Rewrites the status after an update with an identical spec has cleared it.
-    pub(crate) fn rewrite_begin_status(&mut self) {
+    /// Queues the `UPDATING` status again, since an update with an identical spec clears it.
+    pub(crate) fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
     }
 
     /// Adds slots that became outdated later, for example on nodes that were paused.
     pub(crate) fn add_slots(&mut self, mut dirty: Vec<SlotKey>, mut unplaced: Vec<SlotKey>) {
-        let tracked = self.awaited.values().chain(self.unscheduled.values());
+        let tracked = self.awaited.values().chain(self.uncounted.values());
         let tracked = tracked
             .chain(self.exited.values())
             .chain(&self.restarts_to_follow);
@@ -296,7 +297,7 @@ impl Run {
                 if counts_towards_parallelism {
                     self.awaited.insert(task_id.clone(), slot);
                 } else {
-                    self.unscheduled.insert(task_id.clone(), slot);
+                    self.uncounted.insert(task_id.clone(), slot);
                 }
                 return;
             }
@@ -331,7 +332,7 @@ impl Run {
     /// Returns the IDs of all tracked tasks.
     pub fn task_ids(&self) -> Vec<String> {
         let watched = self.monitor.task_ids();
-        let waited_for = self.awaited.keys().chain(self.unscheduled.keys());
+        let waited_for = self.awaited.keys().chain(self.uncounted.keys());
         let waited_for = waited_for.chain(self.exited.keys());
         let mut ids: Vec<String> = watched.chain(waited_for).cloned().collect();
         ids.sort();
@@ -376,21 +377,21 @@ impl Run {
                 // Stop the old task, or follow the task that replaced this one.
                 self.recheck.push_back(slot);
             }
-        } else if let Some(slot) = self.unscheduled.remove(task_id) {
+        } else if let Some(slot) = self.uncounted.remove(task_id) {
             self.record_progress(now);
             if exited {
                 self.follow_restart(task_id, slot, replaced);
             } else {
-                self.observe_unscheduled(slot, is_running, now);
+                self.observe_uncounted(slot, is_running, now);
             }
         } else if exited {
             self.follow_restart(task_id, SlotKey::of(task, &self.service), replaced);
         }
     }
 
-    /// Tracks a slot whose new task terminated, so that its restart is awaited and still replaces
-    /// the serving task. Once the slot has no attempts left, this is left to the run that follows
-    /// the final status.
+    /// Tracks a slot whose new task terminated, so that the old task is stopped once the restarted
+    /// one runs. A slot without attempts left is not tracked; a cleanup run handles it after the
+    /// final status is written.
     fn follow_restart(&mut self, task_id: &str, slot: SlotKey, replaced: bool) {
         let should_follow = if self.writes_status {
             self.monitor.is_retrying(&slot)
@@ -407,13 +408,13 @@ impl Run {
         }
     }
 
-    /// Handles a task in `unscheduled` that has started or been replaced.
-    fn observe_unscheduled(&mut self, slot: SlotKey, is_running: bool, now: Instant) {
+    /// Handles a task in `uncounted` that has started or been replaced.
+    fn observe_uncounted(&mut self, slot: SlotKey, is_running: bool, now: Instant) {
         if is_running {
             if !self.not_started.is_empty()
                 && let Some((task_id, slot)) = self.awaited.pop_first()
             {
-                self.unscheduled.insert(task_id, slot);
+                self.uncounted.insert(task_id, slot);
                 self.finish_slot(now);
             }
             if self.policy.start_first {
@@ -456,7 +457,7 @@ impl Run {
 
     /// Returns true if a slot is waiting for its new task to run.
     fn is_waiting_for_task(&self) -> bool {
-        !(self.awaited.is_empty() && self.unscheduled.is_empty() && self.exited.is_empty())
+        !(self.awaited.is_empty() && self.uncounted.is_empty() && self.exited.is_empty())
     }
 
     /// Returns true if completion depends on a task that has yet to start.

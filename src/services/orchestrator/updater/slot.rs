@@ -25,7 +25,7 @@ pub enum Progress {
         /// The step created the task.
         created: bool,
     },
-    /// The candidate terminated while the old task is still serving.
+    /// The new task terminated while the old task is still serving.
     Terminated {
         task_id: String,
     },
@@ -60,7 +60,7 @@ pub fn advance(
     }
 }
 
-/// Like [`advance`], but never creates a task. Used after a candidate has terminated.
+/// Like [`advance`], but never creates a task. Used after a new task has terminated.
 pub fn follow(
     tx: &mut Tx,
     service: &Service,
@@ -147,7 +147,7 @@ fn keep(
     })
 }
 
-/// Prepares a new task and stops the old ones. With start-first, one keeps serving.
+/// Creates a READY task and stops the old ones. With start-first, one old task keeps running.
 fn replace(
     tx: &mut Tx,
     service: &Service,

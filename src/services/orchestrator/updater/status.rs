@@ -1,6 +1,7 @@
-//! Transitions of a service's `update_status`. The messages begin with SwarmKit's.
+//! Transitions of a service's `update_status`. Messages that SwarmKit also has start with its text.
 //!
-//! A missing status means that the service was updated again, so no outcome is written.
+//! Updating a service clears its status. If the status is missing when an update ends, a newer
+//! update has superseded it and no outcome is written.
 
 use prost_types::Timestamp;
 
@@ -26,7 +27,7 @@ pub enum StatusChange {
     },
     /// Pause because the store rejected the write for a slot.
     PauseOnWriteError,
-    /// A rollback that fails is not rolled back.
+    /// Pause a rollback because this task failed. A rollback is never rolled back.
     PauseRollback {
         task_id: String,
     },

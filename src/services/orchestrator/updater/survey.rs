@@ -38,7 +38,7 @@ pub struct Survey {
 /// The order in which slots are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
-    /// The slot already has a candidate, which must count towards parallelism.
+    /// The slot already has a second task, which must count towards parallelism.
     Started,
     /// No task is running, so no capacity is lost.
     Idle,
@@ -68,7 +68,7 @@ pub fn survey(
             continue;
         };
         let key = SlotKey::of(first, &service);
-        // During a move, only the old task counts.
+        // During a rebalance move, only the old task counts.
         let tasks = without_move_target(tasks);
         if policy::is_in_progress(&service) {
             for task in &tasks {
@@ -138,7 +138,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Records a failure if a task of this update has exited, or restarts one that has.
+    /// Records a failure if a task of this update has exited, or replaces one that exited.
     fn record_failure(
         &mut self,
         view: &ReadTx,

@@ -25,7 +25,7 @@ use crate::api::types::{
 use crate::services::orchestrator::eligibility::{has_executor, is_process};
 use crate::services::orchestrator::task::reservations;
 
-/// Maximum depth of the preference tree. A spec may list any number of preferences, and each level
+/// Maximum number of spread preferences that are applied. A spec may list any number, and each
 /// costs memory per node.
 const SPREAD_LEVELS_MAX: usize = 16;
 
@@ -144,7 +144,7 @@ pub struct Requirements {
     max_replicas: u64,
 }
 
-/// A label whose values are the branches of the preference tree.
+/// The label of a spread preference. Tasks are spread evenly over its values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpreadLabel {
     Node(String),
@@ -187,7 +187,7 @@ impl Requirements {
         )
     }
 
-    /// Runs the filters on a known node. Returns the node and the first filter that rejects it.
+    /// Runs the filters on a known node. Returns its usage and the first filter that rejects it.
     pub(crate) fn run_filters<'a>(
         &self,
         nodes: &'a Nodes,
@@ -219,7 +219,7 @@ impl Requirements {
     }
 
     /// Returns the first rejecting filter among those that do not depend on the node's load.
-    pub(crate) fn rejected_by_node(&self, node: &Node) -> Option<Filter> {
+    pub(crate) fn static_rejection(&self, node: &Node) -> Option<Filter> {
         Filter::ALL
             .into_iter()
             .find(|filter| !self.passes_static(*filter, node))

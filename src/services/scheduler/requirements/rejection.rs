@@ -34,8 +34,10 @@ pub enum Reason {
     Unreachable,
     Drained,
     Paused,
-    /// The node has the wrong executor. True if the task needs the process executor.
-    Executor(bool),
+    /// The node cannot run this kind of task: a host process, or else a container.
+    Executor {
+        needs_process: bool,
+    },
     /// These resources are insufficient.
     Resources(Vec<Resource>),
     Plugin(Plugin),
@@ -57,7 +59,9 @@ impl Requirements {
     ) -> (Reason, Vec<Shortage>) {
         let reason = match filter {
             Filter::Ready => unready_reason(node),
-            Filter::Executor => Reason::Executor(self.is_process),
+            Filter::Executor => Reason::Executor {
+                needs_process: self.is_process,
+            },
             Filter::Resource => {
                 let shortages = self.shortages(info);
                 let kinds = shortages.iter().map(|shortage| shortage.resource.clone());

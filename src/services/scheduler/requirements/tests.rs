@@ -45,7 +45,7 @@ fn with_plugins(plugins: &[(&str, &str)]) -> Node {
 }
 
 fn rejecting_filter(task: &Task, node: &Node) -> Option<Filter> {
-    Requirements::of(task).rejected_by_node(node)
+    Requirements::of(task).static_rejection(node)
 }
 
 #[test]

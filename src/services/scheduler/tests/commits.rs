@@ -40,7 +40,7 @@ async fn pass_and_commit(store: &TestStore, state: &mut State) -> Vec<(Arc<str>,
 fn settle(state: &mut State, written: Vec<(Arc<str>, CommitResult)>) {
     for (id, written) in written {
         if let CommitResult::Rejected(task) = written {
-            state.reject(&id, task.as_deref(), Instant::now());
+            state.undo_decision(&id, task.as_deref(), Instant::now());
         }
     }
 }

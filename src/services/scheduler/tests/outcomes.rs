@@ -59,7 +59,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
     let fourth = place(&mut state, "two", 1, "b");
     assert_eq!(counts(&fourth), on(&[("n2", 1)]));
 
-    // A node that has lost its tasks gets all of the next four, and one of two others.
+    // After losing its tasks, n1 gets all four new tasks of "one", and one of the two of "two".
     for (task_id, node_id) in [first, second, third, fourth].concat() {
         if node_id == "n1" {
             state.forget(&task_id);

@@ -238,7 +238,7 @@ fn spread_counts_existing_tasks_per_branch() {
     assert_eq!(counts(nodes, tasks), expected([("n2", 1), ("n3", 1)]));
 }
 
-/// Uses 10,000 nodes and 100,000 tasks at full scale.
+/// Uses 10,000 nodes and 100,000 tasks with `SWARM_TEST_SCALE=1`.
 #[test]
 fn large_clusters_are_filled_evenly() {
     let scale = std::env::var("SWARM_TEST_SCALE")

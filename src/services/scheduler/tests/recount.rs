@@ -205,7 +205,7 @@ impl FakeStore {
         };
         let node = self.nodes.get(&*placement.node_id);
         let eligible =
-            node.is_some_and(|node| placement.requirements.rejected_by_node(node).is_none());
+            node.is_some_and(|node| placement.requirements.static_rejection(node).is_none());
         let stored = self.tasks.get(&id).cloned();
         let pending = stored.as_ref().is_some_and(|task| {
             tasks::observed_state(task) == PENDING
@@ -213,7 +213,7 @@ impl FakeStore {
                 && task.desired_state <= COMPLETE
         });
         if !eligible || !pending {
-            state.reject(&id, stored.as_deref(), now);
+            state.undo_decision(&id, stored.as_deref(), now);
             return;
         }
         let mut task = Task::clone(&stored.unwrap());

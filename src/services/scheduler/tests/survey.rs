@@ -22,7 +22,7 @@ fn scheduler_with(mut state: State) -> (SchedulerLoop, SchedulerView) {
     (scheduler, shared_view)
 }
 
-/// Returns nodes with 1 to 8 CPUs. The even ones run a task that reserves one.
+/// Returns nodes with 1 to 8 CPUs. Even-numbered nodes have one CPU reserved; n8 is drained.
 fn cluster() -> State {
     let mut nodes: Vec<Node> = (1..=8)
         .map(|cpus| node(&format!("n{cpus}"), cpus, &[]))
@@ -73,7 +73,7 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
 
 #[test]
 fn trial_matches_scheduler_without_side_effects() {
-    let (_scheduling, shared_view) = scheduler_with(cluster());
+    let (_scheduler, shared_view) = scheduler_with(cluster());
     let before = shared_view.counts();
     let service = objects::service("web");
     let tasks: Vec<_> = (0..30)

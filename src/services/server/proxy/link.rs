@@ -110,8 +110,8 @@ impl LeaderLink {
         {
             return Ok(connection.clone());
         }
-        // The lock blocks callers for the next leader too, and queued callers may still want an
-        // unresponsive old one. So abort the dial as soon as `peer` is not the leader.
+        // The dial holds the lock, so dialing an unresponsive old leader would block calls to the
+        // new leader. Abort the dial as soon as `peer` is not the leader.
         let channel = tokio::select! {
             biased;
             () = leadership_lost(&self.leader, peer.raft_id) => {
@@ -127,7 +127,7 @@ impl LeaderLink {
             deposed: self.shutdown.child_token(),
             stale: CancellationToken::new(),
         };
-        // In-flight calls to the same leader may still succeed.
+        // Cancel the old connection's calls only if the leader differs; otherwise they may succeed.
         if let Some(old) = slot.replace(connection.clone())
             && old.peer != connection.peer
         {
@@ -142,7 +142,8 @@ impl LeaderLink {
         Ok(connection)
     }
 
-    /// Drops a broken connection unless it has been replaced. Its other calls fail on their own.
+    /// Drops the cached connection to `broken`'s peer, unless `broken` is stale and so may have
+    /// been replaced. Other calls on `broken` fail on their own.
     async fn discard(&self, broken: &LeaderConnection) {
         let mut slot = self.connection.lock().await;
         slot.take_if(|current| !broken.stale.is_cancelled() && current.peer == broken.peer);

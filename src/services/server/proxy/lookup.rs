@@ -27,7 +27,8 @@ pub trait Group: Send + Sync + 'static {
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
-    /// Returns the known reasons why members are not taking part, each with its remedy.
+    /// Returns the known reasons why members are not taking part in elections, each with its
+    /// remedy.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }

@@ -44,7 +44,8 @@ use link::{LeaderLink, SendOutcome};
 pub use lookup::{Group, NO_LEADER};
 pub(crate) use lookup::{LeaderLookup, Route};
 
-/// Total time a call may wait for a leader. Quorum loss fails sooner; this covers a slow takeover.
+/// Total time a call may wait for a leader. Quorum loss fails sooner; this limit covers a new
+/// leader that is slow to become ready.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Delay before a retry, cut short by a leadership change.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -208,7 +209,7 @@ fn is_idempotent(path: &str) -> bool {
         "ExplainTask",
         "ExplainService",
         "SimulateService",
-        // Moves in progress count towards its parallelism limit.
+        // A repeated call counts the moves in progress towards its parallelism limit.
         "Rebalance",
     ];
     is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
@@ -468,9 +469,10 @@ where
     }
 }
 
-/// Returns whether a local request must be buffered under a quota, so that many incomplete requests
-/// cannot exhaust memory. Managers are trusted, except on methods that need no certificate, which a
-/// removed manager can still call. Unauthorized callers are rejected before their body is read.
+/// Returns whether a request served by this manager must be buffered under a quota, so that many
+/// incomplete requests cannot exhaust memory. Managers are trusted, except on methods that need no
+/// certificate, which a removed manager can still call. Unauthorized callers are rejected before
+/// their body is read.
 fn needs_buffering(method: &MethodAuth, caller: Option<&Connection>) -> bool {
     let Some(caller) = caller.filter(|caller| !caller.local) else {
         return false;

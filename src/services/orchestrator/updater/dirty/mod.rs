@@ -1,4 +1,4 @@
-//! Detection of outdated tasks.
+//! Detection of outdated tasks, which SwarmKit calls *dirty*.
 //!
 //! Only the task template and the endpoint are compared. Service labels, replica counts, update
 //! policies and cluster defaults are not.
@@ -78,7 +78,7 @@ fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     }
 }
 
-/// Ignores changed registry credentials for a task that has already pulled its image.
+/// Copies the desired registry credentials into `actual`, so that a comparison ignores them.
 fn ignore_pull_options(actual: &mut TaskSpec, desired: &TaskSpec) {
     if let (Some(Runtime::Container(desired)), Some(Runtime::Container(container))) =
         (&desired.runtime, &mut actual.runtime)

@@ -428,7 +428,7 @@ async fn leader_bounds_incomplete_requests() {
     let address = connect::Address::tcp(&leader.address);
     let outsider = connect::connect(&address, anonymous).await.unwrap();
     let worker = leader.dial(&cluster.node("worker", Role::Worker)).await;
-    // A removed manager can still call open methods.
+    // A removed manager can still call methods that need no certificate.
     let removed = leader.dial(&cluster.node("removed", Role::Manager)).await;
     let join = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
     let mut partial = Vec::new();
@@ -742,7 +742,7 @@ async fn stream_ends_on_leader_change() {
     leader.stop.cancel();
 }
 
-// All calls share one connection to the leader.
+// Sessions and heartbeats share one connection to the leader.
 #[tokio::test]
 async fn stalled_readers_do_not_block_other_calls() {
     let (cluster, leader, follower) = leader_and_follower().await;

@@ -150,7 +150,7 @@ async fn every_method_and_every_caller() {
     let manager = Named("manager", MANAGER, CLUSTER_ID);
     let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
     let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
-    // Unauthenticated callers reach only open methods.
+    // Unauthenticated callers reach only the `Access::Anyone` methods.
     let open_only = [Ok, Denied, Denied];
     // Name, peer, claimed origin, and the expected codes in the order of `Access`.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
