@@ -114,7 +114,7 @@ pub fn sweep_temporary(dir: &Path) {
         if entry
             .file_name()
             .to_string_lossy()
-            .starts_with(files::TEMPORARY)
+            .starts_with(files::TEMP_PREFIX)
         {
             // Best effort: leftovers are harmless.
             let _ = fs::remove_file(entry.path());

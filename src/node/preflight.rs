@@ -194,7 +194,7 @@ async fn probe(
 fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>, PreflightError> {
     let is_absent = |path: PathBuf| matches!(path.try_exists(), Ok(false));
     if security.current().role() != Role::Manager
-        || (is_absent(dir.raft_format()) && is_absent(dir.raft_mark()))
+        || (is_absent(dir.raft_format()) && is_absent(dir.raft_watermark()))
     {
         return Ok(None);
     }

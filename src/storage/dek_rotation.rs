@@ -27,14 +27,14 @@ use crate::storage::tables::object::Table;
 use crate::storage::tables::{records, rows};
 use crate::storage::{StoreError, files};
 
-/// Maximum rows resealed per step. A step blocks the applier for a few milliseconds.
+/// Maximum rows resealed per step. A step blocks the apply thread for a few milliseconds.
 const STEP_RESEALED_MAX: usize = 256;
 /// Maximum bytes resealed per step.
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// Maximum rows scanned per step. A resumed rotation mostly scans.
 const STEP_ROWS_MAX: usize = 4096;
 /// Minimum delay between steps. The delay is also at least as long as the step, which leaves the
-/// applier half of the time.
+/// apply thread half of the time.
 const STEP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Maximum attempts to reseal the log.
 const LOG_ATTEMPTS_MAX: usize = 600;
@@ -56,8 +56,8 @@ pub trait KeyHolder: Send + Sync {
 /// The raft log's part in a rotation.
 pub trait LogKeys: Send + Sync {
     /// Switches to the ring's current key, reseals all entries and returns their count. Entries up
-    /// to `synced_index` may be compacted instead. Returns `None` if too many entries are in
-    /// flight; retry later.
+    /// to `synced_index` may be compacted instead. Returns `None` if the remaining entries are too
+    /// large for one batch; retry later.
     fn reseal(&self, ring: DekRing, synced_index: u64) -> Result<Option<u64>, RotationError>;
 }
 
@@ -164,7 +164,7 @@ pub fn rotate(
     refresh_view(store);
     // Compaction keeps the old files until the new ones are complete.
     require_space(store, sst_bytes(store)?)?;
-    store.db().drop_replaced()?;
+    store.db().flush_and_compact()?;
 
     enter_phase(&mut progress, Phase::Finishing, observe)?;
     keys.finish()?;

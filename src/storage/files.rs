@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Prefix of temporary files. One left by a crash is overwritten by the next attempt.
-pub(crate) const TEMPORARY: &str = ".tmp-";
+/// Name prefix of temporary files. The next `replace` overwrites a file left by a crash.
+pub(crate) const TEMP_PREFIX: &str = ".tmp-";
 
 /// Replaces a file atomically and durably: readers and crash recovery see either the old or the new
 /// content. Must not be called concurrently for the same path.
@@ -28,12 +28,12 @@ fn temp_path(path: &Path) -> io::Result<PathBuf> {
             format!("{} does not name a file", path.display()),
         )
     })?;
-    let mut temp_path = std::ffi::OsString::from(TEMPORARY);
+    let mut temp_path = std::ffi::OsString::from(TEMP_PREFIX);
     temp_path.push(name);
     Ok(path.with_file_name(temp_path))
 }
 
-/// Writes and syncs a file in place. No other handle to it may be open.
+/// Creates or overwrites a file and syncs it, not atomically. No other handle to it may be open.
 pub(crate) fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -74,8 +74,8 @@ pub fn parent_of(path: &Path) -> &Path {
     }
 }
 
-/// Creates a directory and its parents, setting `mode` regardless of the umask. An existing
-/// directory keeps its mode.
+/// Creates a directory and its parents, and gives the directory itself `mode` regardless of the
+/// umask. An existing directory keeps its mode.
 pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     if path.is_dir() {

@@ -104,7 +104,8 @@ pub(super) fn timed<R>(histogram: &LatencyHistogram, f: impl FnOnce() -> R) -> R
     result
 }
 
-/// Runs `f` and occasionally records its duration. Timing a cached read would double its cost.
+/// Runs `f` and occasionally records its duration. Timing every call would double the cost of a
+/// cached read.
 pub(super) fn sampled<R>(histogram: &LatencyHistogram, f: impl FnOnce() -> R) -> R {
     thread_local!(static CALLS: Cell<u32> = const { Cell::new(0) });
     if CALLS.replace((CALLS.get() + 1) % SAMPLE_PERIOD) == 0 {

@@ -15,7 +15,7 @@
 //!
 //! # Layers
 //!
-//! From the bottom up:
+//! The main modules, from the bottom up:
 //!
 //! * [`files`], [`state_dir`], [`codec`], [`crypto`]: atomic file writes, directory layout, local
 //!   record encoding and encryption at rest.

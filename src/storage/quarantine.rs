@@ -20,7 +20,7 @@ use super::files;
 use super::safety::EpochHistory;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
-/// Copies of one kind that remain after an eviction.
+/// Number of copies of one kind after an eviction, counting the copy that it makes room for.
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL: &str = ".partial";
@@ -63,8 +63,8 @@ impl Kind {
     }
 }
 
-/// Erases the oldest copies of `kind` to make room for one more. A copy with keys may be the last
-/// one of a write, so only an operator's command on this node may evict it.
+/// Erases the oldest copies of `kind` to make room for one more. Every kind but `Superseded` may
+/// hold the only copy of a write, so only an operator's command on this node may evict those.
 pub(crate) fn evict_oldest(dir: &StateDir, kind: Kind) -> Result<(), StateDirError> {
     resume(dir)?;
     for path in list(dir, kind)?.iter().rev().skip(COPIES_MAX - 1) {
@@ -121,14 +121,14 @@ pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
     for path in list(dir, Kind::Superseded)? {
         erase(&path)?;
     }
-    // Version 0.1 leaves this directory behind if its erasure is interrupted.
+    // swarmd 0.1 leaves this directory behind if its erasure is interrupted.
     erase(&dir.path().join("raft.discarded"))?;
     remove_if_empty(&dir.quarantine());
     Ok(())
 }
 
-/// Erases a node that leaves its cluster. The identity goes last, so an interrupted run can be
-/// repeated. Quarantined data that no quorum is known to hold is kept.
+/// Erases the state of a node that leaves its cluster. The certificates go after the data, so an
+/// interrupted run can be repeated. Quarantined data that no quorum is known to hold is kept.
 pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
     erase_superseded(dir)?;
@@ -167,7 +167,7 @@ fn raft_entries(dir: &StateDir) -> Vec<PathBuf> {
     entries
 }
 
-/// Fills the partial copy, gives it its final name and removes the oldest copies.
+/// Fills the partial copy and gives it its final name.
 fn finish_move(dir: &StateDir, kind: Kind, partial: &Path) -> Result<PathBuf, StateDirError> {
     let target = partial.with_extension("");
     move_state(dir, kind, partial)
@@ -290,7 +290,7 @@ fn remove_if_empty(path: &Path) {
     let _ = fs::remove_dir(path);
 }
 
-/// Lists a directory without `lost+found`. Anything else has no children.
+/// Lists a directory without `lost+found`. Returns nothing if `path` is not a directory.
 fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(Vec::new());

@@ -35,7 +35,7 @@ pub(crate) enum FlagState {
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
     /// The flag has acted and was omitted later, or a forced start has failed. A start with it is
-    /// refused, because a new request looks the same as an old unit file.
+    /// refused, because a deliberate second use cannot be told from a restored old unit file.
     Withdrawn,
 }
 
@@ -128,8 +128,8 @@ impl fmt::Display for OneShotFlag {
     }
 }
 
-/// The recovery epochs that a manager has been a member of. It returns to an earlier one only on
-/// an operator's command, however often a rejoin is interrupted.
+/// The recovery epochs that a manager has been a member of. The manager returns to an earlier epoch
+/// only on an operator's command, however often a rejoin is interrupted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochHistory {
     /// Distinct epoch IDs, with the current one last.
@@ -192,7 +192,8 @@ impl EpochHistory {
         Ok(history)
     }
 
-    /// Erases the history of a node that is no longer a manager. Any epoch may promote it.
+    /// Erases the history of a node that is no longer a manager, so that it can be promoted in any
+    /// epoch.
     pub(crate) fn erase(dir: &StateDir) -> Result<(), StateDirError> {
         remove(dir, &dir.safety().join(EPOCHS_FILE))
     }

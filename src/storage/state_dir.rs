@@ -4,17 +4,18 @@
 //! LOCK                       lock file with the process ID of the last writer
 //! certificates/              root CA certificate, node certificate, node key
 //! state.json                 known managers
+//! node.json                  node settings given through the Docker API
 //! raft/FORMAT                format version of everything under raft/
-//! raft/MARK                  log watermark
+//! raft/MARK                  watermark: how far the log is known to be durable
 //! raft/log/                  raft log
 //! raft/db/ACTIVE             number of the active database
 //! raft/db/<n>/               RocksDB database
 //! raft/incoming/             snapshots being received
 //! raft/checkpoints/<index>/  retained checkpoints
+//! raft/backup/               checkpoint of a backup in progress
 //! worker/                    agent key and tasks
-//! safety/                    used one-shot flags, and the history of recovery epochs
-//! quarantine/raft-<time>/    raft data replaced by a rejoin, still encrypted
-//! quarantine/node-<time>/    a node that left while locked, including its keys
+//! safety/                    records of forced recoveries and rejoins; see `safety`
+//! quarantine/<kind>-<time>/  state that the node gave up; see `quarantine`
 //! ```
 //!
 //! The node and all writing tools take `LOCK` exclusively before anything else. Read-only tools
@@ -216,7 +217,7 @@ impl StateDir {
 
     /// Returns whether a manager has stored raft data here.
     pub(crate) fn has_raft_data(&self) -> bool {
-        self.raft_format().exists() || self.raft_mark().exists()
+        self.raft_format().exists() || self.raft_watermark().exists()
     }
 
     pub fn raft(&self) -> PathBuf {
@@ -227,7 +228,7 @@ impl StateDir {
         self.raft().join("FORMAT")
     }
 
-    pub(crate) fn raft_mark(&self) -> PathBuf {
+    pub(crate) fn raft_watermark(&self) -> PathBuf {
         self.raft().join("MARK")
     }
 
@@ -439,9 +440,9 @@ mod tests {
             |path| StateDir::open(path),
             |path| StateDir::open_shared(path),
         ];
-        for operation in attempts {
+        for attempt in attempts {
             let start = Instant::now();
-            let error = operation(temp.path()).unwrap_err();
+            let error = attempt(temp.path()).unwrap_err();
             assert!(start.elapsed() < Duration::from_secs(1));
             let text = error.to_string();
             assert!(matches!(error, StateDirError::InUse { .. }), "{text}");

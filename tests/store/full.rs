@@ -113,7 +113,7 @@ fn filling_child() {
     let _ = member.stores.log.compact(first);
     let _ = member.stores.log.purge();
     let _ = member.stores.db.flush();
-    let _ = member.stores.db.drop_replaced();
+    let _ = member.stores.db.flush_and_compact();
     std::process::abort();
 }
 

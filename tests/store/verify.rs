@@ -23,7 +23,7 @@ fn create_member(dir: &Path) -> DekRing {
         member.create_service();
         match index {
             // The bottom level uses different compression.
-            100 => member.stores.db.drop_replaced().expect("a merge"),
+            100 => member.stores.db.flush_and_compact().expect("a merge"),
             200 | 300 => member.stores.db.flush().expect("a flush"),
             _ => {}
         }

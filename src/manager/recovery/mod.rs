@@ -69,7 +69,7 @@ pub fn preview(
         applied,
         last: log.last_index(),
         last_write: dir
-            .raft_mark()
+            .raft_watermark()
             .metadata()
             .and_then(|file| file.modified())
             .ok(),

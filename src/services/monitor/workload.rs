@@ -206,7 +206,7 @@ fn node_facts(node: &Node) -> NodeFacts {
 }
 
 fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFacts, StoreError> {
-    let counts = view.tasks_of_service(&service.id);
+    let counts = view.task_counts_of_service(&service.id);
     let live = counts.sum(|desired, observed| desired <= COMPLETE && observed <= RUNNING);
     let desired = if task::is_replicated(service) {
         task::replicas(service)

@@ -122,7 +122,7 @@ fn job_cost_per_task_is_constant() {
     }
     let complete = fixture
         .store
-        .view(|view| view.tasks_of_service("job").total());
+        .view(|view| view.task_counts_of_service("job").total());
     assert_eq!(complete, total as u64);
     assert_eq!(rounds.len(), total.div_ceil(100));
     let tenth = (rounds.len() / 10).max(1);

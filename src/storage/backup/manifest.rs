@@ -2,7 +2,7 @@
 //!
 //! It has a format line, a line with the SHA-256 of the rest, and a JSON document. In a sealed
 //! backup, only the [`Label`] and the encryption parameters are plaintext; the [`Manifest`] is
-//! encrypted and authenticates them.
+//! encrypted, and its authentication tag also covers the plaintext parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -49,7 +49,7 @@ pub struct Label {
 pub struct Manifest {
     /// The source member's raft ID. A restored member gets a new one.
     pub raft_id: u64,
-    /// The ID of the recovery epoch. It is 0 in backups of version 0.1.
+    /// The ID of the recovery epoch (see `storage::safety`), or 0 if swarmd 0.1 wrote the backup.
     #[serde(default)]
     pub epoch: u64,
     pub address: String,
@@ -67,7 +67,7 @@ pub struct Manifest {
     /// Whether the root CA key is encrypted with a passphrase.
     #[serde(default)]
     pub ca_key_encrypted: bool,
-    /// True if the log was skipped, so unapplied entries are missing.
+    /// True if the raft log was not replayed first, so the backup lacks any unapplied entries.
     pub log_left_out: bool,
     pub files: Vec<FileEntry>,
 }
@@ -75,7 +75,7 @@ pub struct Manifest {
 /// A backed-up file. The size and hash are those of the plaintext.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
-    /// Relative to the backup, with `/`.
+    /// Relative to the backup directory, separated by `/`.
     pub path: String,
     pub bytes: u64,
     /// Hexadecimal.
@@ -146,7 +146,7 @@ fn manifest_position(aad: &str) -> ChunkPosition<'_> {
 }
 
 impl ManifestFile {
-    /// Reads a directory's `BACKUP` file. Rejects partial, corrupt and newer-format backups.
+    /// Reads a directory's `BACKUP` file. Rejects partial and corrupt backups, and other formats.
     pub fn read(backup: &Path) -> Result<ManifestFile, BackupError> {
         let incomplete = |reason: &str| BackupError::Incomplete {
             path: backup.to_owned(),

@@ -52,7 +52,7 @@ pub use restore::restore;
 #[cfg(test)]
 pub(crate) use retention::Pruned;
 pub use retention::prune;
-pub(crate) use retention::{Claim, remove_partials};
+pub(crate) use retention::{PartialLock, remove_partials};
 pub(super) use write::read_checkpoint_info;
 pub(crate) use write::{CompletedBackup, SmallFile, read_small_files};
 pub use write::{Plan, SourceInfo, prepare_directory, write};
@@ -199,5 +199,5 @@ pub struct Progress {
     pub bytes_total: u64,
 }
 
-/// A callback invoked at least once per step and MiB. It can cancel the operation.
+/// A callback invoked at least once per step and once per MiB. It can cancel the operation.
 pub type Observer<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;

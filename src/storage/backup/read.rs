@@ -72,7 +72,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Streams the file at this manifest index to `sink`. The data is valid only on success.
+    /// Streams `manifest.files[number]` to `sink`. The data is verified only once this succeeds.
     pub(super) fn read(
         &self,
         number: usize,

@@ -18,7 +18,6 @@ use crate::storage::files;
 use crate::storage::log::{Disk, Identity, LogOptions, LogPosition, RaftLog};
 use crate::storage::state_dir::{self, StateDir};
 
-/// The staging directory.
 const STAGING: &str = ".restoring";
 /// Present in the root of an otherwise empty file system.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -59,7 +58,7 @@ pub fn restore(
             Ok(applied)
         });
     if result.is_err() {
-        // Report the original error. Any leftover is rejected by name later.
+        // Report the original error. If `.restoring` remains, nodes refuse to start here.
         let _ = files::remove_directory(&staging);
         if created {
             let _ = fs::remove_dir(target);

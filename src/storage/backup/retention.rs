@@ -16,18 +16,18 @@ pub struct Pruned {
 }
 
 /// A lock that protects a partial backup from removal while it is being written.
-pub struct Claim {
+pub struct PartialLock {
     _lock: File,
 }
 
-impl Claim {
+impl PartialLock {
     /// Creates and locks the directory.
-    pub fn take(partial: &Path) -> Result<Claim, BackupError> {
+    pub fn acquire(partial: &Path) -> Result<PartialLock, BackupError> {
         state_dir::create_dir(partial)?;
         let file = File::open(partial).map_err(BackupError::io("open", partial))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)
             .map_err(|error| BackupError::io("lock", partial)(error.into()))?;
-        Ok(Claim { _lock: file })
+        Ok(PartialLock { _lock: file })
     }
 
     /// Returns true if the directory is known to be locked.
@@ -42,14 +42,15 @@ pub fn remove_partials(directory: &Path, node_id: &str) -> Result<Pruned, Backup
     let to_remove = list(directory)?
         .into_iter()
         .filter(|backup| backup.name.partial && backup.name.node_id == node_id)
-        .filter(|backup| !Claim::is_locked(&backup.path));
+        .filter(|backup| !PartialLock::is_locked(&backup.path));
     remove(directory, to_remove.map(|backup| backup.path).collect())
 }
 
 /// Removes a node's oldest complete backups until `keep` remain.
 ///
-/// `newest` must have been verified. It is always kept, even if a clock change makes it look older.
-/// Corrupt backups are neither counted nor removed, so that an operator can examine them.
+/// The backup `newest` must have been verified. It is always kept, even if a clock change makes it
+/// look older. Corrupt backups are neither counted nor removed, so that an operator can examine
+/// them.
 pub fn prune(
     directory: &Path,
     node_id: &str,

@@ -371,12 +371,12 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     }
     let error = Backup::open(&leftover, None).err().unwrap().to_string();
     assert!(error.contains("never finished"), "{error}");
-    // Another process is writing this one.
-    let claim = Claim::take(&leftover).unwrap();
-    assert!(Claim::take(&leftover).is_err());
+    // A locked partial backup is still being written, so it is kept.
+    let lock = PartialLock::acquire(&leftover).unwrap();
+    assert!(PartialLock::acquire(&leftover).is_err());
     back_up(&store, temp.path(), None).unwrap();
     assert!(leftover.exists());
-    drop(claim);
+    drop(lock);
     back_up(&store, temp.path(), None).unwrap();
     assert!(!leftover.exists() && foreign.exists());
 }

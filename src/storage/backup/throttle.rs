@@ -13,7 +13,7 @@ const NICE: i32 = 10;
 const SLEEP_RATIO: u32 = 3;
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
-/// Runs `work` on a new low-priority thread. The channel closes without a value if it panics.
+/// Runs `work` on a new low-priority thread. The channel closes without a value if `work` panics.
 pub fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,

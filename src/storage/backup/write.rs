@@ -11,7 +11,7 @@ use super::cipher::{Cipher, Passphrase};
 use super::files::{Content, ProgressMeter, Writer, free_bytes, no_space, require_reserve};
 use super::manifest::{self, Label, Manifest};
 use super::name::BackupName;
-use super::retention::Claim;
+use super::retention::PartialLock;
 use super::{BACKUP_FILE, Backup, BackupError, Observer, Step};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions, active};
@@ -45,16 +45,16 @@ pub struct SourceInfo {
     pub cluster_id: String,
     pub node_id: String,
     pub raft_id: u64,
-    /// The ID of the recovery epoch.
+    /// The ID of the recovery epoch (see `storage::safety`).
     pub epoch: u64,
     pub address: String,
     /// The hard state's term.
     pub term: u64,
-    /// The node key is encrypted.
+    /// True if the node key is encrypted with the unlock key.
     pub locked: bool,
     /// The fingerprint of the unlock key, if known.
     pub unlock_key_fingerprint: Option<String>,
-    /// True if the log was skipped, so unapplied entries are missing.
+    /// True if the raft log was not replayed first, so the backup lacks any unapplied entries.
     pub log_left_out: bool,
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
         let name = entry.file_name();
         let Some(name) = name
             .to_str()
-            .filter(|name| !name.starts_with(files::TEMPORARY))
+            .filter(|name| !name.starts_with(files::TEMP_PREFIX))
         else {
             continue;
         };
@@ -141,7 +141,7 @@ pub fn write(
     let name = BackupName::begin(&source.node_id, OffsetDateTime::now_utc())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
-    let _claim = Claim::take(&partial)?;
+    let _partial_lock = PartialLock::acquire(&partial)?;
     let written = write_contents(
         plan,
         source,
@@ -381,7 +381,8 @@ fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     Ok(listing)
 }
 
-/// Returns the linked RocksDB version, which is exposed only in the files that it writes.
+/// Returns the linked RocksDB version. Creates a temporary database, because RocksDB exposes its
+/// version only in the OPTIONS file.
 pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupError> {
     let temporary = tempfile::tempdir().map_err(BackupError::io(
         "create a directory in",

@@ -4,8 +4,9 @@
 //! a rotation still needs. A [`Sealer`] derives keys from them for one salt and label, so a value
 //! copied to another database or log does not open there.
 //!
-//! The associated data binds each value to its location (column family and key, or group, index and
-//! term) and covers the header, so swapped or modified values are detected.
+//! The associated data binds each value to its location (column family and key, or an entry's raft
+//! group, index, term and type) and covers the header, so swapped or modified values are detected.
+//! Sizes are in bytes:
 //!
 //! ```text
 //! format 1 | key ID 4 | generation 4 | caller's header n | nonce 12 | ciphertext | tag 16
@@ -13,9 +14,9 @@
 //!
 //! Random 96-bit nonces limit how often a key may be used. Each sealer therefore derives its key
 //! for a random *generation*, chosen at creation and after every 2^31 values, so no counter has to
-//! be persisted. Bodies over 1 KiB are compressed before encryption.
+//! be persisted. Bodies over 1 KiB are compressed before encryption if that makes them smaller.
 //!
-//! This module never stores or logs keys, and zeroizes them on drop.
+//! This module never stores or logs keys, and zeroizes DEKs on drop.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -77,7 +78,7 @@ pub enum SealError {
     /// The system's random source or the cipher failed.
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
-    /// Not a usable key.
+    /// The key is not 32 bytes long.
     #[error("invalid data key length {0}: expected 32 bytes")]
     KeyLength(usize),
 }

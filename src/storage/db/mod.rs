@@ -1,8 +1,8 @@
 //! The RocksDB wrapper: snapshots, atomic write batches and range scans.
 //!
-//! The WAL is enabled but not synced on each write. A process crash loses nothing; a power loss
-//! reverts to an earlier consistent state, from which the raft log is replayed. Call
-//! [`Db::sync_wal`] before compacting the raft log.
+//! The write-ahead log (WAL) is enabled but not synced on each write. A process crash loses
+//! nothing; a power loss reverts to an earlier consistent state, from which the raft log is
+//! replayed. Call [`Db::sync_wal`] before compacting the raft log.
 //!
 //! Column families are flushed atomically, so even a corrupt manifest cannot leave one ahead of
 //! another. Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB
@@ -53,7 +53,8 @@ pub mod meta {
     pub(crate) const INDEX_KEY: &[u8] = b"index-key";
 }
 
-/// The row and index format version. Increment it on every incompatible change.
+/// The row and index format version, also called the *layout*. Increment it on every incompatible
+/// change.
 const SCHEMA_VERSION: u32 = 3;
 
 /// The oldest format version that can be opened.
@@ -131,7 +132,7 @@ pub struct TableFile {
     pub first_key: Vec<u8>,
 }
 
-/// An open database. Thread-safe, but only the applier writes to it.
+/// An open database. Thread-safe, but writers of rows must hold the store's `applier` lock.
 pub struct Db {
     db: DB,
     path: PathBuf,
@@ -182,7 +183,7 @@ impl Drop for DirCleanup {
 static FLUSH_LOCK: Mutex<()> = Mutex::new(());
 
 impl Db {
-    /// Creates an empty database in `path`, which must not exist or be empty, durably.
+    /// Durably creates an empty database. `path` must be absent or an empty directory.
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
         let lease = PathLease::acquire(path);
         state_dir::create_dir(path)?;
@@ -370,9 +371,9 @@ impl Db {
         changes.commit_synced()
     }
 
-    /// Flushes and fully compacts the database, so that no SST or WAL file holds overwritten data.
-    /// Slow for large databases.
-    pub fn drop_replaced(&self) -> Result<(), DbError> {
+    /// Flushes the database and compacts every family but `uniq`, which has no sealed values. This
+    /// removes their overwritten data from the SST and WAL files. Slow for large databases.
+    pub fn flush_and_compact(&self) -> Result<(), DbError> {
         self.flush()?;
         let mut options = CompactOptions::default();
         // Allow automatic compactions to run concurrently.
@@ -509,8 +510,8 @@ impl Db {
     }
 
     /// Compacts the database if deleted or replaced rows take a large share of its files, and
-    /// returns whether it did. Reads every row unless the database is small or `cancelled` returns
-    /// true.
+    /// returns whether it did. May read every row to find out. Gives up if `cancelled` returns true
+    /// or disk space is short.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
         let entries = std::fs::read_dir(&self.path)
@@ -547,7 +548,7 @@ impl Db {
         if files::free_bytes(&self.path).is_ok_and(|free| free < live_bytes + GARBAGE_BYTES_MIN) {
             return Ok(false);
         }
-        self.drop_replaced()?;
+        self.flush_and_compact()?;
         Ok(true)
     }
 

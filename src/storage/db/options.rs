@@ -57,7 +57,7 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_keep_log_file_num(3);
     db.set_max_log_file_size(4 << 20);
     // RocksDB 7.8 with assertions, as Debian builds it, aborts on the next message after its info
-    // log hits a full disk. Errors still reach the caller as statuses.
+    // log hits a full disk. So log only the header; errors still reach the caller as statuses.
     db.set_log_level(LogLevel::Header);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
@@ -67,8 +67,8 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     Ok(db)
 }
 
-/// Start writeback whenever a file grows by this much. Otherwise dirty pages accumulate and stall
-/// the next sync, including the raft log's.
+/// The file growth after which writeback starts. Without it, dirty pages accumulate and stall the
+/// next sync, including the raft log's.
 const WRITE_BACK_BYTES: u64 = 512 << 10;
 
 /// An options file that enables WAL tracking in the manifest, which the Rust bindings cannot set.

@@ -90,7 +90,8 @@ impl View {
         self.scan_prefix(family, &[], false)
     }
 
-    /// Iterates over the keys that start with `prefix`, and fills the block cache only on request.
+    /// Iterates over the keys that start with `prefix`, and fills the block cache if `fill_cache`
+    /// is set.
     pub(crate) fn scan_prefix(
         &self,
         family: ColumnFamily,
@@ -145,8 +146,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns the next row, or `None` at the end. RocksDB iterators also stop at corruption, so
-    /// this checks the status and returns an error.
+    /// Returns the next row, or `None` at the end. Corruption, which silently ends a RocksDB
+    /// iterator, is returned as an error.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>, DbError> {
         if self.consumed {
             self.iterator.next();

@@ -1,9 +1,9 @@
 //! Verification of derived data (indexes, names and counts) against the objects.
 //!
 //! One pass over the objects and one over the derived entries each yield a count and a sum of keyed
-//! hashes per index. Equal sums imply equal sets, so memory use does not grow with the number of
-//! tasks. Only mismatching indexes are scanned again, to identify the affected objects. Unreadable
-//! rows are reported and do not stop the check.
+//! hashes per index. Equal sums almost certainly mean equal sets. Comparing sums keeps memory use
+//! independent of the number of tasks. Only mismatching indexes are scanned again, to identify the
+//! affected objects. Unreadable rows are reported and do not stop the check.
 //!
 //! The check is read-only and works on both live and offline databases.
 
@@ -113,8 +113,8 @@ fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
     (family, byte_at(0), byte_at(1))
 }
 
-/// The resource name index. SwarmKit does not check names on resource updates, so two may share
-/// one, and either or neither may be the recorded owner.
+/// The resource name index. SwarmKit does not check names on resource updates, so two resources may
+/// share a name, and either or neither may be the recorded owner.
 const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
 
 /// Checksums by index.
@@ -146,7 +146,7 @@ impl<'a> Checksums<'a> {
 struct DerivedData<'a> {
     checksums: Checksums<'a>,
     service_tasks: BTreeMap<String, ServiceTasks>,
-    /// Owners by name.
+    /// Resource IDs by name index key.
     resource_names: BTreeMap<Vec<u8>, Vec<String>>,
     objects: TableCounts,
 }
@@ -238,7 +238,7 @@ fn read_entries<'a>(
                     }
                 }
             } else if records::is_name_record(key) {
-                // An unreadable record differs from any readable one.
+                // An unreadable record counts as an empty list, which matches no object.
                 let names = records::open_names(view.db(), key, value);
                 data.checksums.add(
                     family,
@@ -325,7 +325,7 @@ fn compare_service_tasks(
     for (id, tasks) in &expected.service_tasks {
         match actual.service_tasks.get(id) {
             None => fault(id, FaultKind::Missing),
-            // Stale names are allowed.
+            // The stored summary may also list names that no task uses any more.
             Some(stored)
                 if stored.counts == tasks.counts
                     && (stored.names_overflowed

@@ -47,7 +47,7 @@ pub struct EntryLine {
 #[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "snake_case")]
 pub enum EntryKind {
-    /// A new leader's first entry or a consistency check marker.
+    /// A new leader's first entry or a marker at which all managers hash their state.
     Empty,
     /// A transaction.
     Request,
@@ -67,7 +67,7 @@ impl EntryKind {
 pub struct ActionLine {
     /// `create`, `update`, `remove` or `unknown`. An entry with an unknown action is discarded.
     pub action: &'static str,
-    /// Empty if no known kind of object is named.
+    /// Empty if the action has no object of a known kind.
     pub table: &'static str,
     pub id: String,
     /// Bytes of the object.

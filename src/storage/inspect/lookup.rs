@@ -159,7 +159,7 @@ fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), S
     Ok(())
 }
 
-/// Returns the IDs whose name records match a plain key, exactly or by prefix.
+/// Returns the IDs whose name records match the unhashed index key `plain`, exactly or by prefix.
 fn ids_by_name(
     view: &View,
     table: Table,
@@ -268,7 +268,7 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
     })
 }
 
-/// Encodes a single-index selector as a plain `T I value`.
+/// Encodes a single-index selector as an unhashed key prefix: table byte, index byte, value.
 fn value_prefix(table: Table, index: Index, by: &By) -> Vec<u8> {
     let value = ValueBuilder::new(table, index);
     let value = match by {

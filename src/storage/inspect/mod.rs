@@ -206,13 +206,13 @@ impl Inspection {
         warnings
     }
 
-    /// Returns the ID of the recovery epoch, if the log is readable.
+    /// Returns the ID of the recovery epoch (see `storage::safety`), if the log is readable.
     pub fn epoch(&self) -> Option<u64> {
         Some(self.stores.log.as_ref().ok()?.epoch().ok()?.id)
     }
 
     fn checkpoints(&self) -> Vec<CheckpointReport> {
-        // The status already reports an unreadable directory.
+        // `Report::startup` already reports an unreadable directory.
         let listed = checkpoints::list(&self.dir).unwrap_or_default();
         let reports = listed.into_iter().map(|(path, label)| CheckpointReport {
             path: path.display().to_string(),
@@ -337,7 +337,7 @@ impl Inspection {
     }
 
     /// Returns an error if the database could not be opened.
-    pub fn database(&self) -> Result<(), StoreError> {
+    pub fn check_database_open(&self) -> Result<(), StoreError> {
         self.require_database().map(drop)
     }
 

@@ -1,9 +1,9 @@
 //! State hashes for detecting replica divergence.
 //!
-//! Replicas are byte-identical at the same index. To check this, the leader appends an empty
-//! *marker* entry ([`Store::propose_hash_marker`]), and every member hashes its state at that index in the
-//! background. The empty first entry of a term is not a marker, to avoid a full scan right after an
-//! election.
+//! All replicas hold byte-identical objects at the same index. To check this, the leader appends an
+//! empty *marker* entry ([`Store::propose_hash_marker`]), and every member hashes its state at that
+//! index in the background. The empty first entry of a term is not a marker, to avoid a full scan
+//! right after an election.
 //!
 //! Objects are read from the database, bypassing the object cache. A read error counts as a
 //! mismatch.

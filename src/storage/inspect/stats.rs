@@ -108,7 +108,7 @@ pub struct Reclaimable {
 }
 
 impl Inspection {
-    /// Computes the statistics in one streaming pass over the rows.
+    /// Computes the statistics by streaming the log and all rows.
     pub fn stats(&self) -> Result<Stats, OpenError> {
         let mut stats = Stats {
             tables: Vec::new(),

@@ -1,9 +1,9 @@
 //! Isolation of raft-engine's block cache between logs.
 //!
 //! raft-engine caches the last block that each thread read, keyed only by its file number, offset
-//! and length. Replicas often have the same layout, so a thread that reads two logs could get an
-//! entry of the wrong one. The cache cannot be cleared. It therefore belongs to the first log that
-//! the thread reads, and other logs are read on a temporary thread.
+//! and length. Replicas often have the same file layout, so a thread that reads the logs of two
+//! replicas could get an entry of the wrong one. The cache cannot be cleared. It therefore belongs
+//! to the first log that the thread reads, and other logs are read on a temporary thread.
 
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -183,7 +183,7 @@ pub struct Overlay;
 
 /// A file of an [`Overlay`].
 pub enum OverlayFile {
-    /// Opened for reading: on disk.
+    /// Opened for reading, so reads go to the real file.
     Disk(File),
     /// Created, or opened for writing: its content was read into memory.
     Memory(RwLock<Vec<u8>>),

@@ -8,7 +8,9 @@
 //! ordinary error: nothing was acknowledged and the append can be retried.
 //!
 //! Indexes are validated here because raft-engine panics on gaps. The truncated state record
-//! defines where the log starts. A new log is *claimed* by writing a member's identity to it.
+//! defines where the log starts. A new log is *claimed* by writing a member's identity to it. The
+//! *watermark* is a separate file that records how far the log was synced, so that startup can
+//! detect a lost tail.
 
 mod block_cache;
 mod error;
@@ -92,11 +94,11 @@ pub struct RaftLog<F: FileSystem = Disk> {
     identity: Option<Identity>,
     truncated: LogPosition,
     last: LogPosition,
-    /// The database's position when the log was opened. It supplies the term of that entry, which
-    /// raft needs even if the entry is corrupt.
+    /// The last applied entry when the log was opened. Raft needs that entry's term even if the
+    /// entry is corrupt.
     applied_at_open: LogPosition,
     hard_state: HardStateRecord,
-    /// The commit index in memory is newer than the one on disk.
+    /// True if the commit index in memory is newer than the one on disk.
     commit_unwritten: bool,
     /// True if entries were compacted or overwritten since the last purge.
     needs_purge: bool,

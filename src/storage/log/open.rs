@@ -27,7 +27,7 @@ impl<F: FileSystem> RaftLog<F> {
         options: &LogOptions,
         applied: LogPosition,
     ) -> Result<RaftLog<F>, LogError> {
-        let (watermark_path, dir) = (dir.raft_mark(), dir.raft_log());
+        let (watermark_path, dir) = (dir.raft_watermark(), dir.raft_log());
         let engine = open_engine(&dir, engine_dir, files, options)?;
         let mut log = RaftLog {
             purge_bytes: options.purge_bytes,
@@ -150,7 +150,8 @@ impl<F: FileSystem> RaftLog<F> {
         }
     }
 
-    /// Verifies the checksum and seal of every entry from `from` on.
+    /// Verifies the checksum and seal of every entry from index `from` on. On failure, returns the
+    /// index of the first unreadable entry with the error.
     pub(in crate::storage) fn verify(&self, from: u64) -> Result<(), (u64, LogError)> {
         let mut next = from.max(self.first_index());
         while next <= self.last_index() {
@@ -185,8 +186,7 @@ fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
     })
 }
 
-/// Opens raft-engine. It panics on some kinds of corruption; any that the scan missed is converted
-/// to an error.
+/// Opens raft-engine. If it panics on corruption that the scan missed, returns an error instead.
 fn open_engine<F: FileSystem>(
     dir: &Path,
     engine_dir: &Path,

@@ -13,7 +13,7 @@ pub mod key {
     pub const FORMAT: &[u8] = b"fmt";
     /// Random public salt of this log, raw bytes.
     pub const SALT: &[u8] = b"salt";
-    /// Prefix of one-shot markers.
+    /// Prefix of markers, which are named strings stored with the log.
     pub const MARKER: &[u8] = b"mark/";
 }
 

@@ -14,7 +14,8 @@ impl RaftLog<Overlay> {
 }
 
 impl RaftLog {
-    /// Replaces a missing, corrupt or too-high watermark with the current end of the log.
+    /// Recreates the watermark file, which records the durable end of the log, at the current end.
+    /// The old file may be missing, corrupt or ahead of the log.
     pub(in crate::storage) fn replace_watermark(&mut self) -> Result<(), LogError> {
         let watermark = Watermark {
             last: self.last,

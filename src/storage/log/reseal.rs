@@ -24,7 +24,7 @@ pub const RESEAL_BYTES_MAX: u64 = 16 << 20;
 /// a later start finds it smaller.
 pub const REWRITE_BYTES_MAX: u64 = 64 << 20;
 
-/// Set while the log files contain data sealed with a rotated key.
+/// The marker that is set while the log files contain data sealed with a previous data key.
 pub const RESEALED_MARKER: &str = "resealed";
 
 /// Options that start a new file on every write.

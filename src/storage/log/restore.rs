@@ -1,4 +1,5 @@
-//! The first records of a log, its recovery epoch, and the write that starts a new epoch.
+//! The first records of a log, its recovery epoch, and the write that starts a new epoch. An epoch
+//! identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
@@ -12,13 +13,13 @@ use crate::storage::failure::FailureKind;
 
 /// Marks a log that was restored from a backup and not started since. The text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
-/// Marks a forced recovery that is not yet recorded in the safety state. The text is its time.
+/// Marks a forced recovery that is not yet recorded in `safety/`. The text is its time.
 pub const FORCED_MARKER: &str = "forced";
 /// The key of the protobuf-encoded [`Epoch`].
 const EPOCH_KEY: &[u8] = b"epoch";
 
 impl<F: FileSystem> RaftLog<F> {
-    /// Returns the recovery epoch. A log written by version 0.1 has epoch 0.
+    /// Returns the recovery epoch. A log written by swarmd 0.1 has epoch 0.
     pub fn epoch(&self) -> Result<Epoch, LogError> {
         let bytes = self.engine.get(GROUP, EPOCH_KEY).unwrap_or_default();
         Epoch::decode(bytes.as_slice()).map_err(|error| LogError::Engine {
@@ -95,7 +96,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Durably sets the epoch of a claimed log.
+    /// Durably sets the epoch of a log that already has an identity.
     pub(crate) fn set_epoch(&mut self, epoch: &Epoch) -> Result<(), LogError> {
         let mut batch = LogBatch::default();
         self.put(&mut batch, EPOCH_KEY, epoch.encode_to_vec())?;

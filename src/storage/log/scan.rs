@@ -4,9 +4,10 @@
 //! drops everything after it. We sync each batch before writing the next, so only the final batch
 //! can be torn. An error followed by valid data, an error in an older file or a missing file
 //! therefore means that durable data is corrupt. [`scan`] finds the first such error at startup;
-//! [`walk`] verifies every checksum and lists all errors.
+//! [`verify_all`] verifies every checksum and lists all errors.
 //!
-//! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches:
+//! In raft-engine 0.4 (format versions 1 and 2), a file is a header followed by batches. Sizes are
+//! in bytes, and *items* are entry locations, commands and key-value records:
 //!
 //! ```text
 //! length 7 | compression 1 | items offset 8 | [entries, CRC-32 4] | items, CRC-32 4
@@ -71,10 +72,10 @@ pub struct Scan {
     pub paddings: Vec<Padding>,
 }
 
-/// An empty batch to write after a file's last batch, whose entries are corrupt but applied.
+/// An empty batch to append to a file that ends in a batch of corrupt but applied entries.
 ///
-/// raft-engine would drop that batch as torn, including its intact records, such as a vote. Once it
-/// is no longer the last one, it is kept until a compaction drops its entries.
+/// raft-engine would drop the corrupt batch as torn, including its intact records, such as a vote.
+/// With the padding after it, the batch is kept until a compaction drops its entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Padding {
     /// The end of the corrupt batch.
@@ -169,7 +170,7 @@ fn scan_file(
             signature: signature(batches.version.unwrap_or_default(), file.number),
         });
     }
-    // The engine also drops the last batch of a file if its entries do not match their checksum.
+    // raft-engine also drops the last batch of a file if its entries do not match their checksum.
     let (offset, reason) = match parse_error {
         _ if last_entries_corrupt => (last_offset, "entries do not match their checksum".into()),
         Some(parse_error) => parse_error,
@@ -198,8 +199,8 @@ fn scan_file(
 
 /// Preallocated space is skipped in blocks of this size.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// Size of a batch's length field, which is never all zeros.
-const LENGTH_BYTES: usize = 8;
+/// Size of a batch's length and compression fields together, which are never all zeros.
+const FIRST_WORD_BYTES: usize = 8;
 
 /// Returns the highest index of any readable batch at or after `from`.
 fn highest_index_after(
@@ -213,7 +214,7 @@ fn highest_index_after(
     while offset + BATCH_HEADER_BYTES + ITEMS_BYTES_MIN <= content.len() {
         // Skip the megabytes of preallocated zeros at the end of an active file.
         while content[offset..].starts_with(&ZEROS) {
-            offset += ZEROS.len() - (LENGTH_BYTES - 1);
+            offset += ZEROS.len() - (FIRST_WORD_BYTES - 1);
         }
         // If the file header is corrupt, try both versions.
         let batch = match version {
@@ -408,7 +409,7 @@ fn entry_runs(items: &[u8]) -> Option<Vec<(u64, u64)>> {
         // Each item starts with its raft group ID and its type.
         reader.varint()?;
         match reader.byte()? {
-            // Entries: count, first index, end of each.
+            // Entries: count, first index, end offset of each entry.
             1 => {
                 let count = reader.varint()?;
                 if count > 0 {
@@ -453,7 +454,6 @@ impl Reader<'_> {
         Some(*byte)
     }
 
-    /// Reads a varint.
     fn varint(&mut self) -> Option<u64> {
         prost::encoding::decode_varint(&mut self.0).ok()
     }
@@ -464,12 +464,12 @@ impl Reader<'_> {
     }
 }
 
-/// The result of [`walk`].
+/// The result of [`verify_all`].
 #[derive(Debug, Default)]
-pub struct Walk {
+pub struct VerifyReport {
     pub files: u64,
     pub bytes: u64,
-    /// Batches whose checksums match.
+    /// Batches whose items match their checksum.
     pub batches: u64,
     /// Missing files, and errors followed by readable data.
     pub corruptions: Vec<Corruption>,
@@ -480,7 +480,7 @@ pub struct Walk {
 /// Maximum number of errors recorded.
 const ERRORS_MAX: usize = 1000;
 
-impl Walk {
+impl VerifyReport {
     fn add_corruption(&mut self, corruption: Corruption) {
         if self.corruptions.len() < ERRORS_MAX {
             self.corruptions.push(corruption);
@@ -489,14 +489,14 @@ impl Walk {
 }
 
 /// Verifies all log files in `dir`, one at a time. Calls `progress` with the bytes read.
-pub fn walk(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Walk> {
-    let mut result = Walk::default();
+pub fn verify_all(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<VerifyReport> {
+    let mut result = VerifyReport::default();
     for queue in [Queue::Rewrite, Queue::Append] {
         let files = list(dir, queue)?;
         for (position, file) in files.iter().enumerate() {
             let content = std::fs::read(&file.path)?;
             let is_last = position + 1 == files.len();
-            walk_file(&content, file.number, &file.path, is_last, &mut result);
+            verify_file(&content, file.number, &file.path, is_last, &mut result);
             result.files += 1;
             result.bytes += content.len() as u64;
             progress(result.bytes);
@@ -517,7 +517,7 @@ pub fn walk(dir: &Path, mut progress: impl FnMut(u64)) -> io::Result<Walk> {
     Ok(result)
 }
 
-fn walk_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &mut Walk) {
+fn verify_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: &mut VerifyReport) {
     let mut batches = Batches::new(content, number);
     // The latest error. It is corruption if anything readable follows.
     let mut last_error: Option<Corruption> = None;

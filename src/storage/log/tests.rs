@@ -80,7 +80,7 @@ impl Fixture {
         changes.commit().unwrap();
     }
 
-    /// Creates a claimed log with entries 1 to `last` in term 1.
+    /// Creates a log with a member identity and entries 1 to `last` in term 1.
     fn log_with_entries(&self, last: u64) -> RaftLog {
         let mut log = self.open();
         log.claim(identity(), &hard_state(1, 11, 0), &[]).unwrap();
@@ -230,7 +230,7 @@ fn conflicting_append_truncates_suffix() {
         .unwrap();
     let expected = [entries(1..=5, 1), entries(6..=7, 2)].concat();
     assert_entries(&log, &expected);
-    // The old watermark at index 9 must not make the shorter log look corrupt.
+    // The watermark recorded index 9 as durable. That must not make the shorter log look corrupt.
     drop(log);
     let log = fixture.open();
     assert_entries(&log, &expected);
@@ -355,7 +355,7 @@ fn read_limit_uses_uncompressed_size() {
 #[test]
 fn purging_bounds_the_directory() {
     let mut fixture = Fixture::new();
-    // A sixteenth of the real sizes, for entries of a sixteenth of the usual size.
+    // Smaller than the defaults, because these entries are far smaller than real ones.
     fixture.options.log = LogOptions {
         file_bytes: 1 << 20,
         purge_bytes: 4 << 20,
@@ -439,7 +439,7 @@ fn tiny_entries_need_little_memory() {
     let growth = resident_bytes().saturating_sub(before);
     println!("{total} entries take {} KiB of memory", growth >> 10);
     assert!(growth < allowed, "{growth} bytes, {allowed} allowed");
-    // A compaction trims the files as well.
+    // The entries that a compaction keeps are still readable.
     let last = log.last_index();
     log.compact(last - 500).unwrap();
     assert_eq!(

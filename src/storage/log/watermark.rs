@@ -1,9 +1,9 @@
 //! The watermark file, a lower bound on the durable end of the log.
 //!
 //! raft-engine can silently lose the log's tail to one corrupt byte; comparing with the watermark
-//! at startup detects that. It is synced after the log, at most once a second and at shutdown, and
-//! is lowered before the log is truncated, so it never exceeds the log. Writes alternate between
-//! two slots, so a torn write leaves the previous value.
+//! at startup detects that. The watermark is synced after the log, at most once a second and at
+//! shutdown, and is lowered before the log is truncated, so it never exceeds the log. Writes
+//! alternate between two slots, so a torn write leaves the previous value.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -124,7 +124,6 @@ impl WatermarkFile {
         Ok(slots.len() - intact.count())
     }
 
-    /// Returns the current watermark.
     pub fn watermark(&self) -> Watermark {
         self.watermark
     }

@@ -84,7 +84,8 @@ impl LogLoss {
         Ok(())
     }
 
-    /// Resolves a validation error by resetting the log, hard state or watermark.
+    /// Resolves a validation error by resetting the log, hard state or watermark (the recorded end
+    /// of the log).
     pub(super) fn repair(
         &mut self,
         log: &mut RaftLog,
@@ -128,13 +129,13 @@ impl LogLoss {
         self.reasons.push(error.to_string());
         self.record_lost(index, log.last_index());
         if index == applied.index + 1 {
-            // The previous entry may be unreadable too.
+            // An append may need the previous entry, which may be unreadable too, so reset instead.
             return Ok(log.reset(LogPosition {
                 index: applied.index,
                 term: applied.term,
             })?);
         }
-        // Overwriting it with an empty entry also truncates the later ones.
+        // Overwriting entry `index` with an empty entry also truncates the later ones.
         let mut empty = Entry::default();
         (empty.index, empty.term) = (index, log.hard_state().term);
         log.append(&[empty], None)?;

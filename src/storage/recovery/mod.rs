@@ -1,9 +1,9 @@
 //! Startup recovery: opens the database and the raft log and checks them against each other.
 //!
 //! Both RocksDB and raft-engine can lose data and still open cleanly. [`RaftStores::open`]
-//! therefore scans the log files, compares the database, log and watermark, and verifies every
-//! unapplied entry before raft starts. A mismatch is reported with the file, index and remedy; it
-//! never causes a panic.
+//! therefore scans the log files, compares the database, log and watermark (a file that records the
+//! durable end of the log), and verifies every unapplied entry before raft starts. A mismatch is
+//! reported with the file, index and remedy; it never causes a panic.
 //!
 //! With `accept_log_loss`, a single manager starts from the intact part of the log and reports a
 //! [`LogLoss`].
@@ -169,8 +169,9 @@ impl RaftStores {
         let db = match db {
             Some(db) => db,
             None => {
-                // A watermark implies that a database existed. Its files must not be overwritten.
-                let is_used = log.identity().is_some() || dir.raft_mark().exists();
+                // The watermark is created after the database, so it proves that a database
+                // existed. That database's files must not be overwritten.
+                let is_used = log.identity().is_some() || dir.raft_watermark().exists();
                 Arc::new(create_db(dir, ring, options, is_used)?)
             }
         };
@@ -199,7 +200,7 @@ fn open_log(
     loss: &mut LogLoss,
 ) -> Result<(RaftLog, Result<Watermark, String>), OpenError> {
     loop {
-        let (watermark, watermark_file) = match WatermarkFile::open(&dir.raft_mark(), true) {
+        let (watermark, watermark_file) = match WatermarkFile::open(&dir.raft_watermark(), true) {
             Ok(file) => (Ok(file.watermark()), Some(file)),
             Err(error) if error.kind() == FailureKind::Corruption => (Err(error.to_string()), None),
             Err(error) => return Err(LogError::from(error).into()),
@@ -254,8 +255,8 @@ fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Removes log files that still hold data under a rotated key. Deferred to a later start if disk
-/// space is short.
+/// Removes log files that still hold data sealed with a previous data key. Deferred to a later
+/// start if disk space is short.
 fn rewrite_files(
     dir: &StateDir,
     mut log: RaftLog,
@@ -266,7 +267,7 @@ fn rewrite_files(
     if !is_due || dir.free_bytes()? < REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
-    // A corrupt entry cannot be copied. A later start finds it compacted.
+    // A corrupt entry cannot be copied, so wait for a start after it has been compacted.
     if log.verify(log.first_index()).is_err() {
         return Ok(log);
     }
@@ -274,7 +275,7 @@ fn rewrite_files(
     log.close()?;
     drop(log);
     let rewritten = RaftLog::rewrite_files(dir, ring)?;
-    let watermark = WatermarkFile::open(&dir.raft_mark(), true).map_err(LogError::from)?;
+    let watermark = WatermarkFile::open(&dir.raft_watermark(), true).map_err(LogError::from)?;
     let (files, log_dir) = (Arc::new(Disk), dir.raft_log());
     let mut log = RaftLog::open_with(
         dir,
@@ -320,7 +321,7 @@ fn reconcile(
                 loss.repair(log, applied, &rejection)?;
             }
         }
-        let watermark = WatermarkFile::open(&dir.raft_mark(), false)
+        let watermark = WatermarkFile::open(&dir.raft_watermark(), false)
             .map(|file| file.watermark())
             .map_err(|error| error.to_string());
         disk = read_disk_state(db, log, watermark, options)?;
@@ -351,7 +352,7 @@ fn verify_unapplied(
     }
 }
 
-/// Returns the error unless log loss is accepted and this is the only voter.
+/// Fails unless `accept_log_loss` is set, can repair `rejection`, and this is the only voter.
 fn check_loss_allowed(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
@@ -404,7 +405,8 @@ fn read_disk_state<F: FileSystem>(
         match is_in_log.then(|| log.term(index)).transpose() {
             // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
-            // The applied entry implies that earlier ones match, and compaction repairs them.
+            // If the applied entry's term matches, so do all earlier entries (raft's log matching
+            // property). Compaction later drops the corrupt entry.
             Err(_) if index < applied.index => Ok(None),
             term => term,
         }

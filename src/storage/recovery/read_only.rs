@@ -164,7 +164,7 @@ fn check_startup(
     let copy_error = |error: &OpenError| OpenError::Other(error.to_string());
     let log = log.as_mut().map_err(|error| copy_error(error))?;
     let db = db.as_ref().map_err(copy_error)?;
-    let watermark = WatermarkFile::open(&dir.raft_mark(), false)
+    let watermark = WatermarkFile::open(&dir.raft_watermark(), false)
         .map(|file| file.watermark())
         .map_err(|error| error.to_string());
     super::check_owner(dir, db, log, &watermark, options)?;

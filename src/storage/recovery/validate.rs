@@ -1,4 +1,5 @@
-//! The pure consistency check between the database, log and watermark.
+//! The consistency check between the database, the log and the watermark, a file that records the
+//! durable end of the log. It performs no I/O.
 //!
 //! With A = applied index, T = truncated index, L = last index and C = commit index:
 //!
@@ -8,6 +9,7 @@
 //! | A is an unfinished snapshot install | reset the log to A |
 //! | L < max(A, C, watermark) | error: the log lost its tail |
 //! | the term at A or at the watermark differs | error: the log has a different history |
+//! | the watermark is unreadable, or the hard state has too low a term | error: records were lost |
 //! | otherwise | start with commit = max(C, A), since C is persisted lazily |
 
 use crate::storage::db::Applied;
@@ -18,7 +20,7 @@ use crate::storage::log::{LogPosition, Watermark};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskState {
     pub applied: Applied,
-    /// A snapshot installation that had not reached the log.
+    /// The position of an installed snapshot for which the log may not have been reset yet.
     pub installing: Option<Applied>,
     pub truncated: LogPosition,
     pub last: LogPosition,

@@ -18,7 +18,7 @@ use crate::storage::watch::events::{Change, QUEUE_CHANGES_MAX};
 use crate::storage::{Membership, ProposeError, Store, StoreError};
 
 /// Durably installs the accepted snapshot and returns its membership. A corrupt snapshot is
-/// discarded and yields `None`. Only the applier may call this. Blocks until done or until
+/// discarded and yields `None`. Only the apply thread may call this. Blocks until done or until
 /// `should_continue` returns false.
 ///
 /// The caller must then reset the log and call [`Store::finish_install`]. After a crash,
@@ -45,7 +45,7 @@ pub(super) fn install_online(
     };
     let new = Arc::new(State::load(&db, store.inner.cache_bytes)?);
     let membership = rows::read_membership(&new.view)?;
-    // Only followers install snapshots.
+    // Only followers install snapshots, so any pending transaction has lost its leader.
     store.fail_pending(ProposeError::LostLeadership, None);
     *store.inner.membership.write() = membership.clone();
     store.inner.state.store(new.clone());

@@ -3,9 +3,10 @@
 //! The format is SwarmKit's `Snapshot` message, sent as chunks that are each a valid message.
 //! Protobuf merges concatenated messages, so neither side needs more than one chunk in memory.
 //!
-//! An incoming snapshot is spooled, sealed, under `raft/incoming`. [`Incoming::install`] builds a
-//! new database from it and switches over by replacing the `ACTIVE` file, so a crash leaves either
-//! the old or the new state. At startup, [`install_at_startup`] repeats an interrupted install.
+//! An incoming snapshot is encrypted and written to a *spool* file under `raft/incoming`.
+//! [`Incoming::install`] builds a new database from it and switches over by replacing the `ACTIVE`
+//! file, so a crash leaves either the old or the new state. At startup, [`install_at_startup`]
+//! repeats an interrupted install.
 
 mod decode;
 pub(super) mod install;
@@ -571,7 +572,7 @@ fn build(
         removed: cluster.removed,
     };
     store.close();
-    // Overwrite the synthetic applied index, which may exceed the snapshot's.
+    // So far the applied index counts the batches above. Replace it with the snapshot's index.
     let position = Applied { index, term };
     let mut changes = db.changes();
     rows::put_membership(&mut changes, db, &membership)?;

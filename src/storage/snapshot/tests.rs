@@ -63,7 +63,7 @@ fn open_stores(dir: &StateDir) -> RaftStores {
     RaftStores::open(dir, &ring(), &RaftStoreOptions::default()).unwrap()
 }
 
-/// Creates a state directory with an empty database and a claimed log.
+/// Creates a state directory with an empty database and a log that has a member identity.
 fn empty_member() -> (TempDir, Arc<StateDir>) {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = Arc::new(StateDir::open(dir.path().join("state")).unwrap());
@@ -394,7 +394,7 @@ async fn truncated_snapshot_changes_nothing() {
 #[tokio::test]
 async fn interrupted_install_is_repeated() {
     let (_dir, state_dir) = member_with_accepted_snapshot().await;
-    // Killed while the new database was built.
+    // Simulate a crash while the new database was being built.
     fs::create_dir(state_dir.raft_db().join("2")).unwrap();
     fs::write(state_dir.raft_db().join("2/CURRENT"), "half").unwrap();
     let stores = open_stores(&state_dir);

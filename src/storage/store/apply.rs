@@ -1,8 +1,8 @@
 //! Application of committed log entries.
 //!
 //! A batch of entries becomes one atomic RocksDB write of rows, index entries and the applied
-//! index. The applier then publishes the new state, emits events in order, retires the applied
-//! transactions from the pipeline and wakes their callers.
+//! index. The applier (the apply thread) then publishes the new state, emits events in order,
+//! retires the applied transactions from the pipeline and wakes their callers.
 //!
 //! A locally proposed entry reuses the changes prepared by its transaction. Any other entry is
 //! decoded and replayed. If one of its actions violates a rule, every manager discards the entire
@@ -30,9 +30,10 @@ use crate::storage::{ProposeError, StoreError};
 /// The contents of a committed entry.
 #[derive(Debug, Clone)]
 pub enum Payload {
-    /// No change: a new leader's entry, a consistency check marker or a rejected membership change.
+    /// No change: a new leader's entry, a marker at which all managers hash their state, or a
+    /// rejected membership change.
     Empty,
-    /// A plain, encoded `InternalRaftRequest`.
+    /// An unencrypted, encoded `InternalRaftRequest`.
     Request(Bytes),
     /// The membership as it is after this entry.
     Membership(Membership),

@@ -29,7 +29,8 @@ const PARTS_IN_FLIGHT_MAX: usize = 1;
 /// changes, yet small compared with a commit.
 const LOCK_HOLD_MAX: Duration = Duration::from_micros(500);
 
-/// A long series of small changes, split into entries of at most 200 changes or 1,179,648 bytes.
+/// A long series of small changes, split into log entries. An entry ends with the call that reaches
+/// `BATCH_CHANGES_MAX` or `BATCH_BYTES_MAX`.
 pub struct Batch {
     store: Store,
     status: Arc<Mutex<BatchStatus>>,
@@ -103,7 +104,7 @@ impl Batch {
                 let started_at = Instant::now();
                 for item in &items[results.len()..] {
                     results.push(self.run_update(writer, |tx| f(tx, item)));
-                    if started_at.elapsed() > LOCK_HOLD_MAX || self.has_proposed() {
+                    if started_at.elapsed() > LOCK_HOLD_MAX || self.has_proposal_or_error() {
                         break;
                     }
                 }
@@ -114,7 +115,7 @@ impl Batch {
     }
 
     /// Returns true if there is an uncollected proposal or an error.
-    fn has_proposed(&self) -> bool {
+    fn has_proposal_or_error(&self) -> bool {
         let status = self.status.lock();
         status.error.is_some() || !status.proposed.is_empty()
     }
@@ -135,7 +136,7 @@ impl Batch {
             Some(open) => (open.tx, open.tx_start),
             None => store.begin(),
         };
-        // A panic in `f` loses the open transaction, so poison the batch until it returns.
+        // A panic in `f` loses the open transaction, so poison the batch until `f` returns.
         self.status.lock().error = Some(StoreError::Rule("a batch update panicked"));
         let savepoint = tx.savepoint();
         let result = f(&mut tx);

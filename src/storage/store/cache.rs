@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::storage::tables::keys::Key;
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Number of shards for tasks, and again for other objects, to reduce lock contention.
+/// Number of shards for tasks; other objects get as many. Sharding reduces lock contention.
 const SHARDS: usize = 16;
 /// Larger objects, typically secrets and configs, are not cached.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
@@ -35,8 +35,8 @@ struct Shard {
 /// An LRU cache of the latest version of each object, with a byte budget.
 ///
 /// A view at index S may use an entry written at or before S, since any later change would have
-/// replaced it. A view may insert what it read only if the shard has not changed after S. The
-/// applier updates the cache *before* publishing a state, so no view sees a stale object.
+/// replaced it. A view may insert what it read only if the shard has not changed after S. The apply
+/// thread updates the cache *before* publishing a state, so no view sees a stale object.
 ///
 /// Tasks get half of the budget, so that scanning them cannot evict other objects.
 pub(crate) struct ObjectCache {
@@ -166,8 +166,8 @@ type Block = Box<[AtomicU64; BLOCK_WORDS]>;
 /// A Bloom filter of row keys that lets a create skip the database lookup for a new ID, which would
 /// otherwise dominate its cost.
 ///
-/// It is loaded from the name records, so it covers only tables with unique names. Removed objects
-/// stay in it as false positives.
+/// It is loaded from the name records (see `tables::records`), so it covers only tables with unique
+/// names. Removed objects stay in it as false positives.
 pub struct IdBloomFilter(Box<[OnceLock<Block>]>);
 
 impl Default for IdBloomFilter {
@@ -225,7 +225,7 @@ mod tests {
         assert!(cache.get(&row, 4).is_none());
         assert_eq!(cache.get(&row, 5), Some(object.clone()));
 
-        // A view of entry 5 that reads late must not put the removed object back.
+        // A view at index 5 that reads late must not put the removed object back.
         cache.change(&row, None, 6);
         cache.fill(&row, &object, 10, 5, 5);
         assert!(cache.get(&row, 6).is_none());

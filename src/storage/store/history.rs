@@ -4,8 +4,9 @@
 //! History reaches back only as far as the retained log, and is read in chunks on demand. The live
 //! subscription starts when little is left to replay, so its queue cannot overflow meanwhile.
 //!
-//! Discarded entries are skipped. The log does not contain previous object versions, so replayed
-//! updates have no old object and match only through the new one.
+//! Entries that the store discarded as invalid are skipped. The log does not contain previous
+//! object versions, so replayed updates have no old object and match an interest only through the
+//! new object.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The transactional object store.
 //!
-//! Reads never block: the applier publishes an immutable state after each batch of entries, and a
-//! view holds a reference to one. Writers are serialized only while their closure runs and the
-//! proposal is queued. The next transaction runs on top of the uncommitted ones (see
+//! Reads never block: the apply thread publishes an immutable state after each batch of entries,
+//! and a view holds a reference to one. Writers are serialized only while their closure runs and
+//! the proposal is queued. The next transaction runs on top of the uncommitted ones (see
 //! `pipeline.rs`), so many transactions share one log sync.
 
 pub(crate) mod apply;
@@ -80,13 +80,13 @@ pub(super) struct Inner {
     pub writer: Mutex<Writer>,
     /// Wakes the writer that is waiting for pipeline capacity.
     pub capacity: Notify,
-    /// Held by that writer, so that others queue behind it.
+    /// Held by the writer that waits on `capacity`, so that others queue behind it.
     pub queue: tokio::sync::Mutex<()>,
     /// Budget of the cache of decoded objects.
     pub cache_bytes: usize,
     pub proposer: RwLock<Option<Arc<dyn Proposer>>>,
     pub events: Arc<Registry>,
-    /// Receives the state at each consistency check marker.
+    /// Receives the state at each marker; see `MarkerState`.
     pub marker_states: Mutex<Option<mpsc::Sender<MarkerState>>>,
     /// Held while entries are applied.
     pub applier: Mutex<()>,
@@ -185,7 +185,8 @@ impl ReadTx {
         result
     }
 
-    /// Returns the IDs of the nodes that are down. Scans the nodes only after one of those changed.
+    /// Returns the IDs of the nodes that are down. The result is cached until a node goes down or a
+    /// down node changes.
     pub(crate) fn down_node_ids(&self) -> Result<&[String], StoreError> {
         self.state.summary.down_node_ids(|| {
             let mut ids = Vec::new();
@@ -204,7 +205,7 @@ impl ReadTx {
         self.reader().count(T::TABLE, &by)
     }
 
-    /// Returns the IDs and digests of the matching tasks, which take far less memory than the tasks.
+    /// Returns the ID and digest of each matching task. A digest takes far less memory than a task.
     pub(crate) fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
         let mut digests = Vec::new();
         self.each::<Task>(by, |task| {
@@ -227,7 +228,7 @@ impl ReadTx {
     }
 
     /// Returns a service's task counts by state.
-    pub(crate) fn tasks_of_service(&self, service_id: &str) -> TaskCounts {
+    pub(crate) fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
         self.state.summary.tasks_of(service_id)
     }
 
@@ -283,7 +284,7 @@ impl Store {
         })
     }
 
-    /// Runs `f` on the last committed state. Never blocks writers.
+    /// Runs `f` on the last applied state. Never blocks writers.
     pub fn view<R>(&self, f: impl FnOnce(&ReadTx) -> R) -> R {
         metrics::sampled(&metrics::VIEWS, || {
             f(&ReadTx::new(self.inner.state.load_full()))

@@ -22,7 +22,7 @@ pub struct RowState {
     pub stored: Option<AnyObject>,
 }
 
-/// An index entry in the overlay. One without an owner is a tombstone.
+/// An index entry in the overlay. `owner` is the indexed object's ID; `None` is a tombstone.
 #[derive(Debug, Clone)]
 pub struct IndexState {
     pub sequence: u64,
@@ -51,7 +51,7 @@ impl TxChange {
     }
 }
 
-/// Changed rows and index entries, by row key and by plain index key.
+/// Changed rows and index entries, by row key and by plain (unhashed) index key.
 #[derive(Debug, Clone, Default)]
 pub struct Overlay {
     pub rows: HashMap<Key, RowState, RandomState>,

@@ -6,8 +6,9 @@
 //! the normal replay path. A read-only or failed transaction also waits for the pending ones, since
 //! its result may depend on changes that never commit.
 //!
-//! Lock order: `writer`, `applier`, `pipeline`. The last is never held across a closure, a proposal
-//! or I/O. The pipeline owns pending transactions, so a waiting or cancelled caller holds no locks.
+//! Lock order: `writer`, `applier`, `pipeline`. `pipeline` is never held across a closure, a
+//! proposal or I/O. The pipeline owns pending transactions, so a waiting or cancelled caller holds
+//! no locks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ const BLOCK_MAX: Duration = Duration::from_millis(1);
 
 /// The pending transactions and their combined changes.
 pub(crate) struct Pipeline {
-    /// The current term, while this member is the ready leader.
+    /// The current term, while this member is the leader and has applied its whole log.
     pub term: Option<u64>,
     /// Incremented whenever a term begins or ends. The term alone is not enough: it can resume, for
     /// example after a full disk, without its pending transactions.
@@ -65,7 +66,7 @@ struct PendingTx {
     started_at: Instant,
     changes: Arc<[TxChange]>,
     reply: oneshot::Sender<Reply>,
-    /// True for a batch part, whose owner may not be polling when it is applied.
+    /// True if a `Batch` proposed it. The batch may not be polling when it is applied.
     is_batch_part: bool,
     /// Read-only or failed transactions whose result depends on this one.
     dependents: Vec<oneshot::Sender<Reply>>,
@@ -100,8 +101,9 @@ impl From<Result<(), ProposeError>> for Reply {
 
 /// Callers whose transactions are applied. Dropping the list wakes them.
 ///
-/// The applier wakes only the first caller, which wakes the rest. A wakeup from a runtime worker
-/// uses its local queue, while one from another thread takes a lock and often a system call.
+/// The applier (the apply thread) wakes only the first caller, which wakes the rest. A wakeup from
+/// a runtime worker uses its local queue, while one from another thread takes a lock and often a
+/// system call.
 #[derive(Default)]
 pub(super) struct WakeList(Vec<oneshot::Sender<Reply>>);
 
@@ -354,8 +356,9 @@ impl Store {
         let mut pipeline = self.inner.pipeline.lock();
         // Load the state under the lock, so that every change is in either it or the overlay.
         let state = self.inner.state.load_full();
-        // Objects are versioned with the index preceding the entry's expected index. It must exceed
-        // that of every pending transaction, and the log may also have grown by other entries.
+        // Objects are versioned with the index preceding the entry's expected index. The version
+        // must exceed that of every pending transaction, and the log may also have grown by other
+        // entries.
         let object_version = position.map(|position| match pipeline.pending.back() {
             Some(newest) => position.last.max(newest.object_version + 1),
             None => position.last.max(state.applied),
@@ -428,7 +431,8 @@ impl Store {
             data,
             term,
         };
-        // Registered first: the entry may be applied before this call returns.
+        // The transaction was pushed first, because the entry may be applied before this call
+        // returns.
         if let Err(error) = proposer.propose(proposal) {
             self.inner.pipeline.lock().withdraw(sequence);
             return Err(not_proposed(error).into());

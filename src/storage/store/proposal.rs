@@ -33,7 +33,7 @@ pub struct Proposal {
 /// The local member's log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// The current term, if this member is the ready leader.
+    /// The current term, if this member is the leader and has applied its whole log.
     pub leader_term: Option<u64>,
     /// Highest committed index known.
     pub commit: u64,
@@ -92,9 +92,9 @@ pub enum RequestError {
 /// One change inside a request.
 #[derive(Debug, Clone)]
 pub struct RawAction {
-    /// `None` when the kind is unknown or unset: such an action fails its entry.
+    /// `None` when the kind is unknown or unset. The whole entry is then discarded.
     pub action: Option<Action>,
-    /// `None` when no known target is set: such an action fails its entry.
+    /// `None` when no known target is set. The whole entry is then discarded.
     pub target: Option<(Table, Bytes)>,
 }
 

@@ -223,8 +223,8 @@ impl Reader<'_> {
         self.each_with_id(Table::Task, &ids, visit)
     }
 
-    /// Returns the sorted task IDs of services that were chosen from the summary. Adds all tasks with
-    /// unapplied changes, which the summary does not reflect.
+    /// Returns the sorted IDs of the services' tasks and of all tasks with unapplied changes.
+    /// Callers choose the services from the summary, which does not reflect those changes.
     fn candidate_tasks<'s>(
         &self,
         service_ids: impl Iterator<Item = &'s str>,
@@ -435,7 +435,8 @@ impl Reader<'_> {
             .chain(newer.index_with_prefix(prefix))
     }
 
-    /// Computes the name entries of the tasks whose derived name starts with `prefix`.
+    /// Computes the name entries of the tasks whose derived name (such as `service.slot.id`) starts
+    /// with `prefix`.
     fn derived_names(&self, prefix: &str) -> Result<BTreeMap<Key, Id>, StoreError> {
         let mut entries = BTreeMap::new();
         let services = self.state.summary.services_for_name_prefix(prefix);

@@ -1,9 +1,9 @@
 //! The in-memory part of the store: counts, and ordered names for prefix lookups.
 //!
-//! On-disk index keys are hashed, so prefix lookups must be served from memory. The maps are
-//! persistent, which gives every published state its own consistent copy cheaply. Most task names
-//! are *derived* from the service name, slot and ID, so for tasks only explicit names and service
-//! names are kept; the reader filters candidates by their full name.
+//! On-disk index keys are hashed, so prefix lookups must be served from memory. The maps share
+//! structure between clones, which gives every published state its own consistent copy cheaply.
+//! Most task names are *derived* from the service name, slot and ID, so for tasks only explicit
+//! names and service names are kept; the reader filters candidates by their full name.
 //!
 //! The summary is stored in small records written atomically with the changes: one per named
 //! object, one per service with tasks and one for the table counts. Opening a store reads only
@@ -29,9 +29,11 @@ use crate::storage::tables::keys::{self, Id, Index, Key, prefix_range};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::tables::{self, NameRule, records};
 
+/// The names and counts at one applied index.
 #[derive(Clone, Default)]
 pub(crate) struct Summary {
-    /// Plain name and custom index keys, with their owners. Excludes derived task names.
+    /// Plain (unhashed) name and custom index keys, with their objects' IDs. Excludes derived task
+    /// names.
     prefixes: OrdMap<Key, Id>,
     /// (lower-cased service name, service ID) for tasks with derived names. May contain stale
     /// entries.
@@ -41,7 +43,8 @@ pub(crate) struct Summary {
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
     counts: TableCounts,
-    /// Filled on first use, and shared by later states until a node goes down or comes back.
+    /// Filled on first use, and shared by later states until a node goes down or a down node
+    /// changes.
     down_node_ids: Arc<OnceLock<Vec<String>>>,
     /// Shared by all states, since it only grows.
     id_filter: Arc<IdBloomFilter>,
@@ -144,7 +147,7 @@ impl Summary {
                 _ => {}
             }
         }
-        // The record's key includes the creation time, so changing that moves it.
+        // The record's key includes the creation time, so a new creation time moves the record.
         let old = change.change.old.as_ref();
         let moved = old.filter(|old| created_at(old) != created_at(object));
         if let Some(old) = moved {
@@ -239,7 +242,7 @@ impl Summary {
         }
     }
 
-    /// Returns the owner of a unique value, given as plain `T I value`.
+    /// Returns the owner of a unique value, given as a plain index key.
     pub fn owner(&self, value: &[u8]) -> Option<&Id> {
         self.prefixes.get(value)
     }
@@ -253,7 +256,7 @@ impl Summary {
     /// `prefix`.
     pub(crate) fn services_for_name_prefix(&self, prefix: &str) -> Vec<Id> {
         let mut service_ids: Vec<Id> = self.names_overflowed.iter().cloned().collect();
-        // The service's name is at least as long as the prefix ...
+        // Either the service's name starts with the prefix ...
         let from = |name: &str| Bound::Included((Id::from(name), Id::from("")));
         let candidates = self.service_names.range((from(prefix), Bound::Unbounded));
         service_ids.extend(
@@ -261,7 +264,7 @@ impl Summary {
                 .take_while(|(name, _)| name.starts_with(prefix))
                 .map(|(_, service)| service.clone()),
         );
-        // ... or ends at one of its dots.
+        // ... or the prefix starts with the service's name and a dot.
         for (dot, _) in prefix.match_indices('.') {
             let name = &prefix[..dot];
             let candidates = self.service_names.range((from(name), Bound::Unbounded));
@@ -372,7 +375,7 @@ fn is_prefix_key(plain: &[u8]) -> bool {
 
 /// Returns the plain keys of an object that prefix lookups must find.
 pub(crate) fn prefix_keys(object: &AnyObject) -> Vec<Key> {
-    // Objects that cannot be indexed cannot be stored.
+    // This cannot fail for a stored object, because storing it computed the same keys.
     let keys = object.index_keys().unwrap_or_default();
     keys.iter()
         .filter(|key| is_prefix_key(key.plain))

@@ -342,7 +342,8 @@ impl Tx {
     }
 
     /// Moves the changes since `savepoint` into a new transaction, whose later writes get the next
-    /// version. Returns `None` if both halves touch the same object, since they share a version.
+    /// version. Returns `None` if both halves touch the same object, because two entries would then
+    /// write it with the same version.
     pub(super) fn split_off(&mut self, savepoint: &Savepoint) -> Option<Tx> {
         let (first, second) = self.changes.split_at(savepoint.changes);
         let touched: HashSet<&Key> = first.iter().map(|change| &change.row).collect();
@@ -441,7 +442,7 @@ fn index_changes(
         }
         let unchanged = before.next_if(|old| *old == key).is_some();
         // As in SwarmKit, an update reclaims its unique name. This matters only for resources,
-        // which can end up sharing a name because updates do not check it.
+        // which can end up sharing a name because replayed updates do not check it.
         let reclaimed = object.table() == Table::Resource && key.is_unique();
         if !unchanged || reclaimed {
             put(key, &mut changes);

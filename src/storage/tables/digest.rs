@@ -8,7 +8,8 @@ use super::object::Table;
 use crate::api::types::{Task, TaskState};
 use crate::storage::codec::Record;
 
-/// Maximum names tracked per service. Beyond this, the service is a candidate for every name.
+/// Maximum length of `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
+/// service's tasks.
 pub const SERVICE_NAMES_MAX: usize = 32;
 /// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
 pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
@@ -146,7 +147,7 @@ impl TableCounts {
     }
 }
 
-/// The indexes of the most recently discarded entries.
+/// The indexes of the latest committed entries that the store discarded as invalid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discarded(pub Vec<u64>);
 

@@ -2,7 +2,7 @@
 //!
 //! A row key is `table id`; an index key is `table index value id`. Strings are escaped (`00`
 //! becomes `00 FF`, terminated by `00 01`) and numbers are fixed-width big-endian, so byte order
-//! equals logical order and every selector is a single range scan.
+//! equals logical order and every index lookup is a single range scan.
 //!
 //! Index keys have two forms. The *plain* form is used in memory, by transaction overlays and for
 //! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
@@ -164,7 +164,8 @@ impl KeyRef<'_> {
     }
 
     /// Returns true if the entry is stored on disk. Unique names and task names are kept only in
-    /// memory and in name records. Resources can end up sharing a name, so their owner is stored.
+    /// memory and in name records (see `records`). Resource names are the exception: resources can
+    /// end up sharing a name, so the index records which one owns it.
     pub fn is_stored(&self) -> bool {
         if self.is_unique() {
             self.plain.starts_with(&[Table::Resource as u8])

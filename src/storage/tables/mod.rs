@@ -41,7 +41,7 @@ pub enum By {
         index: String,
         value: String,
     },
-    /// Observed role (`node.role`), as enum value.
+    /// The observed role (`node.role`), not the desired one.
     Role(NodeRole),
     Membership(i32),
     Kind(String),
@@ -263,7 +263,6 @@ impl AnyObject {
         })
     }
 
-    /// Encodes the object.
     pub fn encode(&self) -> Vec<u8> {
         with_object!(self, object => prost::Message::encode_to_vec(object.as_ref()))
     }

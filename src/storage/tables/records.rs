@@ -1,15 +1,17 @@
-//! Auxiliary records in `idx` and `meta`: names and counts.
+//! Auxiliary records in the column families `idx` and `meta`: names, counts and the indexes of log
+//! entries that were discarded as invalid.
 //!
-//! Their second key byte is not used by any index, so index scans skip them. Records that contain
-//! user-supplied strings are sealed. Below, `T` is the table byte and numbers are hexadecimal.
+//! In `idx`, a record's second key byte is no index's number, so index scans skip records. Records
+//! that contain user-supplied strings are sealed. Below, `T` is the table byte and numbers are
+//! hexadecimal.
 //!
 //! ```text
 //! names          T 81 created_at id  -> sealed plain keys of the name and custom indexes
 //! service tasks  T 82 service_id     -> sealed ServiceTasks
 //! ```
 //!
-//! Name records are read only at startup. Keying them by creation time makes inserts sequential,
-//! which is several times faster than random inserts.
+//! The store reads name records only when it opens a database. Keying them by creation time makes
+//! inserts sequential, which is several times faster than random inserts.
 
 use super::keys::Key;
 use super::rows::{ADVICE, id_of};
@@ -153,7 +155,7 @@ pub fn put_names(
 }
 
 /// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
-/// because an object's custom entries can exceed its size limit.
+/// because an object's custom entries can exceed the size limit of `codec`.
 pub fn encode_names(names: &[Key]) -> Vec<u8> {
     let mut bytes = vec![NAMES_FORMAT];
     for name in names {

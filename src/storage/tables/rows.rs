@@ -120,7 +120,8 @@ pub fn plain_bytes(sealed: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_be_bytes(length)))
 }
 
-/// Calls `f`, in order, with the suffix of each index key under a plain `T I value` prefix.
+/// Calls `f`, in order, with the suffix of each index key under `value_prefix`, which consists of
+/// the table byte, the index byte and the unhashed value.
 pub fn each_suffix(
     view: &View,
     value_prefix: &[u8],

@@ -96,7 +96,7 @@ impl Schema for Service {
 
     fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         let spec = self.spec();
-        // The deprecated service-level list applies only if the task's is empty.
+        // The deprecated service-level list applies only if the task spec lists no networks.
         let networks = match spec.task().networks.as_slice() {
             [] => &spec.networks[..],
             networks => networks,
@@ -179,7 +179,8 @@ impl Schema for Task {
     }
 }
 
-/// Returns the service name from which a task's name is derived, or `None` if it has its own.
+/// Returns the service name from which a task's name is derived, or `None` if the task has an
+/// explicit name.
 pub fn service_name(task: &Task) -> Option<&str> {
     match &task.annotations {
         Some(own) if !own.name.is_empty() => None,

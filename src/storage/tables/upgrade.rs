@@ -1,8 +1,9 @@
-//! The upgrade of databases from layout 2, which version 0.1 wrote.
+//! The upgrade of databases from layout (format version) 2, which swarmd 0.1 wrote.
 //!
-//! Layout 2 has the same rows, but more index entries per task. Nothing reads those, so a layout 2
-//! database can be inspected as it is. Before the first write it is marked with the current layout,
-//! because a release that relies on the entries must not open it once they are stale.
+//! Layout 2 has the same rows, but more index entries per task. This release ignores the extra
+//! entries, so a layout 2 database can be inspected as it is. Before the first write, the database
+//! is marked with the current layout, because a release that relies on the entries must not open it
+//! once they are stale.
 
 use super::keys::{Index, ValueBuilder};
 use super::object::Table;
@@ -10,7 +11,7 @@ use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
 use std::sync::{Arc, LazyLock};
 
-/// The record kind of layout 2's copies of a few task fields.
+/// The kind byte of the records in which layout 2 kept a copy of a few task fields.
 const TASK_DIGEST: u8 = 0x80;
 
 const DELETES_PER_BATCH: usize = 10_000;

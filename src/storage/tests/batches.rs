@@ -70,7 +70,7 @@ async fn each_batch_entry_gets_a_new_version() {
     let mut batch = store.batch();
     let created = batch.update::<_, StoreError>(|tx| tx.create(padded_service("a", 0)));
     let created = created.await.unwrap();
-    // Together these exceed one entry, so the second starts a new one.
+    // Together these exceed one entry, so `c` starts a new entry.
     for (id, padding) in [("b", 1000 << 10), ("c", 700 << 10)] {
         let large = batch.update::<_, StoreError>(|tx| tx.create(padded_service(id, padding)));
         large.await.unwrap();
@@ -163,7 +163,7 @@ async fn committed_parts_survive_a_later_failure() {
     drop(batch);
     assert_eq!(store.len(Table::Task), 200);
     assert_eq!(drain_events(&mut events), [(3, 200)]);
-    // The writer lock is free and the dropped part is never written.
+    // The writer lock is free and the dropped batch's unproposed changes are never written.
     create(&store, task("after", "s", 1)).await;
     assert_eq!(store.len(Table::Task), 201);
     assert_eq!(drain_events(&mut events), [(6, 1)]);
@@ -190,7 +190,7 @@ async fn failed_batch_call_is_rolled_back() {
     let after = batch
         .update::<_, StoreError>(|tx| {
             assert!(tx.get::<Service>("b")?.is_none());
-            // Its names are free as well.
+            // The names that the failed call used are free again.
             tx.create(service("d", "B"))
         })
         .await;
@@ -230,7 +230,7 @@ async fn idle_batch_does_not_delay_other_writers() {
     let mut batch = store.batch();
     let first = batch.update::<_, StoreError>(|tx| tx.create(task("a", "s", 1)));
     first.await.unwrap();
-    // Another writer proposes the open part before its own transaction; both apply together.
+    // Another writer proposes the batch's changes before its own transaction; both apply together.
     let other = tokio::spawn({
         let store = store.store();
         async move {
@@ -267,7 +267,7 @@ async fn batch_fails_with_the_transactions_it_depends_on() {
     assert_eq!(store.proposer().take_waiting().len(), 1);
     store.release();
     store.lead(1);
-    // Reporting lost leadership here would make a service wait for the term to end.
+    // Reporting lost leadership here would make a control loop wait for the term to end.
     assert!(matches!(
         batch.commit().await,
         Err(StoreError::Propose(ProposeError::DiskFull(_)))

@@ -15,7 +15,7 @@ fn wal_bytes(database: &Path) -> u64 {
     logs.map(|file| file.metadata().unwrap().len()).sum()
 }
 
-/// A task of about 700 bytes.
+/// Builds a task of about 700 bytes.
 fn small_task(number: u64) -> Task {
     let mut task = typical_task(number);
     if let Some(task_spec::Runtime::Container(container)) =
@@ -26,7 +26,7 @@ fn small_task(number: u64) -> Task {
     task
 }
 
-/// A status change of a small task writes less than a kilobyte to the tables and to the raft log.
+/// A status change of a small task writes less than 1 KiB each to the database and the raft log.
 #[tokio::test]
 async fn status_change_is_small() {
     const TASKS: u64 = 50;
@@ -144,7 +144,7 @@ async fn deleted_objects_use_no_space() {
     }
 }
 
-/// A task is indexed by slot and by node, whatever its state.
+/// A task without networks is indexed only by slot and by node, whatever its state.
 #[tokio::test]
 async fn task_has_two_index_entries() {
     let store = TestStore::new();

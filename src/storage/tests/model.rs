@@ -3,7 +3,7 @@
 //! Several writers run random transactions and batches while the fake proposer holds proposals,
 //! commits them in groups or loses leadership, after which any prefix of the lost entries may still
 //! commit. The log gives the serial order. Replaying it into a plain map must produce the store's
-//! state, and each writer's results must agree with it.
+//! state, and each writer's results must agree with the log.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -92,7 +92,7 @@ fn transaction(
                 tx.update(object).map(|_| wrote = true)
             }
             (6, Some(stored)) => {
-                // A stale copy.
+                // An update with the wrong version must fail.
                 object.meta = Some(Meta {
                     version: Some(Version { index: u64::MAX }),
                     ..stored.meta.unwrap_or_default()

@@ -84,7 +84,9 @@ fn parse_table(name: &str) -> Result<Table, String> {
 impl Common {
     fn open(&self) -> anyhow::Result<Directory> {
         let inspection = Directory::open(&self.dir, &self.unlock.read()?)?;
-        inspection.database().context("cannot read the database")?;
+        inspection
+            .check_database_open()
+            .context("cannot read the database")?;
         Ok(inspection)
     }
 }

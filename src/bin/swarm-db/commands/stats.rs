@@ -27,7 +27,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(&arguments.dir)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
-    if let Err(error) = inspection.database() {
+    if let Err(error) = inspection.check_database_open() {
         eprintln!("cannot read the database: {error}");
     }
     let stats = inspection.stats()?;
@@ -35,7 +35,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         Format::Table => Ok(print_text(out, &stats)?),
         format => Ok(print::value(out, format, &stats)?),
     })?;
-    let is_intact = stats.unreadable_rows == 0 && inspection.database().is_ok();
+    let is_intact = stats.unreadable_rows == 0 && inspection.check_database_open().is_ok();
     Ok(Outcome::from_intact(is_intact))
 }
 

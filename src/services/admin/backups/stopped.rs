@@ -14,7 +14,8 @@ use super::{BackupFailure, require_outside};
 use crate::identity::pki::cert::Certificate;
 use crate::raft;
 use crate::storage::backup::{
-    self, BackupError, BackupName, Claim, CompletedBackup, Observer, Passphrase, Plan, SourceInfo,
+    self, BackupError, BackupName, CompletedBackup, Observer, PartialLock, Passphrase, Plan,
+    SourceInfo,
 };
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::db::{Db, DbOptions};
@@ -62,7 +63,7 @@ pub fn back_up_stopped(
     let now = OffsetDateTime::now_utc() - Duration::SECOND;
     let name = BackupName::begin(&info.node_id, now)?.partial();
     let staging = plan.directory.join(name.to_string());
-    let _claim = Claim::take(&staging)?;
+    let _partial_lock = PartialLock::acquire(&staging)?;
     let result = write_from(&staging, dir, &stores, ring, &info, plan, observe);
     let removed = files::remove_directory(&staging);
     let completed = result?;

@@ -76,7 +76,7 @@ fn status_of(tx: &ReadTx, id: &str, lost: &LostTasks) -> ControlResult<ServiceSt
             .saturating_sub(lost(Some(iteration.index)));
         return Ok(status);
     }
-    let tasks = tx.tasks_of_service(id);
+    let tasks = tx.task_counts_of_service(id);
     status.running_tasks = tasks
         .observed(TaskState::Running)
         .saturating_sub(lost(None));

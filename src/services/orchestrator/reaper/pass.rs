@@ -135,7 +135,7 @@ fn plan_slots<'a>(
     // Without stopped tasks there is nothing to delete. With a limit below 2, the slots are read
     // anyway: two running tasks can exceed the limit, and their slot must be checked again later.
     let is_stopped = |desired, observed| desired > task::COMPLETE || observed > task::RUNNING;
-    if limit >= 2 && view.tasks_of_service(&service.id).sum(is_stopped) == 0 {
+    if limit >= 2 && view.task_counts_of_service(&service.id).sum(is_stopped) == 0 {
         return Ok(Vec::new());
     }
     let mut plans = Vec::with_capacity(slots.len());
@@ -179,7 +179,7 @@ fn tasks_of(
         }
         return Ok(tasks_by_slot);
     }
-    let service_tasks = view.tasks_of_service(&service.id).total();
+    let service_tasks = view.task_counts_of_service(&service.id).total();
     let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
     let read_by_service = service_tasks <= (slots.len() * TASKS_PER_SLOT_MAX) as u64;
     if read_by_service {

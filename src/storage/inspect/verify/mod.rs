@@ -45,7 +45,7 @@ pub struct Verification {
     reported: HashSet<(PathBuf, u64)>,
 }
 
-/// One part of the directory.
+/// The amount of data verified in one part of the directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartSummary {
     pub part: Part,
@@ -55,7 +55,7 @@ pub struct PartSummary {
     pub bytes: u64,
 }
 
-/// The parts, in the order in which they are read.
+/// A part of a state directory, in the order of verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -146,7 +146,8 @@ impl Verification {
 }
 
 impl Inspection {
-    /// Verifies everything below `raft/`. An error means that the directory itself cannot be read.
+    /// Verifies the raft log and the active database. An error means that the directory itself
+    /// cannot be read.
     pub fn verify(&self, on_progress: ProgressFn<'_>) -> Result<Verification, OpenError> {
         let mut report = Verification::default();
         match recovery::missing_log_reason(self.dir()) {
@@ -160,7 +161,7 @@ impl Inspection {
             verify_database_files(path, db.is_some(), &table_files?, &mut report, on_progress)
                 .map_err(|error| StateDirError::read(path, error))?;
         }
-        match (db, self.database()) {
+        match (db, self.check_database_open()) {
             (Some(db), _) => {
                 report.add_part(Part::Database, 1, 0);
                 verify_rows(db, &mut report, on_progress);
@@ -195,10 +196,10 @@ impl Inspection {
                 total_bytes,
             });
         };
-        let walk = scan::walk(&dir, |done| progress(Part::LogFiles, done))
+        let findings = scan::verify_all(&dir, |done| progress(Part::LogFiles, done))
             .map_err(|error| StateDirError::read(&dir, error))?;
-        report.add_part(Part::LogFiles, walk.batches, walk.bytes);
-        for corruption in walk.corruptions {
+        report.add_part(Part::LogFiles, findings.batches, findings.bytes);
+        for corruption in findings.corruptions {
             let location = corruption.location;
             report.add_fault(
                 Part::LogFiles,
@@ -207,7 +208,7 @@ impl Inspection {
                 corruption.reason,
             );
         }
-        for corruption in walk.torn_tails {
+        for corruption in findings.torn_tails {
             report.notes.push(format!(
                 "{}, offset {}: {}; nothing readable follows, so this is a torn write",
                 corruption.location.file.display(),
@@ -236,8 +237,9 @@ impl Inspection {
     }
 
     fn verify_watermark(&self, report: &mut Verification) {
-        let path = self.dir().raft_mark();
-        // An unclaimed log has no watermark. In other cases the startup check reports its absence.
+        let path = self.dir().raft_watermark();
+        // The watermark file records the durable end of the log in two slots. A log without a
+        // member has no such file; in other cases the startup check reports its absence.
         match WatermarkFile::corrupt_slots(&path) {
             Ok(0) => {}
             Ok(1) => report.notes.push(format!(
@@ -261,7 +263,8 @@ impl Inspection {
     }
 }
 
-/// Verifies RocksDB's file checksums. `live` is meaningful only if `is_open` is set.
+/// Verifies RocksDB's file checksums. Covers only the SST files in `live` if the database could be
+/// opened (`is_open`), and all of them otherwise.
 fn verify_database_files(
     path: &Path,
     is_open: bool,
@@ -311,12 +314,12 @@ fn verify_wals(
     let (mut records, mut bytes) = (0, 0);
     let total_bytes = total_len(path, ".log");
     for (position, file) in files.iter().enumerate() {
-        let walk = record_file::walk(file)?;
-        (records, bytes) = (records + walk.records, bytes + walk.bytes);
-        for corrupt in walk.corruptions {
+        let findings = record_file::verify(file)?;
+        (records, bytes) = (records + findings.records, bytes + findings.bytes);
+        for corrupt in findings.corruptions {
             report.add_corruption(Part::WriteAheadLogs, file, corrupt);
         }
-        match walk.torn_tail {
+        match findings.torn_tail {
             Some(corrupt) if position + 1 < files.len() => {
                 report.add_corruption(Part::WriteAheadLogs, file, corrupt);
             }
@@ -358,10 +361,10 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
         return Ok(());
     }
     let manifest = path.join(name);
-    match record_file::walk(&manifest) {
-        Ok(walk) => {
-            report.add_part(Part::Manifest, walk.records, walk.bytes);
-            for corrupt in walk.corruptions.into_iter().chain(walk.torn_tail) {
+    match record_file::verify(&manifest) {
+        Ok(findings) => {
+            report.add_part(Part::Manifest, findings.records, findings.bytes);
+            for corrupt in findings.corruptions.into_iter().chain(findings.torn_tail) {
                 report.add_corruption(Part::Manifest, &manifest, corrupt);
             }
         }

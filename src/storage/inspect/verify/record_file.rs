@@ -1,8 +1,8 @@
 //! A verifier for RocksDB's log format, used by WALs and the manifest.
 //!
 //! RocksDB treats a corrupt record as the end of the file; this parser searches past it. A file
-//! consists of 32 KiB blocks, and a record never spans two: `CRC-32C 4 | length 2 | type 1 | [log
-//! number 4] | data`.
+//! consists of 32 KiB blocks, and a record never spans two. With sizes in bytes, a record is
+//! `CRC-32C 4 | length 2 | type 1 | [log number 4] | data`.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -24,7 +24,7 @@ const ERRORS_MAX: usize = 100;
 
 /// The result of verifying a file.
 #[derive(Debug, Default)]
-pub struct Walk {
+pub struct RecordReport {
     pub bytes: u64,
     /// Records whose checksums match.
     pub records: u64,
@@ -35,9 +35,9 @@ pub struct Walk {
 }
 
 /// Verifies a file one block at a time.
-pub fn walk(path: &Path) -> io::Result<Walk> {
+pub fn verify(path: &Path) -> io::Result<RecordReport> {
     let mut file = File::open(path)?;
-    let mut result = Walk::default();
+    let mut result = RecordReport::default();
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     loop {
         block.clear();
@@ -52,7 +52,7 @@ pub fn walk(path: &Path) -> io::Result<Walk> {
     }
 }
 
-impl Walk {
+impl RecordReport {
     fn verify_block(&mut self, block: &[u8]) {
         let mut offset = 0;
         while let Some(rest) = block
@@ -60,7 +60,7 @@ impl Walk {
             .filter(|rest| rest.len() >= HEADER_BYTES)
         {
             if let Some(bytes) = record_bytes(rest) {
-                // The previous error was not a torn tail.
+                // A readable record follows the previous error, so that was not a torn tail.
                 if let Some(region) = self.torn_tail.take() {
                     self.add_corruption(region);
                 }

@@ -15,7 +15,7 @@ const HANDLES_BYTES: usize = 40;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The compression byte and checksum after each block.
 const TRAILER_BYTES: usize = 5;
-/// Largest block that is read; the filter of an 8 MiB file has some 20 KiB.
+/// Largest block that is read; the filter of an 8 MiB file takes about 20 KiB.
 const BLOCK_BYTES_MAX: u64 = 256 << 20;
 /// Kinds of checksums.
 const CHECKSUM_NONE: u8 = 0;
@@ -46,7 +46,7 @@ pub fn verify(path: &Path) -> io::Result<BlockReport> {
     let file = File::open(path)?;
     let size = file.metadata()?.len();
     let mut result = BlockReport::default();
-    if let Err(corrupt) = walk(&file, size, &mut result)? {
+    if let Err(corrupt) = verify_blocks(&file, size, &mut result)? {
         result.corruptions.push(corrupt);
     }
     Ok(result)
@@ -100,7 +100,11 @@ struct Handle {
 }
 
 /// Verifies all blocks. The inner error is corruption that prevents further parsing.
-fn walk(file: &File, size: u64, result: &mut BlockReport) -> io::Result<Result<(), CorruptRegion>> {
+fn verify_blocks(
+    file: &File,
+    size: u64,
+    result: &mut BlockReport,
+) -> io::Result<Result<(), CorruptRegion>> {
     let Some(footer_offset) = size.checked_sub(FOOTER_BYTES as u64) else {
         return Ok(corrupt(0, "file is too short"));
     };

@@ -1,4 +1,5 @@
-//! Corrupt and missing files are either rejected by name or, on request, discarded with a report.
+//! Corrupt and missing files are either named in a startup error or, with `accept_log_loss`,
+//! discarded with a report.
 
 use super::*;
 use crate::storage::tests::support::scaled;
@@ -137,7 +138,7 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
     check_log(&stores, 30);
     check_rows(&stores);
     let loss = stores.loss.clone().unwrap();
-    // All of them are applied: the log lost them, the state did not.
+    // The truncated entries were all applied, so the database still has their effects.
     assert_eq!(loss.entries, None);
     let kept = loss.kept_in.unwrap();
     for (path, content) in before {
@@ -182,7 +183,8 @@ fn accept_log_loss_requires_single_voter() {
             .unwrap();
         let before = files_below(&copy.path().join("raft/log"));
         match open(copy.path(), &options_accepting_loss()) {
-            // This loss is undetectable: the entry was neither applied nor below the watermark.
+            // This loss is undetectable: the entry was neither applied nor recorded as durable in
+            // the watermark file.
             Ok(stores) => check_log(&stores, 30),
             Err(error) => {
                 assert!(
@@ -280,7 +282,7 @@ fn random_flips_lose_nothing_silently() {
     let mut random = StdRng::seed_from_u64(20_240_229);
     let (mut opened, mut refused) = (0, 0);
     for trial in 0..scaled(1000) as usize {
-        // Half of the flips hit the database. Every file is hit equally often, however small it is.
+        // Half of the flips hit the database. Within each half, every file is hit equally often.
         let files = [&database, &others][trial % 2];
         let (file, bytes) = &files[trial / 2 % files.len()];
         let (offset, bit) = (random.random_range(0..*bytes), random.random_range(0..8));

@@ -119,7 +119,7 @@ fn foreign_database_is_rejected() {
         &foreign.path().join("raft/db/1"),
         &copy.path().join("raft/db/1"),
     );
-    // Its applied index is below the log's truncated index.
+    // The foreign database's applied index is below the log's truncated index.
     let error = open(copy.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("raft"), "{error}");
     assert!(
@@ -171,7 +171,7 @@ fn unsupported_schema_is_rejected() {
     }
 }
 
-/// Writes the current schema version directly through RocksDB.
+/// Writes a supported schema version directly through RocksDB.
 fn rocksdb_put_schema(path: &Path) {
     use crate::storage::codec;
     let schema = Schema {

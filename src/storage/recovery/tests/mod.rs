@@ -32,7 +32,7 @@ fn identity() -> Identity {
     }
 }
 
-/// Small files, so that a short log has several.
+/// Returns options with small log files, so that a short log has several.
 fn options() -> RaftStoreOptions {
     RaftStoreOptions {
         log: LogOptions {
@@ -67,7 +67,6 @@ fn key(index: u64) -> Vec<u8> {
     format!("row {index:06}").into_bytes()
 }
 
-/// Appends one entry.
 fn append(stores: &mut RaftStores, index: u64) {
     let state = HardState {
         term: 1,
@@ -78,7 +77,7 @@ fn append(stores: &mut RaftStores, index: u64) {
     stores.log.append(&[entry(index)], Some(&state)).unwrap();
 }
 
-/// Writes the row of one entry and the applied index, as an applier does.
+/// Writes the row of one entry and the applied index, as the apply thread does.
 fn apply(stores: &RaftStores, index: u64) {
     let key = key(index);
     let sealed = stores.db.sealer().seal(&[b"obj", &key], b"", &data(index));
@@ -107,7 +106,7 @@ fn create_member(path: &Path, last: u64) -> RaftStores {
     stores
 }
 
-/// Copies a directory, retrying until RocksDB's background work did not change it meanwhile.
+/// Copies a directory, and retries if RocksDB's background work changed it meanwhile.
 fn copy_dir(from: &Path, to: &Path) {
     for _ in 0..100 {
         let before = sizes_below(from);
@@ -225,7 +224,7 @@ fn purge_of_many_files_leaves_no_gap() {
     check_log(&open(image.path(), &options()).unwrap(), 2000);
 }
 
-/// The first start may crash at any point before the log is claimed.
+/// The first start may crash at any point before the log gets its member identity.
 #[test]
 fn interrupted_first_start_is_repeated() {
     let temp = TempDir::new().unwrap();

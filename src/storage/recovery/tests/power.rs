@@ -84,7 +84,8 @@ fn power_loss_never_requires_repair() {
     assert!(torn > 0 && replayed > 0, "{torn} torn, {replayed} replayed");
 }
 
-/// An entry above the watermark is dropped as torn; one at or below it is reported by index.
+/// A truncated entry is dropped as torn, unless the watermark file has recorded it as durable. In
+/// that case startup fails and names its index.
 #[test]
 fn truncated_tail_is_dropped_or_reported() {
     let temp = TempDir::new().unwrap();
