@@ -150,9 +150,11 @@ pub struct TestProposer {
 
 #[derive(Default)]
 struct State {
+    /// The current term, or `None` if this store is not the leader.
     term: Option<u64>,
     last_index: u64,
     is_holding: bool,
+    /// The held proposals.
     waiting: VecDeque<CommittedEntry>,
     history: Vec<(u64, Vec<u8>)>,
     /// The last compacted index.

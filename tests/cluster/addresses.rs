@@ -34,7 +34,8 @@ async fn observed_address_never_replaces_advertised_address() {
     }
 }
 
-// If the stored address is not local, the manager picks a local one or lists the candidates.
+// The manager ignores the address in the backup: it picks a new one, or asks for
+// `--advertise-addr`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_manager_drops_stale_address() {
     let mut old = Swarmd::start(NO_EXECUTOR);
@@ -149,8 +150,8 @@ fn non_local_address_is_reported_at_startup() {
     assert!(!log.iter().any(|line| line.contains("no interface of")));
 }
 
-/// Of four managers, one is down and two have moved. The one that knows both addresses missed a
-/// write and cannot be elected, so it has to introduce them.
+/// Of four managers, one is down and two have moved. Both can reach the fourth, but it missed a
+/// write and cannot be elected. It must therefore give them each other's new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {
     let mut nodes = start_managers(4);

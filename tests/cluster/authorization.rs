@@ -1,4 +1,4 @@
-//! Unauthorized callers on the remote port get the specified error, write nothing, and do not
+//! Unauthorized callers on the remote port get the expected error, write nothing, and do not
 //! disrupt the manager.
 //!
 //! The test holds the CA key, so it can present certificates that a cluster would never issue.
@@ -25,8 +25,9 @@ use tonic::{Code, Request, Status};
 
 /// Exceeds the test CA's 90-day certificate lifetime.
 const BEYOND_LIFETIME: Duration = Duration::from_secs(100 * 86_400);
-/// The number of idle connections, and the latency they may add for another client.
+/// The number of idle connections.
 const IDLE_CLIENTS: usize = 100;
+/// The latency that the idle connections may add for another client.
 const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
 /// The handshake timeout plus scheduling slack.
 const CLOSED_WITHIN: Duration = Duration::from_secs(15);
@@ -131,7 +132,7 @@ fn assert_denied(result: Result<(), Status>, text: &str, case: &str) {
     assert_eq!(actual, (Code::PermissionDenied, text), "{case}");
 }
 
-/// Returns the error message for a call that was not forwarded.
+/// Returns the message that denies a direct call, as opposed to one forwarded by a manager.
 fn unauthorized(reason: &str) -> String {
     let nested = format!("rpc error: code = PermissionDenied desc = {reason}");
     format!("Permission denied: unauthorized peer role: {nested}")

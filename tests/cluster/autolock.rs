@@ -14,7 +14,7 @@ use swarm_manager::api::types::health_check_response::ServingStatus;
 use swarm_manager::api::types::health_client::HealthClient;
 use swarm_manager::identity::{DekHeaders, Kek, ParsedKeyFile, UnlockKey};
 
-/// The error that a locked manager returns for any request.
+/// The error that a locked manager returns for requests that need its state.
 const LOCKED: &str = "node is locked, and needs a valid unlock key";
 
 fn key_file(node: &Swarmd) -> String {
@@ -29,14 +29,14 @@ fn is_locked(node: &Swarmd) -> bool {
 }
 
 fn is_locked_with(node: &Swarmd, key: &UnlockKey) -> bool {
-    let text = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
-    text.is_locked() && text.find_kek(std::slice::from_ref(key)).is_ok()
+    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
+    parsed.is_locked() && parsed.find_kek(std::slice::from_ref(key)).is_ok()
 }
 
 fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
     let kek = Kek::new(key.map_or(&[], |key| key.as_bytes()), 0);
-    let text = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
-    text.deks(&kek).expect("data keys")
+    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
+    parsed.deks(&kek).expect("data keys")
 }
 
 /// Returns the unlock key that a manager reports.
@@ -88,7 +88,7 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
     child.wait_with_output().expect("an exit status")
 }
 
-/// Secrets that must never be logged, in each possible encoding.
+/// Secrets that must never be logged, as (description, bytes) for several encodings.
 struct Needles(Vec<(String, Vec<u8>)>);
 
 impl Needles {
@@ -250,7 +250,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
-/// Covers joining managers, workers, offline managers and the last survivor.
+/// Covers joining, offline and demoted managers, forced recovery, restoring a backup and leaving.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_cluster_rotates_key_and_recovers() {
     let mut nodes = start_managers(2);
@@ -411,8 +411,8 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let quarantine = quarantine.expect("a directory").next().expect("a node");
     let quarantine = quarantine.expect("an entry").path();
     let text = std::fs::read(quarantine.join("certificates/swarm-node.key")).expect("its key");
-    let text = ParsedKeyFile::parse(&text).expect("a key");
-    assert!(text.find_kek(std::slice::from_ref(&key)).is_ok());
+    let parsed = ParsedKeyFile::parse(&text).expect("a key");
+    assert!(parsed.find_kek(std::slice::from_ref(&key)).is_ok());
     assert!(quarantine.join("raft/db").is_dir());
 }
 

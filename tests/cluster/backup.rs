@@ -51,22 +51,22 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
 
 /// A write load that records attempted and acknowledged writes until stopped or disconnected.
 struct Load {
-    started: Names,
+    attempted: Names,
     acknowledged: Names,
     callers: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Load {
     async fn start(node: &Swarmd, prefix: &str) -> Load {
-        let (started, acknowledged) = (Names::default(), Names::default());
+        let (attempted, acknowledged) = (Names::default(), Names::default());
         let client = node.control().await;
         let callers = (0..CALLERS).map(|caller| {
-            let (started, acknowledged) = (started.clone(), acknowledged.clone());
+            let (attempted, acknowledged) = (attempted.clone(), acknowledged.clone());
             let (mut client, prefix) = (client.clone(), prefix.to_owned());
             tokio::spawn(async move {
                 for number in 0.. {
                     let name = format!("{prefix}-{caller}-{number}");
-                    started.lock().unwrap().insert(name.clone());
+                    attempted.lock().unwrap().insert(name.clone());
                     if try_create_config(&mut client, &name).await.is_err() {
                         return;
                     }
@@ -77,7 +77,7 @@ impl Load {
         });
         Load {
             callers: callers.collect(),
-            started,
+            attempted,
             acknowledged,
         }
     }
@@ -101,7 +101,7 @@ impl Load {
         for caller in self.callers {
             let _ = caller.await;
         }
-        self.started.lock().unwrap().clone()
+        self.attempted.lock().unwrap().clone()
     }
 }
 
@@ -163,7 +163,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(output.status.success(), "{}", output_text(&output));
     let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     load.wait_for_writes(50).await;
-    let started = load.stop().await;
+    let attempted = load.stop().await;
     let backup = info["path"].as_str().expect("a path").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
 
@@ -182,7 +182,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     restored.restart();
     let found = config_names(&restored).await;
     assert!(before.is_subset(&found), "an acknowledged write is missing");
-    assert!(found.is_subset(&started));
+    assert!(found.is_subset(&attempted));
     assert_eq!(info["objectCounts"]["config"], found.len());
     let restored_status = restored.ctl_json(&["cluster", "status"]);
     let members = restored_status["members"].as_array().expect("members");

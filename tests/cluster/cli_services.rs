@@ -1,4 +1,5 @@
-//! `swarmctl` conventions, waiting and rotation. `tests/engine` compares the flags with Docker's.
+//! `swarmctl` input checks, waiting for services and nodes, and secret and config rotation.
+//! `tests/engine` compares the flags with Docker's.
 
 use serde_json::Value;
 
@@ -237,7 +238,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         assert_reports(&node, &rotate, 0, "skipping job job");
         assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
 
-        // Without a node, the first service cannot converge.
+        // With the only node paused, the first service cannot converge.
         run_ok(&node, "node pause self");
         assert_reports(
             &node,

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 const HOUR_SECS: i64 = 3600;
 /// Observation time per jump. A timer that used the wall clock would fire on the next tick. The
-/// total exceeds both the election timeout and the heartbeat timeout.
+/// total over all jumps exceeds both the election timeout and the heartbeat timeout.
 const OBSERVATION_TIME: Duration = Duration::from_secs(1);
 
 /// Returns all node states as listed by `node`.

@@ -11,7 +11,7 @@ use swarm_manager::api::types::task_spec::Runtime;
 use swarm_manager::api::types::*;
 use tonic::transport::Channel;
 
-/// Creates per round, shared among the callers.
+/// The maximum number of services created per round, shared among the callers.
 const CREATES: usize = 5_000;
 const CALLERS: usize = 64;
 

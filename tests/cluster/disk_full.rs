@@ -8,7 +8,7 @@ use swarm_manager::api::types::*;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Fits the 96 MiB reserve and a manager's files.
+/// Fits a manager's files and its reserve: the 96 MiB of free space below which it rejects writes.
 const DISK_SIZE: &str = "256m";
 
 async fn try_create_config(
@@ -124,7 +124,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     create_until_refused(&mut client, "full").await;
     node.kill();
 
-    // The start waits, and continues by itself.
+    // Startup waits for disk space, and continues once there is some.
     disk.fill(0);
     node.spawn();
     node.wait_line("waiting for disk space");

@@ -404,8 +404,8 @@ fn event_stream_continues_across_a_manager_restart() {
     }
 }
 
-/// Serves a registry with token authentication. The repositories `token` and `manifest` send an
-/// endless response of that kind.
+/// Serves a registry with token authentication. The repository `token` gets an endless token
+/// response, and the repository `manifest` an endless manifest.
 async fn registry(request: Request<Body>) -> Response<Body> {
     let header = |name| {
         request

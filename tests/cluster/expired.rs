@@ -23,8 +23,8 @@ fn renew_certs(node: &Swarmd, flags: &[String]) -> Output {
         .expect("swarm-db runs")
 }
 
-// A locked manager with an encrypted CA key is down for 120 days. Then its clock is corrected, and
-// finally its certificate is lost.
+// A locked manager with an encrypted CA key is down for 120 days. Then its clock is set back, so
+// that the renewed certificate is not yet valid. Finally the certificate is lost.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn manager_reissues_its_own_certificate() {
@@ -72,7 +72,8 @@ async fn manager_reissues_its_own_certificate() {
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
-    // A truncated file, then a missing one. The Raft log also records the node's identity.
+    // A truncated file, then a missing one. `renew-certs` takes the node's identity from the Raft
+    // log.
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let pem = std::fs::read(&certificate).expect("a certificate");
     std::fs::write(&certificate, &pem[..pem.len() / 2]).expect("half a file");
@@ -111,8 +112,8 @@ fn removed_worker_is_readmitted() {
     );
 }
 
-/// Starts a worker with the same clock offset as the managers.
-fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
+/// Starts a worker with its clock offset by `clock_secs`.
+fn start_worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     let address = manager.remote();
     let join = ["--join-addr", &address, "--join-token", token];
     let mut node = Swarmd::prepare(&[NO_EXECUTOR, &join].concat());
@@ -122,7 +123,7 @@ fn worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     node
 }
 
-// Runs a recipe (see handbook.rs). Node IDs, the root CA and tokens are kept; workers rejoin.
+// Follows `docs/operations.md`. Node IDs, the root CA and tokens are kept; workers rejoin.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn cluster_restarts_after_a_year() {
@@ -135,7 +136,7 @@ async fn cluster_restarts_after_a_year() {
     };
     let before = ca_and_tokens(&group.nodes[0]);
     let ids: Vec<String> = group.nodes.iter().map(id_of).collect();
-    let mut workers = [0, 1].map(|index| worker(&group.nodes[index], &before.1, 0));
+    let mut workers = [0, 1].map(|index| start_worker(&group.nodes[index], &before.1, 0));
     let old = id_of(&workers[0]);
     group.nodes[0].ctl(&["node", "update", &old, "--label-add", "zone=a"]);
     for node in group.nodes.iter_mut().chain(&mut workers) {
@@ -158,7 +159,7 @@ async fn cluster_restarts_after_a_year() {
         assert_eq!(ca_and_tokens(node), before);
     }
 
-    let new_workers = [1, 2].map(|index| worker(&group.nodes[index], &before.1, DOWNTIME));
+    let new_workers = [1, 2].map(|index| start_worker(&group.nodes[index], &before.1, DOWNTIME));
     let new = id_of(&new_workers[0]);
     let node_ids = [("FORMER", old.clone()), ("NODE", new.clone())];
     run_recipe("replace-worker", &group.nodes[1], &node_ids);

@@ -1,5 +1,4 @@
-//! Killing, freezing or stopping managers under load loses no acknowledged write, and the cluster
-//! recovers.
+//! Killing or stopping managers under load loses no acknowledged write, and the cluster recovers.
 
 use super::nodes::{create_sleep_service, join_worker, wait_state};
 use crate::harness::members::{
@@ -78,15 +77,15 @@ pub struct Writer {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
     /// Time of the last acknowledgement, in milliseconds since the start.
-    last_ms: Arc<AtomicU64>,
+    last_ack_ms: Arc<AtomicU64>,
 }
 
 impl Writer {
     pub fn start(node: &Swarmd, label: &str, started: Instant) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
-        let last_ms = Arc::new(AtomicU64::new(0));
+        let last_ack_ms = Arc::new(AtomicU64::new(0));
         let (socket, label) = (node.socket(), label.to_owned());
-        let (stopping, last) = (stop.clone(), last_ms.clone());
+        let (stopping, last) = (stop.clone(), last_ack_ms.clone());
         let task = tokio::spawn(async move {
             let mut written = Vec::new();
             let (mut number, mut failures) = (0, Vec::new());
@@ -118,7 +117,7 @@ impl Writer {
         Writer {
             stop,
             task,
-            last_ms,
+            last_ack_ms,
         }
     }
 
@@ -133,7 +132,7 @@ impl Writer {
 pub async fn next_write(writer: &Writer, started: Instant, since: Instant) -> Duration {
     let since_ms = since.duration_since(started).as_millis() as u64;
     loop {
-        let last = writer.last_ms.load(Ordering::Relaxed);
+        let last = writer.last_ack_ms.load(Ordering::Relaxed);
         if last > since_ms {
             return Duration::from_millis(last - since_ms);
         }

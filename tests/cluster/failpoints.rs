@@ -13,13 +13,13 @@ use swarm_manager::api::types::*;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Rounds at full scale.
+/// Crashes in `make soak`, divided evenly among the write, rotation and backup failpoints.
 const ROUNDS: usize = 200;
 /// Callers that create configs until the manager dies.
 const CALLERS: usize = 8;
 /// Per-caller limit, far more than any failpoint needs.
 const CREATES_MAX: usize = 5_000;
-/// A failpoint, its maximum hit count (1 if it is hit once per round), and its trigger.
+/// A failpoint's name, the latest hit at which a round may crash, and its trigger.
 type Failpoint = (&'static str, usize, Trigger);
 const WRITE_POINTS: [Failpoint; 6] = [
     ("log::before_append", 150, Trigger::Nothing),
@@ -134,7 +134,7 @@ async fn crash_during_backup_keeps_acknowledged_writes() {
     kill_at_each(&BACKUP_POINTS).await;
 }
 
-/// Runs a proportional share of the rounds, with a new manager for each pass over `points`.
+/// Crashes at each of `points` in turn, with a new manager for each pass.
 async fn kill_at_each(points: &[Failpoint]) {
     let all = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
     let rounds = (short_or_full(all, ROUNDS) * points.len()).div_ceil(all);

@@ -1,4 +1,4 @@
-//! Forced recovery, and the quorum checks that avoid the need for it.
+//! Forced recovery (`--force-new-cluster`), and the quorum checks that avoid the need for it.
 
 use crate::harness::members::{
     NO_EXECUTOR, clone_node, config_count, create_config, id_of, kill_together, leader_of,
@@ -182,7 +182,7 @@ fn demotion_that_costs_the_quorum_needs_force() {
     let mut nodes = start_managers(4);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     nodes[3].kill();
-    // Two of the three remaining members are up.
+    // This demotion is allowed, because two of the three remaining members are up.
     nodes[0].ctl(&["node", "demote", &ids[1]]);
     wait_for("the demoted manager has left the group", TIMEOUT, || {
         let status = status(&nodes[0]);
@@ -328,7 +328,7 @@ async fn former_members_without_newer_entries_rejoin_automatically() {
         let quarantined = nodes[index].state_dir().join("quarantine").exists();
         assert_eq!(quarantined, index > 0, "node {index}");
     }
-    // The flag is still in the unit file.
+    // Restart with the flag still set, as if it had been left in a systemd unit.
     nodes[0].kill();
     nodes[0].spawn();
     nodes[0].wait_line("flag was already used");

@@ -1,4 +1,4 @@
-//! Forced recovery with a crash at each durable write.
+//! Forced recovery (`--force-new-cluster`) with a crash at each durable write.
 
 use crate::failpoints::{assert_store_consistent, kill_at_failpoint};
 use crate::harness::members::{
@@ -58,7 +58,7 @@ async fn recovery_is_atomic() {
                 "{context}"
             );
             create_config(&copy, "after").await;
-            // Later writes are not part of the recovery.
+            // The recovery finished before this hit, so later hits cannot interrupt it either.
             if was_ready {
                 break;
             }

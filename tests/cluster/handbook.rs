@@ -1,4 +1,4 @@
-//! Runs the command blocks of `docs/operations.md` and `README.md`.
+//! Runs recipes: the shell command blocks of `docs/operations.md` and `README.md`.
 
 use crate::harness::members::{
     config_count, create_config, id_of, kill_together, leader_of, raft_ids, start_managers, status,
@@ -302,7 +302,7 @@ fn only_entry(dir: &Path) -> PathBuf {
     backup
 }
 
-/// Runs this section of the README, with free ports in place of the printed ones.
+/// Runs the README's failover example, with free ports in place of the printed ones.
 #[test]
 fn three_managers_on_one_machine_as_typed() {
     let (_, section) = README

@@ -18,7 +18,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// The deadline for another manager to take over.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn manager(flags: &[&str]) -> Swarmd {
+fn prepare_manager(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     node.flags.extend(flags.iter().map(|flag| flag.to_string()));
     let threshold_ms = STALL_THRESHOLD.as_millis().to_string();
@@ -27,7 +27,7 @@ fn manager(flags: &[&str]) -> Swarmd {
     node
 }
 
-/// Returns the status line and body of the health endpoint.
+/// Returns the complete HTTP response of the health endpoint.
 fn healthz(address: &str) -> Result<String, String> {
     let call = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
@@ -63,7 +63,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
     let metrics_addrs = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes: Vec<Swarmd> = Vec::new();
     for addr in &metrics_addrs {
-        let mut node = manager(&["--listen-metrics", addr]);
+        let mut node = prepare_manager(&["--listen-metrics", addr]);
         if let Some(first) = nodes.first() {
             let (address, token) = (first.remote(), first.token("manager"));
             let join = ["--join-addr", &address, "--join-token", &token];
@@ -76,7 +76,8 @@ async fn check_stalled_leader(point: &str, component: &str) {
     }
     wait_converged(&nodes);
     create_config(&nodes[1], "before").await;
-    // A two-second disk stall can also move leadership.
+    // The first node may no longer lead: with this low threshold, a slow disk also counts as a
+    // stall.
     let leader = leader_of(&nodes);
     nodes.swap(0, leader);
     let metrics = &metrics_addrs[leader];

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::time::{Duration, Instant};
 
-/// Builds calls from `(op, outcome, begin, end)` tuples.
+/// Builds calls from `(op, outcome, start_ns, end_ns)` tuples.
 fn calls(steps: &[(Op, OpResult, u64, u64)]) -> Vec<Call> {
     let call = |&(op, outcome, start_ns, end_ns): &(Op, OpResult, u64, u64)| Call {
         op,
@@ -43,7 +43,7 @@ fn accepts_linearizable_histories() {
             (Op::Remove { incarnation: 1 }, OpResult::Done, 6, 7),
             (CREATE, OpResult::Done, 8, 9),
         ],
-        // A read concurrent with a write sees either value.
+        // A read concurrent with a write may already see the new value.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 9),
@@ -68,21 +68,26 @@ fn accepts_linearizable_histories() {
     }
 }
 
-// Twelve callers that repeatedly lose their leader produce many unknown outcomes.
+// Six callers that repeatedly lose their leader produce many unknown outcomes.
 #[test]
 fn unknown_outcomes_do_not_slow_the_check() {
     let mut steps = vec![(CREATE, OpResult::Done, 0, 1)];
     let mut seen = FIRST;
     for round in 0..20 {
-        let index = round * 10 + 2;
+        let start_ns = round * 10 + 2;
         for caller in 0..6 {
             let value = 1_000 + round * 10 + caller;
             let update = Op::Update { seen, value };
-            steps.push((update, OpResult::Unknown, index + caller, u64::MAX));
+            steps.push((update, OpResult::Unknown, start_ns + caller, u64::MAX));
         }
         // One of the writes took effect.
         seen.value = 1_000 + round * 10 + round % 6;
-        steps.push((Op::Read, OpResult::Found(Some(seen)), index + 8, index + 9));
+        steps.push((
+            Op::Read,
+            OpResult::Found(Some(seen)),
+            start_ns + 8,
+            start_ns + 9,
+        ));
     }
     let started = Instant::now();
     assert!(is_linearizable(&calls(&steps)));

@@ -9,7 +9,8 @@ use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, free_port, wait_for};
 
-/// Spawns a joiner that pauses at a failpoint. It takes the next index in the network.
+/// Spawns a joiner that pauses at a failpoint. In the group's `Network`, it gets the next member
+/// index.
 fn spawn_joiner(group: &Group, point: &str) -> Swarmd {
     let first = &group.nodes[0];
     let mut node = group.prepare();
@@ -157,7 +158,8 @@ fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
     let mut nodes = start_managers(3);
     wait_applied(&nodes);
     kill_together(&mut nodes);
-    // The chosen side moves, so that only the abandoned one is among the known managers.
+    // The recovered manager changes its port, so the addresses that the rejoining node has stored
+    // lead only to the old group.
     let mut chosen = nodes.remove(0);
     chosen.port = free_port();
     chosen.flags.push("--force-new-cluster".to_owned());

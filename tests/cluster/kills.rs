@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::ids::new_id;
 use tonic::Code;
 
-/// Callers per manager, and the delay between a caller's requests.
+/// Callers per manager.
 const CALLERS: usize = 2;
+/// The delay between a caller's requests.
 const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
 // No acknowledged write is lost, and the history is linearizable.

@@ -93,7 +93,7 @@ async fn corrupt_applied_entry_is_replaced_by_a_snapshot() {
     let path = paths.find(|path| path.extension().is_some_and(|ext| ext == "raftlog"));
     let log = std::fs::File::options().write(true).open(path.unwrap());
     let log = log.unwrap();
-    // The middle of the sixth config, and of the last one.
+    // These offsets lie in the middle of the sixth and the last config.
     for offset in [1_100_000, 1_900_000] {
         log.write_all_at(b"corrupt", offset).unwrap();
     }

@@ -41,7 +41,7 @@ pub fn assert_linearizable(history: History) {
     println!("checked in {:?}", started.elapsed());
 }
 
-/// Injects one fault into one member, and heals it before returning.
+/// Injects a random kill, freeze or network fault, and heals it before returning.
 async fn inject_fault(group: &mut Group) {
     let members = group.nodes.len();
     let (victim, kind, duration) = {

@@ -36,8 +36,8 @@ fn query(manager: &Swarmd, args: &[&str]) -> Result<Value, String> {
     serde_json::from_slice(&output.stdout).map_err(|_| error)
 }
 
-/// Waits until both Raft and the node objects list exactly these members, and the leader reaches
-/// all of them, which a removal requires.
+/// Waits until both Raft and the node objects list exactly these members, and all are reachable.
+/// Otherwise the quorum check could refuse the next demotion.
 fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
     wait_for("raft and the node objects agree", TIMEOUT, || {
         let members: BTreeSet<String> = raft_ids(manager).into_keys().collect();
@@ -242,7 +242,7 @@ async fn rolled_back_disk_causes_no_disruption() {
     let started = Instant::now();
     let writer = Writer::start(&nodes[0], "w", started);
     nodes[2].spawn();
-    // Until then, it considers itself a member.
+    // The node considers itself a member until it moves its old state into quarantine.
     nodes[2].wait_line("state quarantined");
     wait_for("the node has a new raft ID", TIMEOUT, || {
         match raft_ids(&nodes[0]).get(&id) {

@@ -223,7 +223,7 @@ fn doctor_reports_stale_backup() {
     assert!(!node.ctl_output(&["backup", "create"]).status.success());
     wait_findings(&node, EXIT_WARNING, &["backup_failed", "backup_stale"]);
 
-    // Backups are stamped with the real time.
+    // Reset the clock: backups are stamped with the real time, so a new one would look stale.
     node.set_clock(0);
     std::fs::remove_file(&backups).unwrap();
     back_up();
@@ -333,6 +333,7 @@ fn exported_metrics_match_the_documentation() {
     ] {
         wait_metric(&node, &format!("grpc_server_{name}{{{labels}}} 1\n"));
     }
+    // A dagger marks the metrics that are exported only once they have a value.
     let docs = include_str!("../../docs/monitoring.md");
     let rows = docs
         .lines()
@@ -359,7 +360,7 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();
     node.restart();
-    // Agents log each registration, which a loaded machine may repeat.
+    // Ignore the agent's lines: on a loaded machine, it may register several times.
     let info = node
         .log_lines
         .iter()

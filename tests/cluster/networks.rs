@@ -140,7 +140,7 @@ async fn ipam_status_is_reported_in_engine_format() {
             .unwrap()
             .extra
     };
-    // `[8, 1]` encodes options whose field 1, which requests the status, is true.
+    // `[8, 1]` sets protobuf field 1 of the options to true, which requests the status.
     assert_eq!(extra("Unknown", &[8, 1]).await, None);
     assert_eq!(extra("GetNetworkExtraOptions", &[]).await, None);
     let status = extra("GetNetworkExtraOptions", &[8, 1]).await.unwrap();

@@ -356,8 +356,9 @@ fn down_node_is_flagged_and_pruned() {
     assert_eq!(nodes(&manager).map(|nodes| nodes.len()), Ok(2));
 }
 
-// An outage shorter than three heartbeats replaces no task. A soak models 8 s at the default 5 s
-// period, sped up 2.5 times, which leaves almost a second of slack.
+// An outage shorter than three heartbeats replaces no task. `make soak` cuts the link for 3.2 s at
+// a 2 s period, the equivalent of 8 s at the default 5 s. Even if a heartbeat was just due, that
+// ends 0.8 s before the 6 s timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_outage_replaces_no_task() {
     let network = Network::new();

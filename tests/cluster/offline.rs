@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use swarm_manager::api::types::*;
 
-/// Creates acknowledged before the kill.
+/// The number of acknowledged writes to wait for before the kill.
 const CREATES: u64 = 200;
 const CALLERS: u64 = 16;
 
-/// The content, mode and mtime of each file, and the name of each directory.
+/// The content, mode and mtime (seconds, nanoseconds) of each path. Only files have content.
 type Tree = BTreeMap<PathBuf, (Vec<u8>, u32, i64, i64)>;
 
 fn tree(dir: &Path) -> Tree {
@@ -79,7 +79,7 @@ async fn kill_under_load(node: &mut Swarmd) {
     }
 }
 
-/// Returns the arguments for every read-only subcommand. Output files go to `out`.
+/// Returns the arguments for subcommands that only read `dir`. Output files go to `out`.
 fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     let output_path = |name: &str| out.join(name).display().to_string();
     let printing = [

@@ -1,4 +1,5 @@
-//! On-disk compatibility with the state directory and backup in `tests/data/v0.1`.
+//! On-disk compatibility with the state directory and backup in `tests/data/v0.1`, which an earlier
+//! version of this project wrote.
 
 use crate::harness::members::{NO_EXECUTOR, config_count, create_config};
 use crate::harness::swarmd::Swarmd;

@@ -59,7 +59,8 @@ fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
     assert_within(reconnect_time, Duration::from_secs(30));
 }
 
-/// A run this short cannot level off, so it checks only that the cycles work. See `make churn`.
+/// Checks only that the cycles work. Detecting growth in resource usage needs a longer run; see
+/// `make churn`.
 #[test]
 fn churn_cycles_complete() {
     let trends =

@@ -10,7 +10,7 @@ use swarm_manager::api::types::ListConfigsRequest;
 /// Failure detection and election take about two seconds. The rest is slack for a loaded machine.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Performs a linearizable list. Errors and timeouts are equivalent.
+/// Performs a linearizable list. A timeout is returned as an error.
 async fn list_configs(
     group: &Group,
     index: usize,
@@ -88,7 +88,7 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
         }
     }
     wait_deposed(&group, old).await;
-    // Writes fail too, and its uncommitted entries never take effect.
+    // Writes through the old leader fail too.
     let mut control = group.nodes[old].control().await;
     let refused =
         tokio::time::timeout(FAILOVER_WITHIN, try_create_config(&mut control, "alone")).await;
@@ -121,7 +121,8 @@ async fn wait_isolated(group: &Group, index: usize) {
     }
 }
 
-// The leader can only send or only receive. The others elect a new leader, and it steps down.
+// The leader can only send or only receive. The others elect a new leader, and the old one steps
+// down.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_one_way_links_steps_down() {
     let group = Group::start_with_proxies(3).await;
@@ -184,7 +185,7 @@ async fn check_one_way_links(group: &Group, leader: usize) {
         .enumerate()
     {
         group.network().set(from, to, Link::Lost);
-        // The longest election timeout.
+        // Keep writing for as long as the longest election timeout.
         let until = Instant::now() + Duration::from_secs(2);
         let mut number = 0;
         while Instant::now() < until {
@@ -232,7 +233,7 @@ async fn a_flapping_follower_causes_no_election() {
     let rounds = scaled(30);
     for round in 0..rounds {
         group.network().set_links_of(flapping, Link::Lost);
-        // Longer than an election timeout, so that it campaigns.
+        // Outlast the shortest election timeout, so that the follower can campaign.
         let until = Instant::now() + Duration::from_millis(1_500);
         write(&group, leader, &format!("cut-{round}")).await;
         tokio::time::sleep_until(until.into()).await;

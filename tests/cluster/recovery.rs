@@ -1,4 +1,5 @@
-//! Operator mistakes around recovery. None of them may lose an acknowledged write.
+//! Recovery from operator mistakes, which must lose no acknowledged write. Also covers diagnostics
+//! for keys, tokens and certificates, and disk usage.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -98,14 +99,14 @@ fn back_up(node: &Swarmd) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn majority_keeps_its_writes_when_a_minority_is_forced() {
     let mut nodes = start_managers(3);
-    // Force a manager that has missed a write, while the majority cannot respond.
+    // Force a new cluster on a manager that has missed a write, while the majority cannot respond.
     nodes[2].kill();
     create_config(&nodes[0], "acked").await;
     nodes[..2].iter().for_each(Swarmd::freeze);
     set_flags(&mut nodes[2], &[FORCE]);
     nodes[2].restart_manager();
     create_config(&nodes[2], "minority").await;
-    // A removal in the new epoch must not affect the old one either.
+    // Removing a node in the forced group must not affect the original group.
     nodes[2].ctl(&["node", "rm", "--force", &id_of(&nodes[1])]);
     nodes[..2].iter().for_each(Swarmd::thaw);
     for node in &nodes {
@@ -152,6 +153,7 @@ async fn force_flag_stays_used_after_demotion() {
     let id = id_of(&first);
     let mut nodes = [join(&first, "manager"), join(&first, "manager"), first];
     wait_converged(&nodes);
+    // The epoch identifies the raft group. Another forced recovery would change it.
     let epoch = status(&nodes[0])["epoch"].clone();
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     nodes[2].wait_line("state quarantined");
@@ -166,7 +168,7 @@ async fn force_flag_stays_used_after_demotion() {
     wait_config(&nodes[2], "acked");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 
-    // A start by hand, without the flag, does not rearm the one in the unit file.
+    // A start by hand, without the flag, does not let the flag in a unit file act again.
     kill_together(&mut nodes);
     set_flags(&mut nodes[2], &[]);
     nodes[2].restart_manager();
@@ -524,7 +526,7 @@ fn task_with_the_reserved_user_id_is_rejected() {
 }
 
 /// Creates a config of 400 kB that does not compress.
-fn create_large(node: &Swarmd, name: &str) {
+fn create_large_config(node: &Swarmd, name: &str) {
     let mut data = vec![0; 400_000];
     std::fs::File::open("/dev/urandom")
         .unwrap()
@@ -555,7 +557,7 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     for round in 0..30 {
         disk.resize(12 << 20);
         disk.fill(0);
-        create_large(&nodes[0], &format!("c{round}"));
+        create_large_config(&nodes[0], &format!("c{round}"));
         disk.clear();
         disk.resize(200 << 20);
         wait_applied(&nodes);
@@ -568,7 +570,7 @@ fn deleted_objects_free_their_space() {
     let node = Swarmd::start(NO_EXECUTOR);
     let names: Vec<_> = (0..scaled(600).max(80)).map(|n| format!("c{n}")).collect();
     for name in &names {
-        create_large(&node, name);
+        create_large_config(&node, name);
     }
     for name in &names {
         node.ctl(&["config", "rm", name]);

@@ -1,4 +1,5 @@
-//! Invalid requests on the remote port get the specified error and do not disrupt the manager.
+//! Garbage, oversized requests and wrong join tokens are rejected without disrupting the manager. A
+//! valid token is accepted.
 
 use crate::harness::swarmd::Swarmd;
 use std::io::{Read, Write};

@@ -62,8 +62,9 @@ async fn copy_of_a_running_manager_is_refused() {
     assert_eq!(config_count(&nodes[2]).await, 2);
 }
 
-/// A new leader ignores earlier acknowledgements, so an outdated copy may keep its raft ID. It must
-/// really catch up: in the final election, it is the only running member that has the write.
+/// A new leader does not know what a member acknowledged earlier, so an outdated copy may keep its
+/// raft ID. The copy must really catch up: in the final election, it is the only running member
+/// that has the write.
 #[tokio::test(flavor = "multi_thread")]
 async fn outdated_copy_catches_up_under_a_new_leader() {
     let mut nodes = start_managers(3);
@@ -146,7 +147,7 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
         corrupt.values().collect::<Vec<_>>()
     );
 
-    // The flag acts once, until it is rearmed.
+    // The flag acts once, until `swarm-db rearm` enables it again.
     for (with_flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
@@ -293,7 +294,8 @@ async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
     let mut nodes = start_managers(3);
     nodes[0].compact_often().await;
     nodes[2].kill();
-    // Repeat if there is an election in between, because the copy would also forget its vote.
+    // Copy a member's state just before a write. Repeat if an election intervenes, because
+    // restoring that copy would also erase the member's vote.
     let mut attempt = 0;
     let earlier = loop {
         attempt += 1;

@@ -122,7 +122,7 @@ async fn rotation_retries_when_key_file_is_unwritable() {
         keys.read().expect("the node's key");
         keys.request_rotation().expect("a rotation request");
     }
-    // Block the path of the temporary file.
+    // A directory at the temporary file's path makes writing the key file fail.
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
     std::fs::create_dir(&obstacle).expect("a directory");
     node.spawn();

@@ -120,7 +120,7 @@ async fn managers_join_and_forward_calls() {
     assert!(stale.status.success());
     assert!(String::from_utf8_lossy(&stale.stderr).contains("may be old"));
 
-    // The same write on the remote port is not forwarded.
+    // A write on a follower's remote port is not forwarded.
     let manager = authority.issue(Role::Manager);
     let mut remote = ControlClient::new(authority.dial(&third.remote(), Some(&manager)).await);
     let spec = ConfigSpec {
@@ -384,7 +384,7 @@ async fn lagging_members_receive_a_snapshot() {
     second.restart();
     wait_configs(&second, 140);
     wait_managers(&second, 3);
-    // It is a voter, so the cluster tolerates one failure.
+    // The returned member is a voter, so the cluster tolerates one failure.
     drop(first);
     wait_managers(&second, 2);
     create_configs(&second, 140, 150).await;

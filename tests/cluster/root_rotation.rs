@@ -42,8 +42,8 @@ fn wait_root(node: &Swarmd, expected: &[u8]) {
     });
 }
 
-// A rotation continues under a new leader, waits for offline nodes, and can be aborted. A node that
-// misses its completion still reconnects.
+// A rotation continues under a new leader, waits for offline nodes, and can be aborted. Afterwards,
+// all nodes reconnect under the new root.
 #[test]
 fn root_rotation_survives_failures() {
     let mut managers = start_managers(3);

@@ -1,5 +1,5 @@
-//! Rotating tokens, keys, certificates and roots in random order while killing nodes locks no node
-//! out.
+//! No node is locked out when tokens, keys, certificates and the root CA rotate in random order
+//! while nodes are killed.
 
 use super::nodes::{join_worker, wait_all_ready};
 use crate::harness::members::{NO_EXECUTOR, start_managers, wait_converged};

@@ -1,4 +1,5 @@
-//! Checks of the technology stack: no duplicate dependencies, and no disk I/O on async workers.
+//! Checks of the technology stack: no duplicate core dependencies, and no disk I/O on async
+//! workers.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled};
@@ -13,8 +14,9 @@ use swarm_manager::api::types::*;
 const WORKER_THREAD: &str = "net";
 /// The thread that syncs the Raft log.
 const DISK_THREAD: &str = "raft";
-/// Concurrent writers, and the load duration at full scale.
+/// Concurrent writers.
 const CALLERS: usize = 16;
+/// The duration of the load in `make soak`.
 const LOAD_SECONDS: usize = 10;
 
 /// Returns each package's versions in the lock file, a superset of what is compiled.
@@ -73,7 +75,8 @@ fn sample(task: &Path) -> Option<(String, i64, u64)> {
 /// The thread name and path of an observed sync or write.
 type DiskCall = (String, PathBuf);
 
-/// Samples a process and counts, per thread, syncs and writes to files under `dir`.
+/// Samples a process and counts, per thread, all syncs and the writes under `dir`. Samples beyond
+/// `duration` if the raft thread has not been seen yet.
 fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u32> {
     const SYNCS: [i64; 3] = [
         libc::SYS_fsync,
@@ -92,8 +95,8 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
         std::fs::read_link(link).unwrap_or_default()
     };
     let mut seen = BTreeMap::new();
-    let (start, mut has_seen_log) = (Instant::now(), false);
-    while start.elapsed() < if has_seen_log { duration } else { TIMEOUT } {
+    let (start, mut has_seen_raft) = (Instant::now(), false);
+    while start.elapsed() < if has_seen_raft { duration } else { TIMEOUT } {
         let tasks = std::fs::read_dir(process.join("task")).expect("a running process");
         for task in tasks.flatten() {
             let Some((name, call, argument)) = sample(&task.path()) else {
@@ -105,7 +108,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
             }
             let file = target(argument);
             if is_sync || file.starts_with(dir) {
-                has_seen_log |= name == DISK_THREAD;
+                has_seen_raft |= name == DISK_THREAD;
                 *seen.entry((name, file)).or_insert(0) += 1;
             }
         }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
 use swarm_manager::api::types::node_status::State;
 
-/// The version and feature level that a manager advertises.
+/// Releases, as `version:feature level`. The level rises with features that all managers must
+/// support.
 const OLD: &str = "0.1.0:1";
 const NEW: &str = "0.2.0:2";
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
@@ -24,7 +25,8 @@ fn restart_as(group: &mut Group, index: usize, release: &str) {
     node.restart_manager();
 }
 
-/// A manager's view: the leader, each member's release, and the active feature level.
+/// A manager's view: the leader, each member's (raft ID, version, feature level), and the active
+/// feature level.
 type View = (u64, Vec<(u64, String, u32)>, u32);
 
 async fn view(group: &Group, index: usize) -> Option<View> {

@@ -33,13 +33,13 @@ fn node_states(socket: &Path) -> Result<Vec<(String, String)>, String> {
 /// A background poller of node states through all managers.
 pub struct NodeMonitor {
     stop: Arc<AtomicBool>,
-    /// The observed state transitions, in order.
+    /// The observed state transitions as (node ID, new state), in order.
     transitions: Arc<Mutex<Vec<(String, String)>>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl NodeMonitor {
-    /// Starts polling at the given interval, or at the minimum interval if that is longer.
+    /// Starts polling at the given interval, or at `POLL_INTERVAL` if that is longer.
     pub fn start(managers: &[Swarmd], ids: &[String], interval: Duration) -> NodeMonitor {
         let sockets: Vec<PathBuf> = managers.iter().map(Swarmd::socket).collect();
         let stop = Arc::new(AtomicBool::new(false));
@@ -87,7 +87,7 @@ impl Drop for NodeMonitor {
     }
 }
 
-/// Returns the ID, start time and restart count of every container, including stopped ones.
+/// Returns the ID, status, start time and restart count of every container, including stopped ones.
 pub fn containers(engine: &Engine) -> Vec<String> {
     let ids = engine.docker(&["ps", "-aq", "--no-trunc"]);
     let mut found: Vec<String> = ids

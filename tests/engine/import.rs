@@ -31,7 +31,8 @@ fn wait_output(engine: &Engine, script: &str, expected: &str) {
     });
 }
 
-/// Replaces an Engine manager with a pair, as the migration guide does.
+/// Replaces an Engine manager with a pair (`swarmd` in front of that Engine), as the migration
+/// guide does.
 fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     let mut swarmd = Swarmd::prepare_on(host, flags);
     swarmd
@@ -58,7 +59,7 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     Pair { swarmd, engine }
 }
 
-/// Takes over a swarm of two nodes. The second one has this role, and keeps its container if it
+/// Takes over a swarm of two nodes. The second node joins as `role`, and keeps its container if it
 /// is a worker.
 fn take_over(role: &str) {
     let lan = Lan::new();

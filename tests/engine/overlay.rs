@@ -185,7 +185,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
     let (before, containers) = (addresses(), server_engine.running());
 
-    // Advances all clocks and sends requests until the keys are rotated. Returns the leader.
+    // Advances all clocks and sends requests until the keys rotate. Returns the leader's index.
     let rotate = |managers: &mut [Swarmd], hours: i64| {
         managers
             .iter()

@@ -1,4 +1,5 @@
-//! `swarmd --pair-engine` with real Engines.
+//! `swarmd --pair-engine` with real Engines. A pair is a `swarmd` and its host's Engine, which
+//! appear as one node.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixListener;
@@ -169,7 +170,7 @@ fn tasks_follow_the_role_of_swarmd() {
     second.wait_output(RUNNING_SERVICES, "everywhere managers");
     second.wait_output("docker node inspect self -f {{.ID}}", &id);
 
-    // Forwarding needs no quorum.
+    // Requests that `swarmd` passes to its Engine need no quorum.
     first.swarmd.kill();
     assert_eq!(second.sh("docker ps -qf name=everywhere"), container);
 }

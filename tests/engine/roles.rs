@@ -1,4 +1,5 @@
-//! Raft groups of Engine and `swarmd` managers: the guards against them, and faults during a join.
+//! Raft groups that mix Engine and `swarmd` managers: the checks that prevent accidental mixing,
+//! and faults during a join.
 
 use crate::harness::engine::Engine;
 use crate::harness::lan::Lan;
@@ -91,7 +92,8 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
         node
     });
 
-    // A member that gives up its log is offered its old raft ID, through an Engine or a `swarmd`.
+    // `--rejoin` discards the log, so it must refuse the old raft ID that the Engine leader offers,
+    // whether it joins through the Engine or through a `swarmd`.
     third.kill();
     let join_flags = third.flags.clone();
     let through_swarmd = vec!["--join-addr".to_owned(), second.remote()];

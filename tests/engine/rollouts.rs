@@ -1,5 +1,5 @@
-//! Slow, failing and blocked rollouts on a real Docker Engine. Grace and monitor periods are an
-//! hour long, so that only the test's own actions end them.
+//! Slow, failing and blocked rollouts on a real Docker Engine. The periods under test are an hour
+//! long, so that only the test's own actions end them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -79,7 +79,7 @@ fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
     let old = cluster.engine.wait_running(1, TIMEOUT);
     cluster.ctl("service update -d --stop-grace-period 0s db");
     cluster.wait_output("service explain db", "waiting for its predecessor");
-    // At full scale, this outlasts the minute after which SwarmKit starts the replacement.
+    // In `make soak`, this outlasts the minute after which SwarmKit starts the replacement.
     let deadline = Instant::now() + Duration::from_secs(if scale() < 1.0 { 1 } else { 70 });
     while Instant::now() < deadline {
         assert_eq!(cluster.engine.running(), old);

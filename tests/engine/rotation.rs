@@ -35,7 +35,7 @@ fn wait_renewed(manager: &Swarmd, ids: &[String], before: &[(String, String)], l
     });
 }
 
-/// Two Engines in one cluster, with a container each.
+/// Joins two Engines and runs a container on each. Returns them and their node IDs.
 fn two_engines(manager: &Swarmd) -> ([Engine; 2], Vec<String>) {
     let engines = [Engine::start(), Engine::start()];
     let token = manager.token("worker");
@@ -82,8 +82,8 @@ impl Fixture {
         }
     }
 
-    /// Starts an operation on a follower and kills the leader. `prepare` sets up its restart.
-    /// Returns once both Engines have registered with the new leader.
+    /// Starts an operation on a follower and kills the leader. `prepare` runs before the killed
+    /// manager restarts. Returns once both Engines have registered with the new leader.
     fn with_leader_crash<R>(
         &mut self,
         step: &str,

@@ -5,7 +5,7 @@ use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, engine_available, short_or_full, wait_for};
 use std::time::{Duration, Instant};
 
-/// Three heartbeat periods plus jitter: 16.5 s.
+/// Three heartbeat periods plus jitter: 16.5 s, rounded up.
 const DOWN_WITHIN: Duration = Duration::from_secs(17);
 
 fn join(manager: &Swarmd, engine: &Engine) -> Duration {
@@ -18,7 +18,7 @@ fn join_with(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
     started.elapsed()
 }
 
-/// The Engine's node as our manager lists it.
+/// Returns the Engine's node as our manager lists it.
 fn engine_node(manager: &Swarmd) -> Option<serde_json::Value> {
     let nodes = manager.ctl_json(&["node", "ls"]);
     nodes

@@ -94,7 +94,7 @@ struct Calls {
     determinate: Vec<Call>,
     /// Writes with unknown outcomes.
     indeterminate_writes: HashMap<Precondition, Vec<Call>>,
-    /// The forced successor of each value, if any.
+    /// For each state, the update that is known to have replaced it.
     next: HashMap<Observed, Op>,
 }
 
@@ -126,7 +126,7 @@ impl Calls {
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
         let mut indeterminate_writes: HashMap<Precondition, Vec<Call>> = HashMap::new();
-        let mut seen_states = HashSet::new();
+        let mut seen_preconditions = HashSet::new();
         for call in indeterminate {
             let Some(required) = precondition(&call) else {
                 continue;
@@ -134,10 +134,10 @@ impl Calls {
             let is_relevant = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
                     let was_observed = committed.contains(&value) || mentioned.contains(&value);
-                    was_observed || seen_states.insert(required)
+                    was_observed || seen_preconditions.insert(required)
                 }
                 Op::Remove { incarnation } => {
-                    !removed.contains(&incarnation) && seen_states.insert(required)
+                    !removed.contains(&incarnation) && seen_preconditions.insert(required)
                 }
                 Op::Read => false,
             };
@@ -177,7 +177,8 @@ impl Calls {
     }
 }
 
-/// A partial linearization. It implies which other unknown writes took effect.
+/// A partial linearization. Of the writes with unknown outcomes, it tracks only creates. An update
+/// or removal cannot apply twice, because the state that it requires never returns.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Order {
     object: Option<Observed>,
@@ -190,7 +191,8 @@ struct Order {
 }
 
 impl Order {
-    /// Returns the candidate calls and their earliest end time, or `None` if all are linearized.
+    /// Returns the calls that may come next and their earliest end time, or `None` if all are
+    /// linearized.
     fn candidates(&self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         let (mut candidates, mut earliest_end) = (Vec::new(), u64::MAX);
         for (index, call) in calls

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Once;
 use tempfile::TempDir;
 
-/// Identifies a task shim's command line.
+/// Identifies the command line of a shim, the process that supervises a task.
 const SHIM_ARGUMENT: &str = "__shim";
 /// Test directories are named with this prefix and the test's process ID.
 const PREFIX: &str = "swarmd-test-";
@@ -18,8 +18,9 @@ const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
 
 /// Creates a temporary directory for test nodes.
 ///
-/// On a shared disk, the writes of one test can stall an fsync of another past the election timeout.
-/// A tmpfs prevents that and is equivalent for killed processes. `make soak` uses the disk.
+/// On a shared disk, the writes of one test can stall an fsync of another past the election
+/// timeout. A tmpfs prevents that and, like a disk, keeps the writes of a killed process.
+/// `make soak` uses the disk.
 pub fn directory() -> TempDir {
     let free = rustix::fs::statvfs(TMPFS).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
     if super::scale() < 1.0 && free >= TMPFS_FREE_BYTES_MIN {

@@ -133,7 +133,7 @@ impl Engine {
         self.dir.path().join("data/swarm")
     }
 
-    /// Control socket of the Engine's own manager, when it is one.
+    /// Returns the SwarmKit control socket, which exists while the Engine is a manager.
     pub fn control_socket(&self) -> PathBuf {
         self.dir.path().join("exec/swarm/control.sock")
     }
@@ -168,7 +168,7 @@ impl Engine {
         self.docker(&["info", "--format", "{{.Swarm.NodeID}}"])
     }
 
-    /// IDs of running containers, sorted.
+    /// Returns the sorted IDs of the running containers.
     pub fn running(&self) -> Vec<String> {
         let text = self.docker(&["ps", "-q", "--no-trunc"]);
         let mut ids: Vec<String> = text.lines().map(str::to_string).collect();

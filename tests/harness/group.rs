@@ -155,8 +155,8 @@ impl Group {
         }
     }
 
-    /// Waits until all members are reachable and have reached the commit index first observed.
-    /// Returns the leader.
+    /// Waits until all members are reachable voters and have caught up with the first commit index
+    /// that a leader reports. Returns the leader's position in `nodes`.
     pub async fn wait_converged(&self) -> usize {
         let started = Instant::now();
         let mut target_index = None;

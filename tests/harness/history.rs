@@ -18,7 +18,8 @@ use tonic::{Code, Status};
 
 /// Number of names in use at a time. Small, to force conflicts.
 const ACTIVE_NAMES: u64 = 8;
-/// Calls before the name window advances, which keeps each name's history short.
+/// After this many calls, a new name replaces the oldest one in use. This keeps each name's history
+/// short.
 const CALLS_PER_NAME: u64 = 40;
 /// A call that times out has an unknown outcome.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,10 +72,10 @@ pub struct Call {
     pub end_ns: u64,
 }
 
-/// All calls, by object name.
+/// All calls, by the number in the object's name.
 pub type History = HashMap<u64, Vec<Call>>;
 
-/// Counters that the callers share.
+/// The settings, counters and history that the callers share.
 struct Shared {
     started: Instant,
     prefix: String,
@@ -125,7 +126,7 @@ impl Load {
         }
     }
 
-    /// Returns true while any client is running.
+    /// Returns true while any caller is running.
     pub fn is_running(&self) -> bool {
         self.callers.iter().any(|caller| !caller.is_finished())
     }
@@ -135,7 +136,7 @@ impl Load {
         self.shared.acknowledged[manager].load(Ordering::Relaxed)
     }
 
-    /// Waits for the clients, then reads every name through every manager. Needs a quorum.
+    /// Waits for the callers, then reads every name through every manager. Needs a quorum.
     pub async fn finish(mut self) -> History {
         for caller in std::mem::take(&mut self.callers) {
             caller.await.expect("a caller");
@@ -157,7 +158,7 @@ impl Load {
         std::mem::take(&mut *self.history())
     }
 
-    /// Stops the clients early.
+    /// Stops the callers early.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
@@ -386,7 +387,7 @@ fn with_timeout<T>(request: T) -> tonic::Request<T> {
     request
 }
 
-/// Returns true if the error proves something about the stored state.
+/// Returns true if the write was rejected because the object exists, is missing or has changed.
 fn is_rejection(status: &Status) -> bool {
     match status.code() {
         Code::NotFound | Code::AlreadyExists => true,

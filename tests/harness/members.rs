@@ -1,4 +1,4 @@
-//! Synchronous helpers for multi-manager clusters.
+//! Helpers for multi-manager clusters.
 
 use super::swarmd::Swarmd;
 use super::{TIMEOUT, eventually, wait_for};
@@ -41,7 +41,7 @@ pub fn clone_node(node: &Swarmd) -> Swarmd {
     copy
 }
 
-/// Lets a recovery flag of a stopped node act again.
+/// Lets a single-use recovery flag, such as `rejoin`, act again on a stopped node.
 pub fn rearm(node: &Swarmd, flag: &str) {
     let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("rearm")
@@ -57,7 +57,7 @@ pub fn status(node: &Swarmd) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// Waits for a leader and returns its index. Of two, the one with the lower term is deposed.
+/// Waits for a leader and returns its index. If several claim to lead, the highest term wins.
 pub fn leader_of(nodes: &[Swarmd]) -> usize {
     wait_for("a leader is elected", TIMEOUT, || {
         let statuses = nodes.iter().map(status).enumerate();
@@ -78,7 +78,7 @@ pub fn kill_together(nodes: &mut [Swarmd]) {
     nodes.iter_mut().for_each(Swarmd::kill);
 }
 
-/// Raft IDs of the members by node ID.
+/// Returns the raft IDs of the members by node ID.
 pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     let status = status(node);
     let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -89,7 +89,7 @@ pub fn raft_ids(node: &Swarmd) -> BTreeMap<String, String> {
     ids.collect()
 }
 
-/// Waits until every node sees exactly these nodes as reachable members, under one leader.
+/// Waits until every node sees exactly these nodes as reachable voters, under one leader.
 pub fn wait_converged(nodes: &[Swarmd]) {
     wait_for("the group has converged", TIMEOUT, || {
         let statuses: Vec<Value> = nodes.iter().map(status).collect();

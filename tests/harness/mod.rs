@@ -42,12 +42,13 @@ pub fn scaled(full: usize) -> usize {
     ((full as f64 * scale()) as usize).max(1)
 }
 
-/// Returns `full` in `make soak` and `short` otherwise, for tests in which a tenth is too slow.
+/// Returns `full` in `make soak` and `short` otherwise, for values that `scaled` does not suit.
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if scale() < 1.0 { short } else { full }
 }
 
-/// Asserts a latency target. It is exact only in `make soak`, which expects an idle machine.
+/// Asserts a latency target. It is exact only in `make soak`, which expects an idle machine. Other
+/// runs allow five times as long, and at least five seconds.
 #[track_caller]
 pub fn assert_within(elapsed: Duration, target: Duration) {
     let limit = short_or_full(target.max(Duration::from_secs(1)) * 5, target);
@@ -159,7 +160,7 @@ pub fn which(program: &str) -> Option<std::path::PathBuf> {
         .find(|path| path.exists())
 }
 
-/// Below both the Swarm published port range and the ephemeral range.
+/// The ports for tests, below both the Swarm published port range and the ephemeral range.
 const PORTS: Range<u16> = 10_000..30_000;
 
 /// Reserves a loopback port until this process exits.

@@ -1,4 +1,4 @@
-//! Per-test mounts. Without mount privileges a test is skipped, except in CI.
+//! Per-test mounts. Without mount privileges a test is skipped, or fails in CI.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -135,7 +135,8 @@ impl Proxy {
             .owners
             .find(&self.members, (from.port(), to.port()))
             .await;
-        // Closed connections and those from the test itself have no owner.
+        // Closed connections and those from the test itself have no owner. They use the member's
+        // link to itself, which stays open.
         let from = owner.unwrap_or(self.member_index);
         let Ok(target) = TcpStream::connect(self.target).await else {
             return;
@@ -164,7 +165,7 @@ impl Proxy {
     async fn wait_until_cut(&self, from: usize) {
         let mut links = self.links.subscribe();
         let cut = links.wait_for(|links| links[from][self.member_index] == Link::Cut);
-        // The network outlives its members.
+        // This cannot fail, because `self` holds a sender.
         let _ = cut.await;
     }
 }
@@ -233,8 +234,8 @@ type Ports = (u16, u16);
 
 /// The last scan of the members' connections.
 ///
-/// All connections that wait share the next scan. With one scan each, a slow machine falls behind
-/// the managers' dial timeout, and their retries then keep it from ever catching up.
+/// Connections that arrive during a scan share the next one. With one scan each, a slow machine
+/// falls behind the managers' dial timeout, and their retries then keep it from ever catching up.
 #[derive(Default)]
 struct Owners(tokio::sync::Mutex<Scan>);
 
@@ -247,8 +248,8 @@ struct Scan {
 impl Owners {
     /// Returns the member that dialled an established connection.
     async fn find(&self, members: &Members, ports: Ports) -> Option<usize> {
-        // The kernel may skip a line of its table while other sockets close, and a connection
-        // without an owner would bypass every partition.
+        // Retry, because a read of `/proc/net/tcp` may skip a line while other sockets close, and a
+        // connection without an owner would bypass every partition.
         for _ in 0..5 {
             let requested_at = Some(Instant::now());
             let mut last = self.0.lock().await;

@@ -1,4 +1,4 @@
-//! A `swarmd` paired with the Docker Engine of its test host.
+//! A `swarmd` paired with the Docker Engine of its test host. The two appear as one node.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -27,7 +27,7 @@ pub fn first_block(text: &str) -> String {
     commands.to_owned()
 }
 
-/// The background processes of a block, killed on drop.
+/// The output of a block and its background processes, which are killed on drop.
 pub struct BackgroundJobs {
     group: rustix::process::Pid,
     pub output: String,

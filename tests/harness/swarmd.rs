@@ -167,7 +167,7 @@ impl Swarmd {
         self.log_lines.clear();
     }
 
-    /// Waits until a log line contains `text`.
+    /// Waits until a log line that has not been read yet contains `text`.
     pub fn wait_line(&mut self, text: &str) {
         self.wait_any_line(&[text]);
     }
@@ -382,7 +382,7 @@ impl Swarmd {
 
     /// Configures log compaction every few entries.
     pub async fn compact_often(&self) {
-        // A new leader also writes to the cluster object.
+        // Retry version conflicts: a new leader also writes to the cluster object.
         eventually("update the cluster", || async {
             let mut control = self.control().await;
             let clusters = control.list_clusters(ListClustersRequest::default()).await;
@@ -402,7 +402,7 @@ impl Swarmd {
         .await;
     }
 
-    /// The join token of a role, `worker` or `manager`.
+    /// Returns the join token of a role, `worker` or `manager`.
     pub fn token(&self, role: &str) -> String {
         self.ctl_json(&["cluster", "tokens"])[role]
             .as_str()

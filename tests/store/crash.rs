@@ -16,7 +16,7 @@ const ENTRIES_MAX: u64 = 10_000;
 /// Entries between log compactions and purges.
 const COMPACT_EVERY: u64 = 50;
 
-/// Uses log files small enough that every compaction purges some.
+/// Returns options with log files small enough that every compaction purges some.
 fn options() -> RaftStoreOptions {
     let mut options = RaftStoreOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (4 << 10, 8 << 10);
@@ -66,7 +66,7 @@ fn write_and_kill(dir: &Path) -> u64 {
     let (mut last, mut count) = (0, 0);
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     for line in lines.map_while(Result::ok) {
-        // The test runner's output precedes the first line.
+        // The first line starts with the test runner's own output.
         let Some((_, index)) = line.split_once("acknowledged ") else {
             continue;
         };

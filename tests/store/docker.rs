@@ -260,7 +260,7 @@ fn torn_write_corrupt_snapshot_and_unknown_field_are_reported() {
             [(Action::Create, Table::Config, &newer.into())].into_iter(),
         ),
     );
-    // Every manager discards this duplicate.
+    // The import must discard this duplicate create, as a manager would.
     writer.create_config(9, 2, "d");
     let torn = (writer.segment.len() + 1).next_multiple_of(512);
     writer.create_config(10, 2, "e");

@@ -21,7 +21,7 @@ use swarm_manager::storage::snapshot::{Incoming, SnapshotError};
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Payload, RaftStoreOptions, RaftStores, Table};
 
-/// Bytes of an object that does not compress.
+/// The size of each config's incompressible data.
 const OBJECT_BYTES: usize = 20_000;
 /// Time allowed for RocksDB to recover after space is freed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,7 +69,7 @@ fn append(member: &mut Member) -> Result<CommittedEntry, String> {
     })
 }
 
-/// Appends and applies the next entry. Acknowledged when this returns its index.
+/// Appends and applies the next entry. The write counts as acknowledged once this returns.
 fn write(member: &mut Member) -> Result<u64, String> {
     let entry = append(member)?;
     let index = entry.index;
@@ -81,13 +81,13 @@ fn write(member: &mut Member) -> Result<u64, String> {
 fn open_member(path: &Path, ring: &DekRing) -> Member {
     let dir = StateDir::open(path).expect("the directory");
     let mut options = RaftStoreOptions::default();
-    // Small sizes force frequent rotations, flushes and purges.
+    // Small sizes force frequent log file switches, flushes and purges.
     (options.log.file_bytes, options.log.purge_bytes) = (1 << 20, 2 << 20);
     options.db.write_buffer_bytes = 8 << 20;
     Member::open_with(dir, ring, &options)
 }
 
-/// Mount point of the disk that a child process fills.
+/// Environment variable with the mount point of the disk that a child process fills.
 const CHILD_DISK: &str = "SWARM_TEST_FULL_DISK";
 
 /// The child process entry point. Fills the disk, writes until an error, attempts maintenance and
@@ -242,7 +242,8 @@ fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
     assert!(incoming.accept(5000, 3).expect("an acceptance"));
 }
 
-/// Similar objects compress well in the spool but not in the database.
+/// Identical payloads compress well in the received snapshot file but not in the database, so the
+/// installation needs far more space than the file's size suggests.
 #[test]
 fn snapshot_install_preserves_disk_reserve() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -265,7 +266,7 @@ fn snapshot_install_preserves_disk_reserve() {
         }
         config
     });
-    // The manager's reserve, and half of what the tables need.
+    // Leave the 96 MiB that a manager keeps free, plus half of what the tables need.
     disk.fill((96 + 20) << 20);
     let installed = incoming.install(&|| true);
     assert!(

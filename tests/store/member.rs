@@ -52,12 +52,12 @@ pub fn create_node_key(dir: &StateDir, kek: Option<&[u8]>) -> DekRing {
     DekRing::single(Dek::from_bytes(dek.as_bytes()).expect("32 bytes"))
 }
 
-/// The name of the service that an entry creates.
+/// Returns the name of the service that entry `index` creates. Tests search files for its prefix.
 pub fn service_name(index: u64) -> String {
     format!("needle-service-{index}")
 }
 
-/// The service that an entry creates.
+/// Returns the service that entry `index` creates.
 pub fn service(index: u64) -> Service {
     Service {
         id: format!("{index:025}"),
@@ -96,7 +96,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Opens the member, creates it if the directory is empty.
+    /// Opens the member, or creates it if the directory is empty.
     pub fn open(dir: StateDir, ring: &DekRing) -> Member {
         Member::open_with(dir, ring, &RaftStoreOptions::default())
     }
@@ -137,7 +137,8 @@ impl Member {
         }
     }
 
-    /// Appends and applies the next entry, which creates a service. Acknowledged when this returns.
+    /// Appends and applies the next entry, and returns its index. Every entry but the first creates
+    /// a service.
     pub fn create_service(&mut self) -> u64 {
         let index = self.append();
         self.apply(index, request(index));
@@ -224,8 +225,9 @@ pub fn files_containing(path: &Path, needle: &[u8]) -> Vec<PathBuf> {
     found.map(|(path, _)| path).collect()
 }
 
-/// Searches for the last byte with the standard library's optimized scan, because the files are
-/// large and tests are built without optimization.
+/// Returns true if `content` contains `needle`. Searches for the needle's last byte with the
+/// standard library's optimized scan, because the files are large and tests are built without
+/// optimization.
 fn contains(content: &[u8], needle: &[u8]) -> bool {
     let Some(last) = needle.last() else {
         return true;

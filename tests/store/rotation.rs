@@ -20,7 +20,7 @@ use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 /// Environment variables for the child's directory and the progress callback at which it dies.
 const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
 const CHILD_KILL_AT: &str = "SWARM_TEST_ROTATION_KILL_AT";
-/// Enough services to need more than one reseal step.
+/// Enough services that re-encrypting their rows takes more than one step.
 const SERVICES: u64 = 300;
 
 /// A log shared by the writer and the rotation.
@@ -62,7 +62,8 @@ fn open(path: &Path) -> Manager {
 /// Maximum number of entries written during one rotation.
 const WRITES_MAX: usize = 20;
 
-/// Writes entries until told to stop; calls `acknowledged` with each.
+/// Writes entries until `stop` is set or `WRITES_MAX` is reached. Passes each index to
+/// `acknowledged`.
 fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: impl Fn(u64)) {
     for _ in 0..WRITES_MAX {
         if stop.load(Ordering::Acquire) {

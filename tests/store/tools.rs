@@ -330,7 +330,7 @@ fn secret(data: &str) -> Secret {
     }
 }
 
-fn create_secret() -> InternalRaftRequest {
+fn create_secret_request() -> InternalRaftRequest {
     InternalRaftRequest {
         id: 1,
         action: vec![action(
@@ -349,7 +349,7 @@ fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
         member.create_service();
     }
     drop(member);
-    append_request(dir, &ring, create_secret());
+    append_request(dir, &ring, create_secret_request());
     ring
 }
 

@@ -36,7 +36,7 @@ fn every_service_is_generated() {
     exists::<raft_client::RaftClient<tonic::transport::Channel>>();
 }
 
-/// Builds a message with explicit zero scalars, as SwarmKit writes it.
+/// Builds a `MsgApp` with explicit zero scalars, as SwarmKit writes it.
 fn append_message() -> raftpb::Message {
     raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgApp as i32),

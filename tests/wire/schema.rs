@@ -15,7 +15,7 @@ use serde_json::Value;
 use swarm_manager::api::{FILE_DESCRIPTOR_SET, roles};
 
 /// One-line descriptions by fully qualified name.
-type Lines = BTreeMap<String, String>;
+type Descriptions = BTreeMap<String, String>;
 
 fn schema() -> Value {
     serde_json::from_str(include_str!("../data/swarmkit-wire.json")).unwrap()
@@ -33,7 +33,7 @@ fn described_files(schema: &Value) -> Vec<FileDescriptorProto> {
     files
 }
 
-fn assert_same(what: &str, ours: &Lines, schema: &Lines) {
+fn assert_same(what: &str, ours: &Descriptions, schema: &Descriptions) {
     assert!(!schema.is_empty(), "schema has no {what}");
     let mut differences = Vec::new();
     for (name, recorded) in schema {
@@ -171,7 +171,7 @@ fn packages_match_schema() {
 #[test]
 fn messages_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Lines::new(), Lines::new());
+    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
     for file in described_files(&schema) {
         each_message(file.package(), &file.message_type, &mut |name, message| {
             ours.insert(name.to_owned(), "message".to_owned());
@@ -197,7 +197,7 @@ fn messages_match_schema() {
 #[test]
 fn enums_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Lines::new(), Lines::new());
+    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
     for file in described_files(&schema) {
         each_enum(&file, &mut |name, item| {
             for value in &item.value {
@@ -233,7 +233,7 @@ fn method_line(
 #[test]
 fn services_match_schema() {
     let schema = schema();
-    let (mut ours, mut theirs) = (Lines::new(), Lines::new());
+    let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
     for file in described_files(&schema) {
         for service in &file.service {
             for method in &service.method {
@@ -297,7 +297,7 @@ fn only_known_lists_are_unpacked() {
 
 #[test]
 fn role_table_matches_schema() {
-    let ours: Lines = roles::all()
+    let ours: Descriptions = roles::all()
         .iter()
         .filter(|method| !method.path.starts_with("/swarmmanager."))
         .map(|method| {
@@ -309,7 +309,7 @@ fn role_table_matches_schema() {
             )
         })
         .collect();
-    let mut theirs = Lines::new();
+    let mut theirs = Descriptions::new();
     each_schema_method(&schema(), |path, recorded| {
         let mut units: Vec<_> = recorded["roles"]
             .as_array()

@@ -94,7 +94,7 @@ pub fn entry(
     }
 }
 
-/// Holds the proposer and starts creating a service. Returns once it is proposed.
+/// Suspends commits and starts creating a service. Returns once the transaction is proposed.
 pub async fn start_uncommitted_create(
     store: &TestStore,
     new: Service,

@@ -124,7 +124,7 @@ async fn read_only_results_wait_for_pending_transactions() {
         assert_eq!(store.len(Table::Service), 0);
         store.release();
     };
-    // Poll the transactions before releasing.
+    // `biased` runs both transactions before the pending create commits.
     let ((duplicate, read), ()) = tokio::join!(biased; conflict_and_read(&store), release);
     create.await.unwrap().unwrap();
     assert!(
@@ -147,8 +147,8 @@ async fn read_only_results_wait_for_pending_transactions() {
         StoreError::Propose(error) => error.clone(),
         error => panic!("{error}"),
     };
-    let created = create.await.unwrap().unwrap_err();
-    assert_eq!(propose_error(&created), ProposeError::LostLeadership);
+    let create_error = create.await.unwrap().unwrap_err();
+    assert_eq!(propose_error(&create_error), ProposeError::LostLeadership);
     assert_eq!(
         propose_error(&duplicate.unwrap_err()),
         ProposeError::NotLeader

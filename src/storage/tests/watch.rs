@@ -22,7 +22,7 @@ fn summarize(batch: &EventBatch) -> (u64, Vec<String>) {
 }
 
 /// Creates a node and a service in one transaction.
-async fn create_pair(store: &Store, number: usize) {
+async fn create_node_and_service(store: &Store, number: usize) {
     let created = store
         .update::<_, StoreError>(|tx| {
             tx.create(node(&format!("id{number}"), "host"))?;
@@ -104,7 +104,7 @@ async fn view_plus_events_equals_final_state() {
 async fn resumed_watch_replays_then_goes_live() {
     let store = TestStore::new();
     for number in 0..5 {
-        create_pair(&store, number).await;
+        create_node_and_service(&store, number).await;
     }
     let nodes = [Interest::Table(Table::Node)];
     let services = [Interest::Table(Table::Service)];
@@ -118,7 +118,7 @@ async fn resumed_watch_replays_then_goes_live() {
     next = summarize(&service_events.recv().await.unwrap());
     assert_eq!(next, (15, ids("id4")));
 
-    create_pair(&store, 5).await;
+    create_node_and_service(&store, 5).await;
     next = summarize(&node_events.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
     assert!(node_events.is_live());
@@ -128,7 +128,7 @@ async fn resumed_watch_replays_then_goes_live() {
     // The current version is valid even if the log is fully compacted.
     store.proposer().compact(18);
     let mut current_events = store.watch_from(18, &nodes).await.unwrap();
-    create_pair(&store, 6).await;
+    create_node_and_service(&store, 6).await;
     next = summarize(&current_events.recv().await.unwrap());
     assert_eq!(next, (21, ids("id6")));
 
@@ -169,7 +169,8 @@ async fn replay_contains_only_effective_changes() {
     let pending_create = start_uncommitted_create(&store, service("b", "two")).await;
     let mut late = store.lose_leadership();
     assert!(pending_create.await.unwrap().is_err());
-    // Another service takes the name before the entry commits.
+    // Another service takes the name before the old leader's entry commits, so applying that entry
+    // discards it.
     let same_name = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
     late[0].index = 12;
@@ -231,14 +232,14 @@ async fn only_the_slow_subscriber_lags() {
         written.unwrap();
         assert_eq!(task_events.recv().await.unwrap().changes.len(), 100);
     }
-    let overflow = transactions as u64 * 3;
+    let overflow_index = transactions as u64 * 3;
     assert_eq!(
         never_read.recv().await.unwrap_err(),
-        RecvError::Lagged(overflow)
+        RecvError::Lagged(overflow_index)
     );
     assert_eq!(
         never_read.recv().await.unwrap_err(),
-        RecvError::Lagged(overflow)
+        RecvError::Lagged(overflow_index)
     );
     assert!(node_events.try_recv().unwrap().is_none());
     let new_node = create(&store, node("n", "host")).await;

@@ -1,6 +1,6 @@
 //! Change events and their delivery to subscribers.
 //!
-//! Each entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
+//! Each log entry with changes yields one [`EventBatch`] per interested subscriber, filtered to the
 //! matching changes and delivered in log order. Queues are bounded: a slow subscriber gets
 //! [`RecvError::Lagged`] and must resynchronize with `Store::view_and_watch`.
 //!
@@ -187,7 +187,7 @@ impl ByInterest {
     }
 
     /// Calls `f` with each subscriber that matches a change, possibly more than once.
-    fn each(&self, change: &Change, mut f: impl FnMut(u64)) {
+    fn for_each_match(&self, change: &Change, mut f: impl FnMut(u64)) {
         let table = change.object.table();
         let mut visit =
             |ids: &SubscriberIds| ids.iter().for_each(|subscriber_id| f(*subscriber_id));
@@ -205,7 +205,7 @@ impl ByInterest {
     }
 }
 
-/// Removes a subscriber, and the key if it has no others.
+/// Removes a subscriber, and also the key if that was its last subscriber.
 fn remove<K: Eq + Hash>(map: &mut HashMap<K, SubscriberIds>, key: &K, subscriber_id: u64) {
     if let Some(ids) = map.get_mut(key) {
         ids.remove(&subscriber_id);
@@ -254,16 +254,18 @@ impl Registry {
         }
         let mut by_subscriber: BTreeMap<u64, Vec<Arc<Change>>> = BTreeMap::new();
         for change in changes {
-            subscribers.by_interest.each(change, |subscriber_id| {
-                let matching = by_subscriber.entry(subscriber_id).or_default();
-                // A change may match several interests of one subscriber.
-                if !matching
-                    .last()
-                    .is_some_and(|last| Arc::ptr_eq(last, change))
-                {
-                    matching.push(change.clone());
-                }
-            });
+            subscribers
+                .by_interest
+                .for_each_match(change, |subscriber_id| {
+                    let matching = by_subscriber.entry(subscriber_id).or_default();
+                    // A change may match several interests of one subscriber.
+                    if !matching
+                        .last()
+                        .is_some_and(|last| Arc::ptr_eq(last, change))
+                    {
+                        matching.push(change.clone());
+                    }
+                });
         }
         for (subscriber_id, changes) in by_subscriber {
             let Some(queue) = subscribers.queues.get(&subscriber_id).cloned() else {
@@ -273,7 +275,8 @@ impl Registry {
             if index <= queue.skip_through {
                 continue;
             }
-            // A single entry always fits, since proposals are bounded in size.
+            // An empty queue accepts any entry, even above the limit: proposals are bounded in
+            // size.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
                 queue.close(RecvError::Lagged(index));
                 subscribers.queues.remove(&subscriber_id);

@@ -1,4 +1,5 @@
-//! Test cases that run against both managers, and the state carried between them.
+//! Test cases that run against both sides, an Engine's manager and ours, and the objects carried
+//! from one case to the next.
 
 use super::summary;
 use futures::future::BoxFuture;
@@ -15,8 +16,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for results that depend on a manager's background services.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum attempts at an update that races with background services.
-const UPDATES_MAX: usize = 100;
+/// Maximum retries of an update that races with background services.
+const RETRIES_MAX: usize = 100;
 
 /// The suffix of a version conflict error.
 const CONFLICT: &str = "update out of sequence";
@@ -68,7 +69,7 @@ impl LastObjects {
     }
 }
 
-/// One of the two managers.
+/// One of the two compared managers: the Engine's or ours.
 #[derive(Clone)]
 pub struct Side {
     channel: Channel,
@@ -253,10 +254,10 @@ impl Case {
         self
     }
 
-    /// Makes the call.
+    /// Makes the call, with the configured retries, and returns the response's summary.
     pub async fn run(&self, side: &Side) -> Result<String, Status> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        let mut updates = 0;
+        let mut retries = 0;
         loop {
             let result = (self.run)(side.clone()).await;
             match (&result, self.awaited_summary) {
@@ -268,9 +269,9 @@ impl Case {
                 (Err(status), _)
                     if self.retries_conflicts
                         && status.message().ends_with(CONFLICT)
-                        && updates < UPDATES_MAX =>
+                        && retries < RETRIES_MAX =>
                 {
-                    updates += 1;
+                    retries += 1;
                     side.refresh().await?;
                 }
                 _ => return result,

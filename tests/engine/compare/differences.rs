@@ -4,7 +4,7 @@ use Reason::{OlderEngine, SwarmKitBug};
 use std::fmt;
 use tonic::Code;
 
-/// A case for which the two sides return different codes.
+/// A case for which the Engine and our manager return different codes.
 pub struct Difference {
     pub case: &'static str,
     pub engine: Code,
@@ -41,7 +41,8 @@ const fn differs(case: &'static str, engine: Code, ours: Code, reason: Reason) -
 
 const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint is Unknown");
 const DURATION: Reason = SwarmKitBug("a malformed duration is Unknown");
-const RATIO: Reason = SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
+const UPDATE_CONFIG: Reason =
+    SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
 const LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
 const ENUM: Reason = SwarmKitBug("unknown values of enumerations are stored");
 const PORT: Reason = SwarmKitBug("ports above 65535 are stored");
@@ -66,8 +67,8 @@ pub const DIFFERENCES: &[Difference] = &[
     differs("constraint without operator", Unknown, InvalidArgument, CONSTRAINT),
     differs("constraint with blank key", Unknown, InvalidArgument, CONSTRAINT),
     differs("template with a label of the spec", InvalidArgument, Ok, LABEL),
-    differs("failure ratio NaN", Ok, InvalidArgument, RATIO),
-    differs("negative rollback delay", Ok, InvalidArgument, RATIO),
+    differs("failure ratio NaN", Ok, InvalidArgument, UPDATE_CONFIG),
+    differs("negative rollback delay", Ok, InvalidArgument, UPDATE_CONFIG),
     differs("published port 70000", Ok, InvalidArgument, PORT),
     differs("target port 70000", Ok, InvalidArgument, PORT),
     differs("election tick 1, heartbeat tick 10", Ok, InvalidArgument, TICKS),

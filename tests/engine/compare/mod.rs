@@ -25,7 +25,7 @@ use swarm_manager::identity::tls::connect::{Address, TransportSecurity, connect}
 use tonic::{Code, Status};
 
 /// Guards against accidentally dropping cases.
-const CALLS_MIN: usize = 40;
+const CASES_MIN: usize = 40;
 
 fn cases() -> Vec<Case> {
     let mut cases = objects::setup_cases();
@@ -105,7 +105,7 @@ async fn control_api_matches_docker_engine() {
     let ours = Side::new(node.channel().await);
 
     let cases = cases();
-    assert!(cases.len() >= CALLS_MIN);
+    assert!(cases.len() >= CASES_MIN);
     let names: HashSet<&str> = cases.iter().map(|case| case.name).collect();
     assert_eq!(names.len(), cases.len(), "two cases have the same name");
     for difference in DIFFERENCES {

@@ -10,7 +10,7 @@ const CONFIG_BYTES_MAX: usize = 1_023_999;
 /// Exceeds the gRPC message limit.
 const TOO_LARGE_BYTES: usize = 5 << 20;
 
-/// Creates the objects that later cases refer to.
+/// Returns the cases that create or load the objects that later cases refer to.
 pub fn setup_cases() -> Vec<Case> {
     let mut cases = vec![
         case("list networks", |_| ListNetworksRequest {
@@ -29,7 +29,7 @@ pub fn setup_cases() -> Vec<Case> {
     cases
 }
 
-/// Returns the cases that need the services of earlier cases to exist.
+/// Returns the cases that run last. Some need the services of earlier cases.
 pub fn final_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     cases.extend(secrets());

@@ -257,7 +257,7 @@ fn rolling_back() -> Vec<Case> {
     ]
 }
 
-/// A service whose tasks fit on no node, so that they are the same on both sides.
+/// Returns the task cases. The tasks fit on no node, so they stay pending on both managers.
 fn tasks() -> Vec<Case> {
     let service_filter = |objects: &LastObjects| list_tasks_request::Filters {
         service_ids: vec![objects.service("nowhere").id],

@@ -1,4 +1,4 @@
-//! Base specs that both sides accept.
+//! Builders for the specs, valid and invalid, of the comparison cases.
 
 use swarm_manager::api::types::service_spec::Mode;
 use swarm_manager::api::types::task_spec::Runtime;
@@ -35,7 +35,7 @@ pub fn replicated(replicas: u64) -> Option<Mode> {
     Some(Mode::Replicated(ReplicatedService { replicas }))
 }
 
-/// A service without replicas, so that neither side starts anything.
+/// Builds a service without replicas, so that neither manager starts anything.
 pub fn service(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: annotations(name),
@@ -51,14 +51,14 @@ pub fn service(name: &str) -> ServiceSpec {
     }
 }
 
-/// Changes the task template.
+/// Builds a service and applies `change` to its task template.
 pub fn with_task(name: &str, change: impl FnOnce(&mut TaskSpec)) -> ServiceSpec {
     let mut spec = service(name);
     change(spec.task.get_or_insert_default());
     spec
 }
 
-/// Changes the container.
+/// Builds a service and applies `change` to its container spec.
 pub fn with_container(name: &str, change: impl FnOnce(&mut ContainerSpec)) -> ServiceSpec {
     with_task(name, |task| {
         if let Some(Runtime::Container(container)) = &mut task.runtime {
@@ -112,7 +112,7 @@ pub fn with_reservations(name: &str, reservations: Resources) -> ServiceSpec {
     })
 }
 
-/// A published port; the mode is `Ingress` or `Host`, the protocol TCP or UDP.
+/// Builds a port config that publishes target port 80.
 pub fn port(
     published: u32,
     mode: port_config::PublishMode,
@@ -165,7 +165,7 @@ fn file(name: &str) -> FileTarget {
     }
 }
 
-/// A reference to a secret; without a file name it has no target.
+/// Builds a reference to a secret; without a file name it has no target.
 pub fn secret_reference(id: &str, name: &str, file_name: Option<&str>) -> SecretReference {
     SecretReference {
         secret_id: id.to_owned(),

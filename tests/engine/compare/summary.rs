@@ -1,4 +1,5 @@
-//! Response summaries that omit IDs, versions, times, addresses and asynchronously set fields.
+//! Response summaries that omit IDs, versions, times and allocated addresses, which differ between
+//! clusters. Summarizing an object also records it in `LastObjects` for later cases.
 
 use super::calls::LastObjects;
 use std::collections::BTreeMap;

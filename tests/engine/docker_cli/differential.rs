@@ -1,5 +1,6 @@
-//! Runs the same CLI commands against a pair and against an Engine's own manager, through a
-//! recording proxy. Exit codes, HTTP error statuses and the shapes of responses must agree.
+//! Runs the same CLI commands against a pair (`swarmd` in front of an Engine) and against an
+//! Engine's own manager, through a recording proxy. Exit codes, HTTP error statuses and the shapes
+//! of responses must agree.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,10 +25,10 @@ use crate::harness::pair::{self, Pair};
 
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
 const DIFFERENCES: &str = include_str!("../../data/docker-api/differences.txt");
-/// Objects whose keys are data.
+/// JSON objects with arbitrary keys, which are not compared.
 const MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
 
-/// One line of text for each distinct thing that a server was seen to do.
+/// One line for each distinct route, status and response field seen from a server.
 type Observations = Arc<Mutex<BTreeSet<String>>>;
 
 fn lines(file: &str) -> impl Iterator<Item = &str> {
@@ -97,7 +98,8 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
         if output.status.code() != code.parse().ok() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let stderr = stderr.trim().lines().last().unwrap_or_default();
-            // The socket path keeps a failure on both sides from cancelling out.
+            // Only differing lines are reported. The socket path makes the line differ even if both
+            // servers fail alike.
             failures.push(format!(
                 "{script}: {} at {socket:?}: {stderr}",
                 output.status

@@ -56,7 +56,7 @@ impl Client {
             self.manager.dir.path().display(),
             self.manager.socket().display(),
         );
-        // The docker CLI does not retry if the manager has just written the object's status.
+        // Retry version conflicts with the manager's own status writes. The docker CLI does not.
         let mut results = (0..20).map(|_| shell(&api_socket(&self.manager), &script));
         let is_conflict = |error: &String| error.contains("out of sequence");
         results
@@ -107,7 +107,8 @@ impl Client {
     }
 }
 
-/// Drops empty objects and sorts the lists whose order has no meaning.
+/// Drops empty objects, except the global service modes, and sorts the lists whose order has no
+/// meaning.
 fn normalize(value: &mut Value) {
     let Value::Object(members) = value else {
         return;

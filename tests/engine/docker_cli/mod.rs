@@ -1,4 +1,5 @@
-//! The stock Docker CLI against a pair. `scripts/compat/stacks` deploys the multi-host stacks.
+//! The stock Docker CLI against a pair: `swarmd` in front of its host's Engine.
+//! `scripts/compat/stacks` deploys the multi-host stacks.
 
 mod differential;
 mod grammar;
