@@ -594,7 +594,7 @@ async fn launch(
     ));
     // Engines and version 0.1 do not announce themselves.
     for member in &members {
-        directory.announce(member.raft_id, &member.addr);
+        directory.record_address(member.raft_id, &member.addr);
     }
     // A log that does not reach this member's admission may not list the leader either.
     if members.iter().all(|member| member.raft_id != raft_id)
@@ -602,7 +602,7 @@ async fn launch(
     {
         let addrs: BTreeMap<u64, String> = serde_json::from_str(&json).unwrap_or_default();
         for (peer, addr) in addrs {
-            directory.announce(peer, &addr);
+            directory.record_address(peer, &addr);
         }
     }
     let history = EpochHistory::record_start(&config.state_dir, directory.epoch().id, raft_id)?;

@@ -21,9 +21,10 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(250);
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The memory used by an entry besides its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// Entry bytes per history read, limited to keep an iteration short.
+/// Entry bytes per history read, limited to keep the raft loop responsive.
 const HISTORY_PART_BYTES: u64 = 1024 * 1024;
-/// The log marker that holds `raft_id:index:term`. A new raft ID voids it.
+/// The marker (a named string stored with the log) that holds `LogStore::lost_position` as
+/// `raft_id:index:term`. A new raft ID voids it.
 pub(crate) const ROLLBACK_MARKER: &str = "rolled-back";
 /// The log marker that holds `raft_id:` and the [`TermStarts`] as JSON. A new raft ID voids it.
 const TERM_STARTS_MARKER: &str = "term-starts";
@@ -71,8 +72,9 @@ pub trait LogStore: Send + 'static {
     fn purge(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
-    /// Rewrites the log under the ring's current key. If it is too long, compacts up to the first
-    /// sufficient index in `targets`. Returns the entry count, or `None` if it is still too long.
+    /// Re-encrypts the log with the ring's current key. A log that is too long to rewrite is first
+    /// compacted, up to the first index in `targets` that makes it short enough. Returns the entry
+    /// count, or `None` if it is still too long.
     fn reseal(&mut self, _ring: &DekRing, _targets: &[u64]) -> Result<Option<u64>, DiskError> {
         Ok(Some(0))
     }
@@ -90,7 +92,8 @@ pub trait LogStore: Send + 'static {
     }
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
-    /// Durably records the end of the log, so that the next start can detect a lost tail.
+    /// Durably records the end of the log (the watermark), so that the next start can detect a lost
+    /// tail.
     fn update_watermark(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
@@ -201,7 +204,7 @@ fn raft_id_prefix(log: &RaftLog) -> String {
     format!("{}:", log.identity().map_or(0, |identity| identity.raft_id))
 }
 
-/// The cause of a fatal read. raft-rs panics on one, and this is reported instead of the panic.
+/// The cause of a failed log read. raft-rs then panics, and this text replaces the panic message.
 pub type ReadFailure = Arc<Mutex<Option<String>>>;
 
 /// The indexes and data of the normal entries up to index `through`.
@@ -259,7 +262,7 @@ impl<L: LogStore> LogView<L> {
         self.withhold_committed = withhold;
     }
 
-    /// Returns the last read error since the previous call that compaction may repair.
+    /// Takes the latest error from reading an applied entry. Compacting the entry repairs the log.
     pub fn take_corruption(&self) -> Option<String> {
         self.corruption.take()
     }
@@ -360,11 +363,11 @@ impl<L: LogStore> LogView<L> {
     }
 
     /// Records a failed read that started at `index`, or returns the error if that entry is not
-    /// applied. If the corruption lies further on, it fails again after the repair.
+    /// applied. If the corrupt entry is a later one, the read may fail again after compaction.
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
-                // The remedy after the semicolon is for unapplied entries.
+                // Drop the remedy after the semicolon: it applies only to unapplied entries.
                 self.corruption
                     .replace(text.split("; ").next().map(str::to_owned));
                 Ok(())

@@ -61,13 +61,13 @@ pub struct MemState {
     pub truncated: (u64, u64),
     /// Entries per durable write, in order.
     pub writes: Vec<usize>,
-    /// Every write fails with this.
+    /// `append` fails with this error.
     pub write_error: Option<DiskError>,
-    /// Every read fails with this.
+    /// `entries` fails with this error.
     pub read_error: Option<String>,
-    /// Writes wait while this is set.
+    /// `append` waits while this is set.
     pub blocked: bool,
-    /// A write is waiting.
+    /// A call of `append` is waiting.
     pub waiting: bool,
     pub closed: bool,
     pub lost: LogPosition,
@@ -195,7 +195,7 @@ impl LogStore for MemLog {
     }
 }
 
-/// A call recorded by a [`RecordingMachine`].
+/// A call recorded by a [`RecordingMachine`]. Numbers are log indexes, except the term in `Begin`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Call {
     Empty(u64),

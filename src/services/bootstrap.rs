@@ -1,5 +1,5 @@
 //! The initial objects of a cluster: the cluster object with its network keys, the first manager's
-//! node and the ingress network.
+//! node, and the `ingress`, `bridge` and `host` networks.
 //!
 //! Every leader runs [`ensure_initial_objects`] at the start of its term. It creates the missing
 //! objects in one transaction, and a failure ends the term.
@@ -64,8 +64,9 @@ pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError
     Ok(only.filter(|_| found.is_empty()))
 }
 
-/// Creates the cluster object and this node if missing, and the ingress network of a new cluster.
-/// Returns whether the cluster is new.
+/// Creates the cluster object, its network keys, this node and the `bridge` and `host` networks if
+/// they are missing. Only a new cluster gets an ingress network. Returns whether the cluster is
+/// new.
 pub async fn ensure_initial_objects(
     store: &Store,
     config: &BootstrapConfig,

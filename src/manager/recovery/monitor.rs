@@ -73,7 +73,7 @@ impl Monitor {
                 if peer.removal == RemovalStatus::MemberRemoved {
                     return Finding::MemberRemoved;
                 }
-                self.directory.announce(peer.raft_id, &peer.addr);
+                self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);
             }
             let status = self.member.status();

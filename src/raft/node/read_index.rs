@@ -1,4 +1,5 @@
-//! Linearizable reads with raft's ReadIndex protocol. The readers of one iteration share a round.
+//! Linearizable reads with raft's ReadIndex protocol. Readers that arrive in the same iteration of
+//! the raft loop share one round of heartbeats.
 
 use crate::storage::ProposeError;
 use raft::ReadState;

@@ -7,9 +7,10 @@ use raft::Raft;
 use raft::eraftpb::{Entry, Message, MessageType};
 use std::time::Instant;
 
-/// Terms whose start is remembered.
+/// The most terms that `RollbackGuard::term_starts` keeps.
 const TERMS_MAX: usize = 256;
-/// The lost position of a member whose leader lacks committed entries. No log ever reaches it.
+/// The value of `RollbackGuard::lost` when the leader lacks entries that this member has committed.
+/// No log reaches this position, so catching up cannot lift the restriction.
 const DIVERGED: LogPosition = LogPosition {
     index: u64::MAX,
     term: u64::MAX,
@@ -26,12 +27,14 @@ const DIVERGED: LogPosition = LogPosition {
 /// still have the entries: they stop taking part and keep their data for the operator.
 #[derive(Default)]
 pub(super) struct RollbackGuard {
-    /// The highest committed index that this member acknowledged and no longer has, and the term
-    /// of the leader that revealed it. A log that ends in an earlier term may have other entries.
+    /// The highest committed index that this member acknowledged and no longer has, and the term of
+    /// the leader that revealed the loss. A log that ends in an earlier term may have other
+    /// entries.
     lost: LogPosition,
-    /// The value of `lost` that the log holds.
+    /// The value of `lost` that was last written to disk.
     stored_lost: LogPosition,
-    /// Sent with each snapshot, so that the receiver can check it against its own history.
+    /// The first known committed index of each recent term. Sent with each snapshot, so that the
+    /// receiver can check it against its own history.
     term_starts: TermStarts,
     term_starts_changed: bool,
     log_limiter: LogRateLimiter,
@@ -77,8 +80,8 @@ impl RollbackGuard {
     }
 
     /// Isolates this member if a leader's message contradicts its committed entries. raft-rs
-    /// assumes that they match: it would acknowledge entries that it does not have, or replace its
-    /// state with the snapshot.
+    /// assumes that committed entries always match, so it would acknowledge entries that it does
+    /// not have, or replace its state with the snapshot.
     pub fn check_leader_log<L: LogStore>(&mut self, message: &Message, raft: &Raft<LogView<L>>) {
         let has_diverged = match message.get_msg_type() {
             _ if message.term < raft.term => false,
@@ -88,7 +91,7 @@ impl RollbackGuard {
                     || entries.any(|entry| entry_conflicts(raft, entry))
             }
             MessageType::MsgSnapshot => {
-                // Engines and version 0.1 send no term starts.
+                // Docker Engines and swarmd 0.1 send no term starts.
                 let starts: TermStarts =
                     serde_json::from_slice(&message.context).unwrap_or_default();
                 let metadata = message.get_snapshot().get_metadata();

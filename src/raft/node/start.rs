@@ -1,8 +1,8 @@
 //! The raft and apply threads, which drive [`Node`] and [`Applier`] with the real clock.
 //!
-//! A manager must not keep serving without either thread, so a panic or error on one is logged and
-//! aborts the process. Their state lives outside the unwound frames: after a failed fsync nothing
-//! may touch the files again, not even to close them.
+//! A manager needs both threads, so a panic or fatal error on either is logged and aborts the
+//! process. Their state lives outside `catch_unwind`, so that a panic runs none of its destructors:
+//! after a failed fsync nothing may touch the files again, not even to close them.
 
 use super::{Applied, Node, Step};
 use crate::raft::apply::{Applier, ApplyStep, StateMachine, StoreMachine};

@@ -1,9 +1,10 @@
-//! Detection of a wedged applier and of a stalled raft thread.
+//! Detection of a wedged applier, which has entries to apply but makes no progress, and of a
+//! stalled raft thread, which hangs in a write.
 
 use std::time::{Duration, Instant};
 
-/// The minimum interval between leadership transfers caused by a local fault, which the next leader
-/// may share.
+/// The minimum interval between leadership transfers caused by a local fault. The next leader may
+/// have the same fault and transfer leadership back.
 pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather
@@ -13,7 +14,8 @@ const STALLED_POLLS: u32 = 3;
 /// A detector for a raft thread that hangs in a write.
 ///
 /// Its heartbeats stop, so the peers elect another leader. The local services must be notified from
-/// another thread, or agents would stay here while the new leader marks their nodes down.
+/// another thread, or agents would stay connected to this manager while the new leader marks their
+/// nodes down.
 #[derive(Default)]
 pub(in crate::raft) struct StallDetector {
     polls_since_iteration: u32,
@@ -41,8 +43,8 @@ impl StallDetector {
     }
 }
 
-/// A detector for an applier that makes no progress. Its leader keeps sending heartbeats, so
-/// without a transfer every write would wait forever.
+/// A detector for an applier that makes no progress. The raft thread keeps sending heartbeats, so
+/// without a leadership transfer every write would wait forever.
 pub(super) struct ApplyWatchdog {
     threshold: Duration,
     applied: u64,
@@ -63,7 +65,8 @@ impl ApplyWatchdog {
         }
     }
 
-    /// Records the applier's position. Returns whether to transfer leadership now.
+    /// Records the last index dispatched to the applier and the last that it applied. Returns
+    /// whether to transfer leadership now.
     pub fn observe(
         &mut self,
         dispatched: u64,

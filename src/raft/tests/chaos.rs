@@ -11,7 +11,7 @@ use super::*;
 /// How long one fault lasts, in ticks: several elections.
 const FAULT_TICKS: u32 = 40;
 
-/// Concurrent writers and readers.
+/// Two writers and a reader, each on its own thread.
 struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<std::thread::JoinHandle<Vec<Vec<u8>>>>,

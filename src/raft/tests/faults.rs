@@ -92,14 +92,14 @@ fn full_store_is_waited_out() {
     node.stop();
 }
 
-/// The raft thread is blocked in a log write for the whole shortage.
+/// The raft thread is blocked in a log write for as long as the store's disk is full.
 #[test]
 fn term_restarts_after_an_unobserved_shortage() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     node.machine.0.with(|recording| recording.blocked = true);
     node.propose(term, b"late").unwrap();
-    // It is in the log, and with the applier.
+    // Wait until "late", the entry at index 3, is committed.
     let deadline = Instant::now() + TIMEOUT;
     while node.member.position().unwrap().commit < 3 {
         assert!(Instant::now() < deadline);

@@ -165,7 +165,7 @@ impl FaultyGroup {
         self.nodes.insert(id, node);
     }
 
-    /// Crashes a member during a log write, which is lost. Returns its data.
+    /// Crashes a member by failing its next log write. Returns its log and state machine.
     pub fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
         let node = self.nodes.remove(&id).unwrap();
         let log = node.log.clone();
@@ -173,7 +173,7 @@ impl FaultyGroup {
             .with(|log| log.write_error = Some(DiskError::Broken("crash".into())));
         let member = node.member.clone();
         block_on(async {
-            // A member that has nothing to write crashes when it closes its log.
+            // A member that has nothing to write never hits the error, so stop it.
             let _ = tokio::time::timeout(10 * TICK, member.ended()).await;
             let _ = member.stop().await;
         });
@@ -214,7 +214,7 @@ impl FaultyGroup {
         }
     }
 
-    /// Writes until it is acknowledged; `label` makes the attempts distinct.
+    /// Writes `label/ATTEMPT` until an attempt is acknowledged. Returns its data and index.
     pub fn write(&self, label: &str) -> (Vec<u8>, u64) {
         let deadline = Instant::now() + TIMEOUT;
         for attempt in 0.. {
@@ -228,7 +228,7 @@ impl FaultyGroup {
     }
 
     /// Heals the network and checks that all members applied the same requests exactly once,
-    /// including every acknowledged one.
+    /// including every acknowledged one. Returns the number of requests.
     pub fn check_history(&self, acknowledged: &[Vec<u8>]) -> usize {
         self.net.heal();
         let (last, _) = self.write("last");
@@ -238,7 +238,7 @@ impl FaultyGroup {
         let longest = self
             .nodes
             .values()
-            .map(|s| requests(&s.machine))
+            .map(|node| requests(&node.machine))
             .max_by_key(Vec::len);
         let longest = longest.unwrap();
         for machine in &self.machines {
@@ -295,7 +295,7 @@ pub fn write_once(net: &Net, data: &[u8]) -> Option<u64> {
             return found;
         }
         if member.leadership().borrow().term() != Some(term) {
-            // Its outcome is unknown.
+            // The write's outcome is unknown.
             return None;
         }
         std::thread::sleep(Duration::from_micros(500));

@@ -14,7 +14,7 @@ use crate::raft::convert;
 struct Network {
     members: Arc<Mutex<BTreeMap<u64, Handle>>>,
     isolated: Arc<Mutex<BTreeSet<u64>>>,
-    /// Directions, from and to, in which everything is lost.
+    /// Directed links `(from, to)` that drop every message.
     lost: Arc<Mutex<BTreeSet<(u64, u64)>>>,
 }
 
@@ -131,7 +131,7 @@ fn group_replicates_and_survives_leader_loss() {
     for node in group
         .nodes
         .iter()
-        .filter(|s| s.member.raft_id() != old_leader_id)
+        .filter(|node| node.member.raft_id() != old_leader_id)
     {
         assert_eq!(node.propose(term, b"x"), Err(ProposeError::LostLeadership));
         node.wait_for_role(|role| {
@@ -182,7 +182,7 @@ fn heartbeat_beyond_the_log_is_ignored() {
     let (leader, term) = group.leader(None);
     leader.write(term, b"first");
     let id = leader.member.raft_id();
-    let victim = group.nodes.iter().find(|s| s.member.raft_id() != id);
+    let victim = group.nodes.iter().find(|node| node.member.raft_id() != id);
     let victim = victim.unwrap();
     let mut message = raft::eraftpb::Message::default();
     message.set_msg_type(raft::eraftpb::MessageType::MsgHeartbeat);
@@ -287,7 +287,7 @@ fn leader_below_the_reserve_transfers_leadership() {
     group.stop();
 }
 
-/// A deterministic random number generator.
+/// A linear congruential generator of reproducible random numbers.
 struct Lcg(u64);
 
 impl Lcg {
@@ -337,7 +337,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     for round in 0..12 {
         let mut isolated = BTreeSet::new();
         let mut lost = BTreeSet::new();
-        // In turn: isolate two members, drop six directions, isolate the leader, heal.
+        // In turn: isolate up to two members, cut up to six links, isolate the leader, heal.
         match round % 4 {
             0 => isolated.extend([1 + rng.below(5), 1 + rng.below(5)]),
             1 => lost.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
@@ -414,7 +414,7 @@ fn group_resumes_when_a_quorum_returns() {
     let (leader, term) = group.leader(None);
     leader.write(term, b"before");
     let old_leader_id = leader.member.raft_id();
-    let others = group.nodes.iter().map(|s| s.member.raft_id());
+    let others = group.nodes.iter().map(|node| node.member.raft_id());
     let isolated_ids: Vec<u64> = others.filter(|id| *id != old_leader_id).take(3).collect();
     group
         .network
@@ -440,7 +440,7 @@ fn group_resumes_when_a_quorum_returns() {
     group.stop();
 }
 
-// The leader's match index is ahead of the followers' logs.
+// Forged heartbeats give both followers a commit index beyond the end of their logs.
 #[test]
 fn commit_beyond_the_log_is_not_fatal() {
     let group = Group::of_three();
@@ -451,7 +451,7 @@ fn commit_beyond_the_log_is_not_fatal() {
         group
             .nodes
             .iter()
-            .filter(|s| s.member.raft_id() != leader_id)
+            .filter(|node| node.member.raft_id() != leader_id)
     };
     for node in others() {
         node.machine.wait_for(b"first");
@@ -482,7 +482,7 @@ fn exited_leader_is_replaced_without_a_timeout() {
         node.wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     }
 
-    // A follower's exit, then a false alarm on one member.
+    // Member 2 gets false reports that the other follower, and then the leader, has exited.
     others[0].member.report_peer_exited(3);
     others[0].member.report_peer_exited(1);
     others[0].wait_for_role(|role| (role == Leadership::Follower { leader: None }).then_some(()));

@@ -16,7 +16,7 @@ fn wait_for_voters(group: &FaultyGroup, expected: &[u64]) {
     while !group
         .nodes
         .values()
-        .all(|s| voter_ids(&s.member) == expected)
+        .all(|node| voter_ids(&node.member) == expected)
     {
         assert!(std::time::Instant::now() < deadline, "not {expected:?}");
         std::thread::sleep(TICK);
@@ -37,7 +37,7 @@ fn without_a_quorum_nothing_is_acknowledged() {
         data: b"no quorum".to_vec(),
         term,
     };
-    // It may have stepped down already.
+    // The leader may have stepped down already.
     let _ = leader.propose(proposal);
     group.nodes[&old_leader_id].wait_for_role(|role| role.term().is_none().then_some(()));
     assert!(requests(&machine).is_empty());
@@ -66,7 +66,7 @@ fn removal_requires_a_remaining_quorum() {
 
     // With one follower down, the other cannot be removed.
     let saved_data = group.crash(others[0]);
-    // Its last responses may still be in flight.
+    // The crashed member's last responses may still be in flight.
     let result = block_on(leader.remove_member(others[1]));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
     assert_eq!(voter_ids(&leader).len(), 3);
@@ -174,13 +174,13 @@ fn repeated_transfers_lose_no_write() {
         let (_, next, _) = group.leader(|id| id != old_leader_id);
         assert!(next > term);
     }
-    // Other tests in this process count as well.
+    // Other tests in this process also increment the counter.
     assert!(changes() - before >= u64::from(rounds));
     group.check_history(&acknowledged);
     group.stop();
 }
 
-// A leader that is demoted while it stops gets two requests.
+// A leader that is demoted while it stops gets two transfer requests.
 #[test]
 fn concurrent_transfer_requests_all_succeed() {
     let group = FaultyGroup::new(3, 8);

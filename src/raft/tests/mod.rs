@@ -27,7 +27,7 @@ use crate::storage::{Proposal, ProposeError, Proposer};
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Scales the count that `make soak` uses by `SWARM_TEST_SCALE`, to at least one.
+/// Returns `full`, the count for `make soak`, times `SWARM_TEST_SCALE` (default 0.1); at least 1.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
     let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -136,7 +136,7 @@ impl TestMember {
         })
     }
 
-    /// Proposes and waits until it is applied; returns the index.
+    /// Proposes `data` and waits until it is applied; returns the index.
     fn write(&self, term: u64, data: &[u8]) -> u64 {
         self.propose(term, data).unwrap();
         self.machine.wait_for(data)

@@ -383,9 +383,9 @@ fn no_worker_thread_waits_for_the_disk() {
     block_on(manager.member.stop()).unwrap();
 }
 
-/// Directory of the process that is to be killed.
+/// The environment variable that holds the child process's state directory.
 const CHILD_DIR: &str = "SWARM_TEST_RAFT_CHILD_DIR";
-/// Entries that a child would write if it lived.
+/// Entries that a child writes unless it is killed first.
 const CHILD_ENTRIES: u32 = 10_000;
 
 /// The child process of the next test. Prints `ok NAME` for each acknowledged write.
@@ -437,7 +437,7 @@ fn acknowledged_writes_survive_sigkill() {
     for round in 0..scaled(20).max(3) {
         let mut child = spawn_child(dir.path(), round);
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // One round in three ends while the child is still starting.
+        // One round in three kills the child as soon as it reports that it is ready.
         let die_after = match round % 3 {
             0 => 0,
             _ => rand::rng().random_range(1..CHILD_ENTRIES / 4),

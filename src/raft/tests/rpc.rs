@@ -23,7 +23,8 @@ use crate::raft::transport::server::{
 /// The raft ID that the test leader lists as removed.
 const REMOVED_ID: u64 = 66;
 
-/// A dial-back that finds node N without raft data at 10.0.0.N. Low ports select other outcomes.
+/// A fake for the probe of a caller's advertised address. At 10.0.0.N it finds node N, without raft
+/// data. Ports 1 to 5 select other outcomes.
 struct FakeDialBack;
 
 impl DialBack for FakeDialBack {
@@ -284,7 +285,7 @@ async fn unreachable_candidate_gets_no_vote() {
     let machine = RecordingMachine::default();
     let node = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
     let services = serve_member(node).await;
-    // The members of the first entries are known once these are applied.
+    // The first three entries add the members.
     let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
     services.node.machine.0.wait("its members", has_applied);
     let vote = |from| Message {
@@ -293,7 +294,7 @@ async fn unreachable_candidate_gets_no_vote() {
         ..message(MessageType::MsgVote, from)
     };
     services.process(Some(vote(2))).await.unwrap();
-    // A request under another node's raft ID gets none either.
+    // A request under another node's raft ID gets no vote either.
     services.process(Some(vote(3))).await.unwrap();
     services.process_as("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
@@ -315,7 +316,7 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
         MemLog::new(hard_state, entries),
         RecordingMachine::default(),
     );
-    // It campaigns only on `MsgTimeoutNow`.
+    // The member campaigns only on `MsgTimeoutNow`.
     let slow_elections = |config: &mut Config| config.election_ticks = 3_000;
     let node = TestMember::start_with(1, log, machine, Box::new(outbox.clone()), slow_elections);
     let deadline = std::time::Instant::now() + TIMEOUT;
@@ -344,10 +345,10 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
             (!sent.is_empty()).then_some(sent)
         }
     };
-    let vote_request = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
-    assert_eq!(vote_request.len(), 2);
+    let vote_requests = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
+    assert_eq!(vote_requests.len(), 2);
     // The member ignores the votes that it is granted.
-    for (voter, term) in vote_request {
+    for (voter, term) in vote_requests {
         step(of_term(term, MessageType::MsgVoteResp, voter));
     }
     for last in [999, 1000] {

@@ -134,14 +134,13 @@ fn slow_applier_bounds_memory_without_blocking_ticks() {
     let term = node.wait_until_leader();
     node.machine.0.with(|recording| recording.blocked = true);
     let large = vec![7; 1 << 20];
-    // Backlog of the applier, uncommitted entries and the inbox are bounded, together below 120
-    // MiB.
+    // The applier's backlog, the uncommitted entries and the inbox together hold under 120 MiB.
     let refused = (0..120).find_map(|_| {
         std::thread::sleep(Duration::from_millis(2));
         node.propose(term, &large).err()
     });
     assert_eq!(refused, Some(ProposeError::Busy));
-    // The member still leads and answers, several election timeouts later.
+    // The member still leads several election timeouts later.
     std::thread::sleep(TICK * 30);
     assert_eq!(node.member.leadership().borrow().term(), Some(term));
     node.machine.0.with(|recording| recording.blocked = false);
@@ -335,7 +334,7 @@ fn sole_voter_reads_need_no_quorum_round() {
     );
 }
 
-/// An outbox that records the size of each configuration.
+/// An outbox that records the size of the latest configuration.
 struct MemberCountOutbox(Arc<Watched<usize>>);
 
 impl Outbox for MemberCountOutbox {
@@ -346,7 +345,7 @@ impl Outbox for MemberCountOutbox {
     }
 }
 
-// As a follower it may have learned outdated addresses.
+// As a follower, the member may have learned outdated addresses.
 #[test]
 fn new_leader_refreshes_peer_addresses() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);

@@ -1,8 +1,10 @@
 //! The peer handshake, and the capability and health probes.
 //!
-//! Every peer RPC carries a [`Hello`] with the caller's epoch, raft ID and advertised address. A
-//! caller that passes [`admit`] is answered at that address even if the local member list is out
-//! of date. Otherwise a member that missed a configuration change could never learn of it.
+//! Raft traffic between swarmd managers carries a [`Hello`] with the caller's epoch, raft ID and
+//! advertised address. An epoch is one branch of the cluster's history; each forced recovery
+//! (`--force-new-cluster`) starts a new one. A caller that passes [`admit`] gets responses at its
+//! advertised address even if the local member list is out of date. Otherwise a member that missed
+//! a configuration change could never learn of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -47,7 +49,8 @@ impl Hello {
         request
     }
 
-    /// Returns the handshake of a request. Version 0.1 sends none, and a joiner only the epoch.
+    /// Returns the handshake of a request. Docker Engines and swarmd 0.1 send none, and a joining
+    /// manager sends only the epoch.
     pub fn of<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
         let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
             return Ok(None);
@@ -141,8 +144,8 @@ impl PeerDirectory {
         self.hello.request(message)
     }
 
-    /// Returns the handshake to assume for a Docker Engine, which sends none. It belongs to this
-    /// epoch unless a forced recovery left it behind and it has not joined since.
+    /// Returns the handshake to assume for a Docker Engine, which sends none. The Engine counts as
+    /// part of this epoch unless a forced recovery removed it and it has not joined since.
     pub fn engine_hello(&self, members: &Members, node_id: &str) -> Hello {
         let is_former = self
             .epoch
@@ -160,7 +163,7 @@ impl PeerDirectory {
     pub fn accept(&self, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
         let result = admit(self.epoch.id, members, hello, node_id);
         match result {
-            Ok(()) => self.announce(hello.raft_id, &hello.addr),
+            Ok(()) => self.record_address(hello.raft_id, &hello.addr),
             Err(Rejection::OtherEpoch) => {
                 let mut other_epoch_addrs = self.other_epoch_addrs.lock();
                 if other_epoch_addrs.len() < ADDRESSES_MAX {
@@ -173,7 +176,7 @@ impl PeerDirectory {
     }
 
     /// Records the address of a peer in this epoch.
-    pub fn announce(&self, raft_id: u64, addr: &str) {
+    pub fn record_address(&self, raft_id: u64, addr: &str) {
         if raft_id == 0 || raft_id == self.hello.raft_id || addr.is_empty() {
             return;
         }
@@ -188,7 +191,8 @@ impl PeerDirectory {
         self.announced.lock().get(&raft_id).cloned()
     }
 
-    /// Returns all announced addresses. Through these, two members that both moved find each other.
+    /// Returns all announced addresses. Peers fetch them, so that two members that have both
+    /// changed address can find each other.
     pub fn addresses(&self) -> Vec<String> {
         self.announced.lock().values().cloned().collect()
     }
@@ -200,7 +204,7 @@ impl PeerDirectory {
             .retain(|id, _| !members.is_removed(*id));
     }
 
-    /// Returns the addresses of callers from other epochs since the last call.
+    /// Returns and clears the addresses of callers from other epochs.
     pub fn take_other_epoch_addrs(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.other_epoch_addrs.lock())
     }

@@ -98,7 +98,7 @@ impl Shared {
     }
 
     /// Reports the outcome of a snapshot transfer.
-    fn snapshot_sent(&self, raft_id: u64, delivered: bool) {
+    fn report_snapshot(&self, raft_id: u64, delivered: bool) {
         if let Some(member) = self.member.get() {
             member.report_snapshot(raft_id, delivered);
         }
@@ -119,7 +119,7 @@ impl Shared {
     }
 }
 
-/// The link from a transport to its member, which is started after it.
+/// A handle for giving a transport its raft member, which is started after the transport.
 pub struct Attach(Arc<Shared>);
 
 impl Attach {
@@ -165,8 +165,8 @@ impl Transport {
         }
     }
 
-    /// Switches each failing link between the peer's listed and announced addresses. A working link
-    /// stays, so a copy of a live member cannot take its traffic.
+    /// Switches each failing link between the peer's configured address and the one in its
+    /// handshake. A working link stays, so a copy of a live member cannot take its traffic.
     fn reroute(&mut self) {
         let now = Instant::now();
         if now < self.next_reroute {
@@ -218,8 +218,8 @@ impl Outbox for Transport {
                 self.connect(member.raft_id, &member.addr);
             }
         }
-        // A removed leader stops at once. Retiring its links lets the final commit index reach the
-        // others.
+        // A removed leader stops at once. `Peer::retire` keeps its links open briefly, so that the
+        // final commit index reaches the other members.
         let is_removed = members.is_removed(self.local_id);
         if members.member(self.local_id).is_none() && !is_removed {
             return;
@@ -266,7 +266,7 @@ pub trait Outbox: Send + 'static {
         None
     }
 
-    /// Returns whether a peer is a Docker Engine. That is known before it receives any message.
+    /// Returns whether a peer is a Docker Engine. This is known before any message is sent to it.
     fn is_engine(&self, _raft_id: u64) -> bool {
         false
     }

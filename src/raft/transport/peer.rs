@@ -95,8 +95,8 @@ impl Peer {
         self.link.failing.load(Ordering::Relaxed)
     }
 
-    /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, which
-    /// is cleared on failure: raft-rs must learn the outcome of each one.
+    /// Queues a message, or returns false if the queue is full. Snapshots bypass the queue, because
+    /// a failure clears it and raft-rs must learn the outcome of every snapshot.
     pub fn send(&self, message: raftpb::Message) -> bool {
         if message.snapshot.is_some() {
             self.link.send_snapshot(message);
@@ -237,7 +237,7 @@ impl PeerTask {
         ))
         .await
         {
-            // A joiner of version 0.1 reports raft ID 0.
+            // swarmd 0.1 reports raft ID 0 while it is joining.
             Ok(Some(capabilities))
                 if capabilities.raft_id != 0 && capabilities.raft_id != raft_id =>
             {
@@ -438,7 +438,7 @@ mod tests {
         assert_eq!(peer.link.queue.next().await, message(2, None));
     }
 
-    // The other of two members cannot lead until it learns that the removal is committed.
+    // The remaining member cannot lead until it learns that the removal is committed.
     #[tokio::test]
     async fn removed_leader_flushes_its_messages() {
         let cluster = TestCluster::new();

@@ -1,9 +1,10 @@
 //! Resumable snapshot transfer over `Peer.SendSnapshot`.
 //!
 //! The sender holds one view of the store and sends it in chunks, each as an idempotent call. After
-//! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver keeps its
-//! partial spool between calls. If either process restarts, the transfer starts over. If only the
-//! last acknowledgement is lost, the sender reports a failure and raft finds the peer caught up.
+//! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver appends the
+//! chunks to a temporary file, the spool, which it keeps between calls. If either process restarts,
+//! the transfer starts over. If only the last acknowledgement is lost, the sender reports a failure
+//! and raft finds the peer caught up.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::runtime::blocking;
 use crate::storage::StoreError;
 use crate::storage::snapshot::{Incoming, OutgoingSnapshot, SnapshotError, Spool};
 
-/// A chunk is sent once it has this size. One more object of 1.5 MiB still fits into a message.
+/// A chunk is sent once it has this size. It may overshoot by one object of up to 1.5 MiB, and
+/// still fits into a gRPC message.
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// The timeout for one call. It allows for a link of 1 Mbit/s, and for the final fsync.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -207,7 +209,7 @@ fn store_chunk(
     let transfer_id = chunk.transfer_id;
     let mut partial = match slot.take_if(|partial| partial.transfer_id == transfer_id) {
         Some(partial) if chunk.offset < partial.received && !chunk.last => {
-            // The acknowledgement was lost.
+            // The chunk is already stored, but the sender missed its acknowledgement.
             *slot = Some(partial);
             return Ok(());
         }

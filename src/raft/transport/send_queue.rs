@@ -14,8 +14,8 @@ use crate::api::raftpb::{Message, MessageType};
 
 /// The capacity of a queue, in messages.
 const QUEUE_MAX: usize = 4096;
-/// The time a commit-only append waits to be merged with new entries. A sequential writer has sent
-/// its next request by then.
+/// How long an append that carries only a commit index waits to be merged with new entries. A
+/// client that writes sequentially usually sends its next request within this time.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
 
 /// The limit for a merged message, well below the gRPC limit. Larger messages gain nothing.
@@ -124,7 +124,8 @@ fn is_kind(message: &Message, kind: MessageType) -> bool {
     message.r#type == Some(kind as i32)
 }
 
-/// Returns whether both messages have the given type, the same term and no optional payload.
+/// Returns whether both messages have the given type, the same sender, recipient and term, and no
+/// rejection or optional payload.
 fn is_plain_pair(one: &Message, other: &Message, kind: MessageType) -> bool {
     let is_plain = |message: &Message| {
         is_kind(message, kind)

@@ -44,9 +44,10 @@ use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 pub use super::unary::MESSAGE_BYTES_MAX;
 pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
-/// Messages assembled from several chunks at a time.
+/// The most multi-chunk messages that are assembled concurrently.
 const ASSEMBLIES_MAX: usize = 4;
-/// Concurrent dial-backs to candidates. Further vote requests are dropped.
+/// Concurrent dial-backs, which check that a candidate is reachable. Further vote requests are
+/// dropped.
 const DIAL_BACKS_MAX: usize = 8;
 
 /// The `Raft` service of one member.
@@ -84,7 +85,8 @@ impl RaftRpc {
         }
     }
 
-    /// Sets the directory that handshakes are checked against. The default has epoch 0.
+    /// Sets the directory that handshakes are checked against. The default has recovery epoch 0;
+    /// see the `handshake` module.
     pub fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
         RaftRpc { directory, ..self }
     }
@@ -144,7 +146,7 @@ impl RaftRpc {
         ))
     }
 
-    /// Spools a streamed snapshot to disk.
+    /// Writes a streamed snapshot to the spool, a temporary file. Returns the message without data.
     async fn receive_snapshot(
         &self,
         incoming: Arc<Incoming>,
@@ -214,9 +216,9 @@ impl RaftRpc {
         Ok(())
     }
 
-    /// Steps a vote request once the candidate is known to be reachable; one that can only send
-    /// would win and then be unable to lead. Without recent contact, it is dialed in the
-    /// background.
+    /// Steps a vote request once the candidate is known to be reachable. A candidate that can only
+    /// send could disrupt the group but not lead it. Without recent contact, the candidate is
+    /// dialed in the background.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
         if self.member.is_reachable(message.from) {
             return self.member.step(message);
@@ -553,11 +555,11 @@ impl InboundStream {
     async fn next_ack(&mut self) -> Option<Result<PeerAck, Status>> {
         let stop = self.service.stop.clone();
         loop {
-            let is_due = self.received > self.acked;
+            let has_unacked = self.received > self.acked;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return None,
-                () = tokio::time::sleep_until(self.next_ack), if is_due => {
+                () = tokio::time::sleep_until(self.next_ack), if has_unacked => {
                     self.acked = self.received;
                     self.next_ack = Instant::now() + ACK_INTERVAL;
                     let fault = self.service.raft.as_ref().map(RaftRpc::fault).unwrap_or_default();

@@ -44,7 +44,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     let Ok(_permit) = shared.snapshots.clone().try_acquire_owned() else {
         tracing::debug!(raft_id = id, "too many snapshots in flight");
         tokio::time::sleep(FAILURE_BACKOFF).await;
-        return shared.snapshot_sent(raft_id, false);
+        return shared.report_snapshot(raft_id, false);
     };
     tracing::info!(raft_id = id, "sending snapshot");
     let start = std::time::Instant::now();
@@ -73,7 +73,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
             false
         }
     };
-    shared.snapshot_sent(raft_id, delivered);
+    shared.report_snapshot(raft_id, delivered);
 }
 
 /// Sends the snapshot over `StreamRaftMessage`, and returns its size.
@@ -170,7 +170,7 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
     }
 }
 
-/// Wraps pieces in stream requests. `complete` is read after the last piece.
+/// Wraps pieces in stream requests. Ends with an `abort_chunk` unless `complete` is set by then.
 fn chunks(
     pieces: mpsc::Receiver<Vec<u8>>,
     message: raftpb::Message,

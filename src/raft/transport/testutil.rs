@@ -78,7 +78,7 @@ impl Raft for FakePeer {
     }
 }
 
-/// Returns the directory of a member of epoch 0.
+/// Returns an empty peer directory for member `raft_id`.
 pub fn directory(raft_id: u64) -> Arc<PeerDirectory> {
     Arc::new(PeerDirectory::new(
         Default::default(),

@@ -49,7 +49,8 @@ enum Step {
     KeepNewest(usize),
 }
 
-/// Chooses the next action from the newest checkpoint's index, their count and the disk space.
+/// Chooses the next action from the newest checkpoint's index, the number of checkpoints and the
+/// disk space.
 fn next_step(
     policy: Policy,
     applied: u64,

@@ -28,9 +28,9 @@ use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
 /// Delay before a term's first check. It avoids the busy start of the term but still reports a
-/// corrupt predecessor promptly.
+/// corrupt previous leader promptly.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
-/// Interval between checks. Each reads every object, which takes seconds per million.
+/// Interval between checks. Each reads every object, which takes seconds per million objects.
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// Timeout for hashing the local state.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
@@ -55,7 +55,7 @@ pub enum MemberState {
     Hash(StateHash),
     /// The member cannot read its objects.
     Corrupt(String),
-    /// The member did not respond.
+    /// The request for the member's hash failed.
     Unknown(String),
 }
 
@@ -66,7 +66,7 @@ pub enum Comparison {
     Same,
     /// A majority has this hash, but at least one member does not.
     Different(StateHash),
-    /// The members disagree and no hash has a majority.
+    /// Members disagree or are corrupt, and no hash has a majority.
     NoMajority,
 }
 

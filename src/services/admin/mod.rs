@@ -1,4 +1,4 @@
-//! The `swarmmanager.v1.Admin` service: status, backups and DEK rotation of one manager.
+//! The `swarmmanager.v1.Admin` service: status, backups and data key rotation of one manager.
 //!
 //! It is served only on the control socket. `Status` needs no quorum and does not wait for the raft
 //! thread, so it works during an outage.

@@ -14,12 +14,12 @@ use crate::storage::Store;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// A store that applied more entries than this in one interval is busy, and is left alone.
 const QUIET_ENTRIES_MAX: u64 = 100;
-/// A pass is followed by a pause this many times as long, which bounds its share of the disk.
+/// A pass is followed by a pause this many times as long, which bounds its share of disk I/O.
 const PAUSE_FACTOR: u32 = 100;
 /// The longest pause, so that one slow pass does not delay the next for hours.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Reclaims space whenever the store has changed and become quiet, until `stop`.
+/// Reclaims space whenever the store has changed and become quiet, until `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
     let (mut applied, mut last_pass_index) = (store.applied(), 0);
     let mut not_before = Instant::now();

@@ -8,7 +8,8 @@ use crate::api::types::{Network, Service, Task};
 use crate::services::orchestrator::updater::records;
 use crate::storage::{Action, AnyObject, By, Change, ReadTx, StoreError, Tx};
 
-/// An object that is marked for deletion, by ID. Services sort first, as they pin networks.
+/// An object that is marked for deletion, by ID. Services sort first, because a network cannot be
+/// deleted while a service references it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PendingDelete {
     Service(String),
@@ -54,7 +55,7 @@ impl PendingDelete {
 #[derive(Debug, Default)]
 pub(super) struct Deallocator {
     marked: BTreeSet<PendingDelete>,
-    /// Whether a marked object may have become unused since the last sweep.
+    /// Whether a marked object may have become unused since the last call of `plan`.
     dirty: bool,
 }
 

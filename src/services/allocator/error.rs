@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// The reason why a network, service, task or node cannot be allocated. Fields hold names, not IDs.
+/// The reason why a network, service, task or node cannot be allocated. Networks and services are
+/// identified by name, except in `NetworkNotFound`, which holds an ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AllocError {
     #[error("{0}")]

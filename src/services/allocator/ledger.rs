@@ -1,4 +1,4 @@
-//! Reference counts of everything that stored objects hold.
+//! Reference counts of the addresses, ports and node attachments that stored objects hold.
 //!
 //! [`claims`] is the only definition of what an object holds. Restoring, allocating and freeing all
 //! go through it: a change adds the claims of the new version and removes those of the old one.
@@ -192,7 +192,8 @@ impl Ledger {
         }
     }
 
-    /// Recovers networks that were removed in an earlier term from their copies in attachments.
+    /// Adds networks that were removed in an earlier term to `retired`, using the copy of the
+    /// network that each attachment holds.
     pub fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
         for network in attachments
             .iter()

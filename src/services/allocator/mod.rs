@@ -51,7 +51,8 @@ use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Ta
 
 const NAME: &str = "allocator";
 
-/// Time from a change of the ledger to the next audit. An idle cluster is not audited.
+/// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
+/// compares the two. An idle cluster is not audited.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
@@ -90,7 +91,7 @@ pub struct Allocation {
     state: Arc<Mutex<State>>,
     deallocator: Deallocator,
     due: Option<Instant>,
-    /// Whether a pass has started and not settled. This stays set if the pass fails.
+    /// Whether a pass was planned and `settle` has not run yet. This stays set if the pass fails.
     pass_in_flight: bool,
     audit_due: Option<Instant>,
     /// The state's revision at the start of the last audit.

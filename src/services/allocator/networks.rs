@@ -106,7 +106,7 @@ impl AddressSpace {
         }
     }
 
-    /// Excludes a network's subnets and VXLAN IDs from automatic choice while others are free.
+    /// Excludes a network's VXLAN IDs from automatic choice, and its subnets while others are free.
     pub(super) fn avoid(&mut self, network: &Network) {
         self.avoided.insert(network);
     }

@@ -13,7 +13,7 @@ pub(super) struct Pool {
     range: RangeInclusive<u128>,
     /// First and last value of each maximal run of used values.
     runs: BTreeMap<u128, u128>,
-    /// References beyond the first.
+    /// The number of extra references to each value that was inserted more than once.
     duplicates: BTreeMap<u128, usize>,
     used: u128,
     used_in_range: u128,

@@ -84,8 +84,8 @@ impl Ports {
     }
 }
 
-/// Returns the ports of `spec`, with each dynamic ingress port set to the number that the same
-/// name, protocol and target port have in `current`, unless `spec` now uses it explicitly.
+/// Returns the ports of `spec`. A dynamic ingress port keeps its number from `current`, matched by
+/// name, protocol and target port, unless `spec` now requests that number explicitly.
 pub(super) fn carry_over(spec: &[PortConfig], current: &[PortConfig]) -> Vec<PortConfig> {
     let key = |port: &PortConfig| (port.name.clone(), port.protocol, port.target_port);
     let explicit: HashSet<Port> = spec.iter().map(published).collect();

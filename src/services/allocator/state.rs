@@ -39,7 +39,7 @@ pub(super) struct State {
     /// Claims of the plan being computed; empty outside [`State::plan`].
     tentative: Vec<Claim>,
     queue: Queue,
-    /// The address pools, which are fixed when the cluster is created.
+    /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
     unallocated: BTreeMap<String, Unallocated>,
     nodes: HashMap<String, Vec<AttachmentKey>>,
@@ -299,7 +299,7 @@ impl State {
                     .map(|ipam| ipam.free_for_tasks(self.nodes.len())),
                 _ => return None,
             };
-            // If the network is gone, all waiters must report that instead.
+            // If the network is gone, wake all waiters so that they report it as missing.
             Some((
                 wait,
                 free.and_then(|free| free.try_into().ok())
@@ -341,7 +341,7 @@ impl State {
         }
     }
 
-    /// Attaches a node to each network independently, so that a full one does not affect others.
+    /// Attaches a node to each network independently, so that a full network blocks no other.
     fn plan_node(&mut self, id: String) -> Option<Update> {
         let mut keep = self.nodes.get(&id)?.clone();
         let current = keep.len();

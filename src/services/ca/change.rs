@@ -2,8 +2,8 @@
 //!
 //! [`plan_root_change`] compares the requested configuration with the stored root. The result is no
 //! change, a different key for the current root, or a rotation to a new root. It may contact
-//! external CAs, so it runs before the transaction that stores the result, which must check that
-//! the cluster object has not changed meanwhile.
+//! external CAs, so it runs before the transaction that stores the result. That transaction must
+//! check that the cluster object has not changed meanwhile.
 //!
 //! A new root is always cross-signed by the current root, never by the target of a rotation that is
 //! in progress.

@@ -51,7 +51,7 @@ impl History {
     }
 
     /// Records that the certificate of `node` is being replaced.
-    pub(crate) fn replace_certificate(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
+    pub(crate) fn record_replaced_certificate(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
         let mut history = History::load(tx)?;
         let expiry = certificate_not_after(node).unwrap_or_default();
         if expiry <= history.replaced_expiry {
@@ -62,7 +62,7 @@ impl History {
     }
 
     /// Records that a join token is being rotated.
-    pub(crate) fn rotate_token(tx: &mut Tx, token: &str) -> Result<(), StoreError> {
+    pub(crate) fn record_rotated_token(tx: &mut Tx, token: &str) -> Result<(), StoreError> {
         let mut history = History::load(tx)?;
         if history.tokens.len() >= TOKENS_MAX {
             history.tokens.remove(0);

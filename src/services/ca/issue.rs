@@ -42,7 +42,7 @@ impl Shared {
         }
     }
 
-    /// Responds with the token that a worker gives to its Engine; see [`pairing`].
+    /// Responds with a single-use alias of `token` for the worker's Docker Engine; see [`pairing`].
     pub(super) fn engine_token(
         &self,
         node_id: String,
@@ -121,7 +121,7 @@ fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError
     let stored = tx
         .get::<Node>(node_id)?
         .ok_or(AdmissionError::UnknownNode)?;
-    History::replace_certificate(tx, &stored)?;
+    History::record_replaced_certificate(tx, &stored)?;
     let mut node = Node::clone(&stored);
     node.certificate = Some(Certificate {
         csr,

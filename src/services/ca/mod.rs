@@ -4,7 +4,7 @@
 //! leader's signing loop then issues the certificate while the node polls for it. All state is in
 //! the store, so a new leader resumes pending requests.
 //!
-//! - `issue`, `pairing`: admission of requests, and of the Engines of workers.
+//! - `issue`, `pairing`: joins and renewals, and pairing a worker with its Docker Engine.
 //! - [`signing`], [`signer`]: the signing loop, and the local or external signer.
 //! - [`change`], [`rotation`], [`progress`]: starting, running and reporting a root rotation.
 //! - [`tokens`], [`rate_limit`]: scoped join tokens, and rate limiting of token guesses.
@@ -171,8 +171,8 @@ impl Ca for CaService {
         Ok(Response::new(GetRootCaCertificateResponse { certificate }))
     }
 
-    /// Returns the manager KEK, which is empty without autolock. It is read from the store on each
-    /// call, because a joining manager needs the latest.
+    /// Returns the managers' unlock key, which is empty without autolock. It is read from the store
+    /// on each call, because a joining manager needs the latest key.
     async fn get_unlock_key(
         &self,
         _request: Request<GetUnlockKeyRequest>,

@@ -1,9 +1,10 @@
-//! Pairing of a worker with the Docker Engine that it is about to join to the cluster.
+//! Pairing of a swarmd worker with the Docker Engine on its host, so that they appear as one node.
 //!
-//! A worker must not claim an existing node, or promoting that node would promote the worker.
-//! Instead it exchanges its join token for a secret, single-use alias, and the node that joins with
-//! the alias is created as its partner. The original token is checked at that point, so an alias
-//! admits nothing that the token would not. Aliases exist only in the leader's memory.
+//! A worker must not choose an existing node as its partner, because promoting that node would
+//! promote the worker. Instead the worker exchanges its join token for a secret, single-use alias,
+//! and the node that joins with the alias is created as its partner. The original token is checked
+//! at that point, so an alias admits nothing that the token would not. Aliases exist only in the
+//! leader's memory.
 
 use std::collections::VecDeque;
 

@@ -2,8 +2,8 @@
 //!
 //! A rotation is recorded in the cluster object (see [`super::change`]). While it runs, the new key
 //! signs and every certificate is bundled with the cross-signed new root. This service asks nodes
-//! to renew in batches and tracks the issuer that each reports. Once all use the new root, it
-//! replaces the old one and the join tokens, which embed its digest, are regenerated.
+//! to renew in batches and tracks the issuer that each reports. Once all nodes use the new root,
+//! the service drops the old root and regenerates the join tokens, which embed the root's digest.
 //!
 //! All decisions derive from the store, so a new leader resumes the rotation. An offline node
 //! delays completion but not other nodes. The completing transaction rechecks every node. The
@@ -321,7 +321,8 @@ async fn request_renewals(store: Store, nodes: Vec<String>) -> Result<(), StoreE
     requested.await.map(drop)
 }
 
-/// Asks a node to renew its certificate unless it already is. Returns whether the node exists.
+/// Asks a node to renew its certificate unless it is already renewing. Returns whether the node
+/// exists.
 pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(false);

@@ -1,8 +1,8 @@
 //! The signer that the cluster object describes.
 //!
-//! External CAs for the desired root take precedence over the cluster's own key. Their certificates
-//! are verified before use. If a node would reject one, the reason is logged and the request stays
-//! pending until the CA is fixed.
+//! External CAs for the issuing root take precedence over the cluster's own key. The certificates
+//! that they issue are verified before use. If a node would reject one, the reason is logged and
+//! the request stays pending until the CA is fixed.
 
 use std::time::{Duration, Instant, SystemTime};
 

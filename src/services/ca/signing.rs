@@ -2,8 +2,8 @@
 //!
 //! After a transient failure (no key, or an unreachable external CA) a request is retried on a
 //! timer or when the signer changes. After a permanent one (a malformed CSR) it is marked as
-//! failed. A certificate is discarded if the node's request or role changed while it was being
-//! signed.
+//! failed. A certificate is discarded if the node's request, which includes its role, changed while
+//! it was being signed.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -1,8 +1,8 @@
 //! Scoped join tokens: tokens with an expiry, a use limit and node labels.
 //!
 //! Each token is a resource with a [`StoredJoinToken`] payload, so Docker Engine managers replicate
-//! it like any other object. Its text has the standard format, of which a joining node interprets
-//! only the root digest. The store keeps a hash of the secret and derives the resource ID from it,
+//! it like any other object. Its text has the standard `SWMTKN` format, so unmodified nodes can
+//! join with it. The store keeps a hash of the secret and derives the resource ID from that hash,
 //! so checking a token is one lookup.
 //!
 //! A use is counted in the transaction that creates the node, so the limit is exact. Tokens become

@@ -4,9 +4,9 @@
 //! container's address when the dispatcher delivers that task.
 //!
 //! An Engine rejects the task unless it already knows its node's own address in the network, and it
-//! receives the two on different streams. The task therefore starts with the desired state
-//! ACCEPTED. The allocator raises that to RUNNING once the node has its address and has accepted
-//! the task.
+//! receives the task and that address on different streams. The task therefore starts with the
+//! desired state ACCEPTED. The allocator raises that to RUNNING once the node has its address and
+//! has accepted the task.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -103,7 +103,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
 
 fn check_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
     let on_node = By::NodeId(node_id.to_owned());
-    // Counting reads only the index.
+    // Fast path: counting all of the node's tasks reads only the index.
     if tx.count::<Task>(on_node.clone())? < NODE_ATTACHMENTS_MAX {
         return Ok(());
     }

@@ -246,11 +246,11 @@ fn rotate_tokens(
     let stored = cluster.root_ca.get_or_insert_default();
     let tokens = stored.join_tokens.get_or_insert_default();
     if rotation.worker_join_token {
-        History::rotate_token(tx, &tokens.worker)?;
+        History::record_rotated_token(tx, &tokens.worker)?;
         tokens.worker = new_token(is_fips)?;
     }
     if rotation.manager_join_token {
-        History::rotate_token(tx, &tokens.manager)?;
+        History::record_rotated_token(tx, &tokens.manager)?;
         tokens.manager = new_token(is_fips)?;
     }
     Ok(())

@@ -17,7 +17,7 @@ pub struct DirectReader {
 }
 
 impl DirectReader {
-    /// Creates a reader. It keeps the store open, so clients must hold it weakly.
+    /// Creates a reader. It keeps the store open, so clients must hold only a `Weak` to it.
     pub(crate) fn new(service: ControlService, leader: LeaderLookup) -> Arc<DirectReader> {
         Arc::new(DirectReader { service, leader })
     }

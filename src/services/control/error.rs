@@ -1,7 +1,7 @@
 //! Control API errors and their gRPC status codes.
 //!
-//! Clients match on SwarmKit's codes and texts. In particular, store errors keep their text and the
-//! code Unknown, because clients compare the full rendering of `update out of sequence`.
+//! Clients match on SwarmKit's codes and texts. In particular, most store errors keep their text
+//! and the code Unknown, because clients compare the full rendering of `update out of sequence`.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -97,7 +97,7 @@ impl ControlError {
 }
 
 /// Maps store errors to Unknown, as SwarmKit does. Errors that SwarmKit does not have (a full
-/// queue, a full or failed disk) get specific codes.
+/// queue, a closed store, a full or failed disk) get specific codes.
 fn store_code(error: &StoreError) -> Code {
     match error {
         StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,

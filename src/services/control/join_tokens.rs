@@ -138,11 +138,11 @@ fn create(
     let root_ca = load_root_ca(&cluster)?;
     let text =
         TokenText::generate(root_ca.digest(), cluster.fips).map_err(|error| internal(&error))?;
-    let secret = text.secret_digest();
+    let secret_digest = text.secret_digest();
     let lifetime = i64::try_from(request.lifetime_seconds).map_err(|error| internal(&error))?;
     let stored = StoredJoinToken {
         token: Some(JoinToken {
-            id: id_of(&secret),
+            id: id_of(&secret_digest),
             role: request.role,
             created_unix_seconds: now,
             expires_unix_seconds: now.saturating_add(lifetime),
@@ -150,7 +150,7 @@ fn create(
             labels: request.labels,
             ..Default::default()
         }),
-        secret_sha256: secret.to_vec(),
+        secret_sha256: secret_digest.to_vec(),
         root: tokens::root_of(&cluster).to_owned(),
     };
     purge_unusable(tx, &stored.root, now)?;
@@ -162,7 +162,8 @@ fn create(
     })
 }
 
-/// Deletes unusable tokens that are past their retention, and newer ones if the limit is reached.
+/// Deletes unusable tokens after their retention, or earlier if the cluster has `TOKENS_MAX`
+/// tokens. Fails if there is still no space for a new token.
 fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
     let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
     let mut unusable: Vec<(i64, &Arc<Resource>)> = Vec::new();

@@ -178,9 +178,9 @@ impl ControlService {
 
     /// Runs a write to completion, even if the caller is cancelled.
     ///
-    /// An error that depends on the stored state is a read, so it is returned only after leadership
-    /// is confirmed. Otherwise the error becomes `NotLeader`, and the request can be retried on the
-    /// leader.
+    /// An error that depends on the stored state could be stale, so it is returned only after
+    /// leadership is confirmed. On a follower the error becomes `NotLeader`, and the request can be
+    /// retried on the leader.
     async fn write<R: Send + 'static>(
         &self,
         write: impl Future<Output = ControlResult<R>> + Send + 'static,

@@ -159,7 +159,8 @@ fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let mut space = AddressSpace::new(tx.find::<Cluster>(By::All)?.pop().as_deref());
     let mut networks = tx.find::<Network>(By::All)?;
     networks.iter().for_each(|existing| space.insert(existing));
-    // An automatic subnet competes with those that earlier networks have yet to receive.
+    // If this network needs an automatic subnet, first set one aside for each existing network that
+    // is still waiting for its own.
     let is_automatic = |network: &Network| {
         let ipam = network.spec().ipam.as_ref();
         !network::is_allocated(network) && ipam.is_none_or(|ipam| ipam.configs.is_empty())

@@ -1,4 +1,5 @@
-//! The simulated hosts and network, and the invariant checks.
+//! The simulated hosts and network, and the invariant checks. An epoch is one branch of the
+//! cluster's history; each forced recovery starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,7 +103,8 @@ struct Joiner {
     request: Request,
 }
 
-/// The recovery flag in a host's unit file. The operator never removes it.
+/// `--force-new-cluster` or `--rejoin` in a host's systemd unit file. The operator never removes
+/// it.
 struct UnitFlag {
     request: Request,
     state: FlagState,
@@ -114,9 +116,9 @@ struct UnitFlag {
 enum Discard {
     /// Deleted by the operator.
     Wipe,
-    /// Quarantined with its keys, until newer copies evict it.
+    /// Moved aside with its encryption keys, until newer copies evict it.
     Quarantine,
-    /// Quarantined without its keys, so it does not count as a copy.
+    /// Moved aside without its keys, so it is unreadable and does not count as a copy.
     Superseded,
 }
 
@@ -274,8 +276,8 @@ impl Cluster {
 
     // Operator and client actions
 
-    /// Starts a host's manager by hand, killing it first if it runs. A flag is rearmed and stays
-    /// in the unit file.
+    /// Starts a host's manager by hand, killing it first if it runs. The flag in `request`, if any,
+    /// may act once more and stays in the unit file.
     pub fn start(&mut self, host: usize, request: Request) -> Result {
         let flag = &mut self.hosts[host].flag;
         if request != Request::None {
@@ -361,7 +363,8 @@ impl Cluster {
         self.start(host, Request::None)
     }
 
-    /// Requests a host's removal. Like the role manager, a leader only transfers leadership.
+    /// Requests a host's removal. If the host leads, only transfers leadership, as the role manager
+    /// does.
     pub fn demote(&mut self, host: usize) {
         let epoch = Some(self.epoch(host));
         let Some(leader) = (0..HOSTS).find_map(|any| self.leader_for(any, epoch)) else {
@@ -386,7 +389,7 @@ impl Cluster {
         }
     }
 
-    /// Proposes a write on `host`, and returns it unless it was rejected.
+    /// Proposes a write on `host`, and returns its ID unless it was rejected.
     pub fn write(&mut self, host: usize) -> Option<u64> {
         let term = self.leader_term(host)?;
         let write = self.next_id();
@@ -600,7 +603,7 @@ impl Cluster {
             self.member(host)
                 .unwrap()
                 .directory
-                .announce(peer.raft_id, &peer.addr);
+                .record_address(peer.raft_id, &peer.addr);
         }
         Ok(())
     }

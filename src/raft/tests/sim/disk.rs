@@ -16,7 +16,7 @@ use crate::raft::storage::{DiskError, LogStore, TermStarts};
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
 
-/// Small enough that most runs compact the log and send snapshots.
+/// A log retention small enough that most runs compact the log and send snapshots.
 pub const RETENTION: Retention = Retention {
     interval: 20,
     slow_follower_entries: 5,
@@ -24,7 +24,7 @@ pub const RETENTION: Retention = Retention {
 /// The error of a write that [`Fault::PowerLoss`] interrupts.
 pub const POWER_LOSS: &str = "power loss";
 
-/// A state machine's content. A write is a unique number.
+/// A state machine's content. Each write is identified by a unique number.
 #[derive(Clone, Default)]
 pub struct State {
     pub applied: LogPosition,
@@ -156,9 +156,9 @@ pub struct DiskState {
     pub spool: Option<State>,
     /// Writes whose clients wait for a response.
     pub waiting: BTreeSet<u64>,
-    /// Writes acknowledged since the checker last ran.
+    /// Writes acknowledged since `Cluster::check_applied` last ran.
     pub acked: Vec<u64>,
-    /// The index and state hash of each entry applied since the checker last ran.
+    /// The index and state hash of each entry applied since `Cluster::check_applied` last ran.
     pub hashes: Vec<(u64, u64)>,
 }
 

@@ -1,8 +1,8 @@
 //! Deterministic simulation of a cluster, without threads, sockets, files or a real clock.
 //!
 //! The raft loop, the applier, the wire conversion, the handshake check, join planning, the choice
-//! of start mode and the fork entries are production code. Disks, the network and the I/O around
-//! those decisions are models. See `docs/design/raft.md`.
+//! of start mode and the entries that a forced recovery appends are production code. Disks, the
+//! network and the I/O around those decisions are models. See `docs/design/raft.md`.
 
 mod cluster;
 mod disk;

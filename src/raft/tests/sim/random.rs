@@ -102,7 +102,7 @@ fn simulate(cluster: &mut Cluster) -> Result {
         may_need_force |= matches!(action, Action::Wipe | Action::Force | Action::Rejoin);
         let host = cluster.rng.random_range(0..hosts);
         perform(cluster, action, host)?;
-        // Short gaps hit the windows inside a change; long ones let it complete.
+        // After a short gap the next action interrupts this one; a long gap lets it complete.
         let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
         for _ in 0..cluster.rng.random_range(0..gap) {
             let host = cluster.rng.random_range(0..2 * HOSTS);

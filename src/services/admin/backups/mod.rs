@@ -126,7 +126,7 @@ struct Shared {
     stop: CancellationToken,
 }
 
-/// The keys and small files captured together with a checkpoint.
+/// The encryption keys, and the files such as certificates, captured together with a checkpoint.
 struct CapturedKeys {
     ring: DekRing,
     locked: bool,
@@ -229,7 +229,7 @@ impl Backups {
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
-        shared.find_newest(directory).await;
+        shared.load_newest(directory).await;
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -316,8 +316,8 @@ impl Shared {
         }
     }
 
-    /// Loads this node's latest complete backup, which determines when the next is due.
-    async fn find_newest(&self, directory: PathBuf) {
+    /// Loads the time and size of this node's latest complete backup into `state`.
+    async fn load_newest(&self, directory: PathBuf) {
         match blocking(move || backup::list(&directory)).await {
             Ok(listed) => {
                 let newest = listed.iter().rev().find(|backup| {

@@ -8,8 +8,8 @@ const RETRY_MIN: Duration = Duration::from_secs(60);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
 /// Returns the time until the next attempt, given the start of the latest complete backup and the
-/// failures since. The schedule thus survives restarts. A backward clock jump delays it by at most
-/// one interval.
+/// failures since. Counting from the latest backup keeps the schedule across restarts. A backward
+/// clock jump delays the attempt by at most one interval.
 pub fn due_in(
     newest_unix_s: Option<i64>,
     now_unix_s: i64,
@@ -69,7 +69,7 @@ mod tests {
         let half = HOUR / 2;
         assert_eq!(remaining(due, started, started, Duration::ZERO), HOUR);
         assert_eq!(remaining(due, started, started + 1800, half), half);
-        // Forward, and back by years.
+        // The clock jumps forward, and then back by years.
         assert_eq!(remaining(due, started, due + 5, half), Duration::ZERO);
         assert_eq!(remaining(due, started, 1_700_000_000, half), half);
         assert_eq!(remaining(due, started, 1_700_000_000, HOUR), Duration::ZERO);

@@ -135,7 +135,7 @@ fn source_info(
             log_left_out: stores.status.is_err(),
         });
     }
-    // Without the log, use the certificate. It lacks only the raft ID and the address.
+    // Without the log, only the cluster ID and node ID are known, from the certificate.
     let path = dir.certificates().join("swarm-node.crt");
     let failed = |reason: String| {
         BackupFailure::Unusable(format!("cannot read {}: {reason}", path.display()))
@@ -152,7 +152,8 @@ fn source_info(
         cluster_id: subject.organization,
         node_id: subject.node_id,
         raft_id: 0,
-        // A random ID matches no member, whereas 0 matches those of version 0.1.
+        // The recovery epoch is unknown. A random one matches no running manager, whereas 0 would
+        // match clusters created by swarmd 0.1.
         epoch: raft::membership::epoch::new_epoch_id(),
         address: String::new(),
         term: 0,

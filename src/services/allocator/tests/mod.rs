@@ -27,8 +27,8 @@ fn scripts() {
     }
 }
 
-/// Returns a command over so few objects, addresses and ports that they compete. Networks are
-/// replaced over time, since their IDs are never reused.
+/// Returns a random command. It draws on few objects, addresses and ports, to cause conflicts.
+/// Networks are replaced over time, since their IDs are never reused.
 fn random_command(rng: &mut StdRng, step: usize) -> String {
     let generation = step / 40;
     if step.is_multiple_of(40) {
@@ -60,7 +60,7 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
     }
 }
 
-/// Races changes and leader changes against planned writes. `settle` checks for leaks and
+/// Races object changes and leader changes against planned writes. `settle` checks for leaks and
 /// duplicates. A lost wakeup shows up as an allocation that only a new leader makes.
 #[test]
 fn random_interleavings_preserve_invariants() {

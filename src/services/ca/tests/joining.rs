@@ -82,7 +82,7 @@ impl CaFixture {
         self.listen_as(&self.manager.security, listener, stop);
     }
 
-    /// Serves on another listener with another manager's credentials.
+    /// Serves the CA on `listener` with the given credentials.
     pub fn listen_as(
         &self,
         security: &Arc<SecurityConfig>,
@@ -189,7 +189,8 @@ async fn failed_join_does_not_block_joining_another_cluster() {
     assert_eq!(joined.current().cluster_id(), second.authority.cluster.id);
 }
 
-// Skew within the backdating is tolerated. More fails immediately and reports both times.
+// Certificates are backdated, so a small skew is tolerated. A large one fails immediately and
+// reports both times.
 #[tokio::test]
 async fn join_with_clock_skew() {
     let remote = ListeningCa::new().await;

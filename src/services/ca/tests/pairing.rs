@@ -1,4 +1,4 @@
-//! The tokens with which workers pair their Engines.
+//! Single-use join token aliases, which link a worker to its Docker Engine; see `ca::pairing`.
 
 use super::*;
 use crate::api::pair;

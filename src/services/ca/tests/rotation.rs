@@ -313,13 +313,13 @@ impl Member {
 
     /// Renews until the new root has issued the certificate, then verifies it under both roots.
     async fn rotate(&self, remote: &ListeningCa, roots: [&Vec<u8>; 2]) {
-        // The signer follows the cluster a moment later.
-        let both = async {
+        // The signer reloads asynchronously, so the first renewals may still use the old root.
+        let reissued = async {
             while X509::parse_bundle(&self.chain()).unwrap().len() < 2 {
                 self.renew(remote).await.unwrap();
             }
         };
-        tokio::time::timeout(TIMEOUT, both).await.unwrap();
+        tokio::time::timeout(TIMEOUT, reissued).await.unwrap();
         let now = SystemTime::now();
         for root in roots {
             let root = RootCa::from_roots(root, now).unwrap();

@@ -206,7 +206,7 @@ async fn revoked_token_is_rejected() {
     assert!(fixture.join(MANAGER_TOKEN).await.is_ok());
 }
 
-// Rotating back to the old root does not revive them.
+// Rotating back to the old root does not revive the tokens.
 #[tokio::test]
 async fn root_rotation_invalidates_tokens() {
     let fixture = Fixture::new().await;

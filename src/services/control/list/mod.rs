@@ -23,7 +23,7 @@ use crate::storage::{ReadTx, StoreError};
 
 /// Maximum number of open paged lists, each of which holds a thread. Further requests wait.
 pub(super) const PAGED_LISTS_MAX: usize = 64;
-/// The memory at which a page is full. It can exceed this by one object.
+/// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
 /// Time that a client has to accept a page.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -120,7 +120,8 @@ async fn send<T>(
     sender: &mpsc::Sender<T>,
     page: T,
 ) -> ControlResult<OwnedSemaphorePermit> {
-    // Ends when the database is closed or replaced, which the scan's view must not delay.
+    // This watch gets no events, but ends when the database is closed or replaced. The scan must
+    // then stop, because its view keeps the database open.
     let mut store_events = control.store.watch(&[]);
     tokio::select! {
         biased;

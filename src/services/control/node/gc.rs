@@ -6,8 +6,8 @@
 //! their certificates. Raft members are never removed.
 //!
 //! A machine that leaves and rejoins also gets a new ID. If the cluster sets
-//! [`DOWN_NODE_RETENTION_LABEL`], workers without tasks are removed after being down for that long.
-//! Otherwise they remain until `swarmctl node prune`.
+//! [`DOWN_NODE_RETENTION_LABEL`], workers without runnable tasks are removed after being down for
+//! that long. Otherwise they remain until `swarmctl node prune`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +30,8 @@ use crate::storage::{By, Store, Tx};
 
 /// Time allowed for registration. It normally takes seconds, but a first boot can be slow.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Cluster label: the time after which a down worker without tasks is removed, such as `720h`. By
-/// default workers are never removed.
+/// Cluster label: the time after which a down worker without runnable tasks is removed, such as
+/// `720h`. By default workers are never removed.
 pub const DOWN_NODE_RETENTION_LABEL: &str = "swarmmanager.down-node-retention";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -62,7 +62,7 @@ impl LeaderService for NodeGc {
 }
 
 /// Removes nodes whose registration timeout or down retention has expired at `now`, and purges
-/// expired overflow revocations.
+/// expired certificate revocations that did not fit into the cluster object.
 pub(crate) async fn sweep(
     store: &Store,
     membership: &dyn MembershipView,
