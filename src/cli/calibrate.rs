@@ -1,7 +1,7 @@
 //! Measurement of the disk's sync rate, the baseline for benchmark results.
 //!
-//! The rate F is the number of 4 KiB appends, each followed by `fdatasync`, that one thread
-//! completes per second. Durable writes can exceed F only through group commit.
+//! The sync rate is the number of 4 KiB appends, each followed by `fdatasync`, that one thread
+//! completes per second. Durable writes can exceed this rate only through group commit.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -131,7 +131,7 @@ pub fn simulation(response: &SimulateServiceResponse) -> String {
     text
 }
 
-/// Renders aligned `name: value` lines, with control characters removed.
+/// Renders aligned `name: value` lines, with control characters replaced by spaces.
 fn labeled_lines(pairs: &[(&str, String)]) -> String {
     let cells = pairs
         .iter()

@@ -91,7 +91,7 @@ pub fn print_message(full_name: &str, message: &impl Message) -> anyhow::Result<
     Ok(print_json(&message_json(full_name, message)?)?)
 }
 
-/// Writes to standard output.
+/// Writes to standard output. Ignores a broken pipe.
 pub fn print_text(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 /// One CPU in the unit of the API.
 pub(crate) const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 
-/// Parses `64m`, `1.5GiB`, `1048576`: a number and a binary suffix (k, m, g, t; `b` and `ib`
-/// ignored).
+/// Parses a size such as `64m`, `1.5GiB` or `1048576`. The suffixes k, m, g and t are powers of
+/// 1024, with or without a trailing `b` or `ib`.
 pub fn parse_bytes(text: &str) -> Result<i64, String> {
     let lower = text.trim().to_ascii_lowercase();
     let digits_end = lower

@@ -75,7 +75,7 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<UnlockKey>> {
 }
 
 /// Runs a shell command and parses its output as unlock keys.
-pub fn run(command: &str) -> anyhow::Result<Vec<UnlockKey>> {
+pub fn from_command(command: &str) -> anyhow::Result<Vec<UnlockKey>> {
     run_with_timeout(command, COMMAND_TIMEOUT)
 }
 
@@ -128,13 +128,13 @@ mod tests {
         std::fs::write(&file, format!("{}\n", key.text().as_str())).unwrap();
         assert_eq!(read(&file).unwrap(), vec![key.clone()]);
         let print = format!("cat {}", file.display());
-        assert_eq!(run(&print).unwrap(), vec![key.clone()]);
+        assert_eq!(from_command(&print).unwrap(), vec![key.clone()]);
         for (command, expected) in [
             ("false", "--unlock-key-command failed"),
             ("echo SWMKEY-needle", "invalid key string"),
             ("true", "no unlock key given"),
         ] {
-            let error = format!("{:#}", run(command).unwrap_err());
+            let error = format!("{:#}", from_command(command).unwrap_err());
             assert!(error.contains(expected), "{error}");
             assert!(!error.contains("needle"), "{error}");
         }

@@ -23,7 +23,7 @@ pub struct Client {
     reader: Weak<DirectReader>,
 }
 
-/// Requests the view in which a paired Engine and its `swarmd` are one node.
+/// An interceptor that makes the manager show a `swarmd` and the Engine on its host as one node.
 pub struct MergePairs;
 
 impl Interceptor for MergePairs {
@@ -120,7 +120,7 @@ impl Client {
         self.channel.clone()
     }
 
-    /// Returns a Control client. The manager bounds the size of its responses.
+    /// Returns a Control client with no response size limit, because the manager enforces its own.
     pub fn control(&self) -> ControlClient<InterceptedService<Channel, MergePairs>> {
         ControlClient::with_interceptor(self.channel(), MergePairs)
             .max_decoding_message_size(usize::MAX)
@@ -135,7 +135,7 @@ impl Client {
         single_match(response.into_inner().clusters, "swarm", "default")
     }
 
-    /// Starts a list of any length, in-process if this manager is the leader.
+    /// Lists objects page by page, in-process if this manager is the leader.
     pub(super) async fn pages<R: Scan>(&self, request: R) -> Result<Pages<R::Object>> {
         if let Some(reader) = self.reader.upgrade()
             && let Some(pages) = reader

@@ -107,7 +107,7 @@ impl Recorder {
     /// Records events until the watch ends.
     async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
         let (cluster_id, current) = cluster_position(channel).await?;
-        let mut history_end = 0;
+        let mut replay_end = 0;
         if cluster_id != self.cluster_id {
             let index = replay_start(channel, current).await;
             *self = Recorder {
@@ -115,13 +115,13 @@ impl Recorder {
                 index,
                 ..Default::default()
             };
-            history_end = current;
+            replay_end = current;
         }
         // Recovery from a backup can shorten the log.
         self.index = self.index.min(current);
-        let result = self.follow(log, channel, history_end).await;
-        // Unreadable history must not block new events.
-        self.index = self.index.max(history_end);
+        let result = self.follow(log, channel, replay_end).await;
+        // Skip the past events even if replaying them failed, so that they cannot block new ones.
+        self.index = self.index.max(replay_end);
         if let Err(error) = &result
             && error.code() == Code::OutOfRange
         {
@@ -132,12 +132,12 @@ impl Recorder {
         result
     }
 
-    /// Records the changes after `self.index`. Those up to `history_end` are marked as replayed.
+    /// Records the changes after `self.index`. Those up to `replay_end` are marked as replayed.
     async fn follow(
         &mut self,
         log: &EventLog,
         channel: &Channel,
-        history_end: u64,
+        replay_end: u64,
     ) -> Result<(), Status> {
         let mut stream = watch_from(channel, self.index).await?;
         while let Some(message) = stream.message().await? {
@@ -147,10 +147,11 @@ impl Recorder {
                 if let Some(Object::Node(node)) = object
                     && pair::engine_id(node).is_some()
                 {
-                    // A pair appears as its Engine's node, so drop its earlier events too.
+                    // This `swarmd` is paired with an Engine, and clients see only the Engine's
+                    // node. Also drop the `swarmd` node's events from before the pairing.
                     log.recent.lock().retain(|event| event.id != node.id);
                     self.tracked.remove(&node.id);
-                } else if let Some(event) = self.convert(change, self.index <= history_end) {
+                } else if let Some(event) = self.convert(change, self.index <= replay_end) {
                     log.push(Arc::new(event));
                 }
             }

@@ -27,8 +27,8 @@ const MAX_BUFFER_BYTES: usize = 1 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A listening socket whose file is never removed: the Engine would create a directory in its
-/// place when it starts a container that mounts it.
+/// A listening socket. Its file is never removed: if a container mounts the path while it is
+/// missing, the Engine creates a directory there.
 pub struct Listener(Socket);
 
 enum Socket {

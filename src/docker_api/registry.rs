@@ -3,7 +3,7 @@
 //! Registries are reached over HTTPS and verified against the system's roots. As in Docker, a
 //! registry on `localhost` or 127.0.0.0/8 may also use plain HTTP.
 //!
-//! `oci_client::Client` buffers responses of any size, so the requests are made with its HTTP client.
+//! Requests use `reqwest` directly, because `oci_client::Client` buffers responses of any size.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The largest manifest that registries are expected to accept.
+/// The limit of any response: the largest manifest size that registries are expected to support.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MEDIA_TYPES: [&str; 4] = [
     manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,

@@ -19,7 +19,7 @@ pub struct LocalNode {
     pub addr: String,
     /// The known managers. Used only when the cluster's node list is unavailable.
     pub managers: Vec<Peer>,
-    /// The reason why the Engine is not paired, shown as a warning by `/info`.
+    /// The reason why pairing with the host's Engine (see `api::pair`) failed, shown by `/info`.
     pub pairing_error: Option<String>,
     /// A shortcut for reads while a manager runs in this process.
     pub reader: Weak<DirectReader>,

@@ -15,6 +15,7 @@ use swarm_manager::storage::state_dir::StateDir;
 /// A state directory, or the temporary conversion of a Docker Engine's swarm directory.
 pub struct Directory {
     pub inspection: Inspection,
+    /// The temporary conversion; `None` for a `swarmd` state directory.
     pub docker: Option<Scratch>,
 }
 
@@ -50,7 +51,7 @@ impl Deref for Directory {
     }
 }
 
-/// Fails for a Docker Engine's directory, in commands that concern our own files.
+/// Fails for a Docker Engine's directory. Used by commands that support only `swarmd`'s format.
 pub fn reject_docker(path: &Path) -> anyhow::Result<()> {
     ensure!(
         !is_swarm_directory(path),

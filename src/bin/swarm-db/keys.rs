@@ -18,7 +18,7 @@ pub struct Unlock {
 /// The data keys of a stopped node.
 pub struct NodeKeys {
     pub ring: DekRing,
-    /// An unlock key was needed.
+    /// Whether an unlock key was needed.
     pub locked: bool,
 }
 

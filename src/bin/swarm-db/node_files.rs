@@ -1,4 +1,4 @@
-//! Checks of the files outside `raft/` that a start needs.
+//! Checks of the files outside `raft/` that a manager needs in order to start.
 
 use std::fs;
 
@@ -12,8 +12,8 @@ use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tl
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 use swarm_manager::storage::safety::EpochHistory;
 
-/// Checks the certificate chain, the keys and the manager list, and that the raft data belongs to
-/// the node in the certificate.
+/// Checks the certificate chain, the keys, the history of forced recoveries and the manager list,
+/// and that the raft data belongs to the node in the certificate.
 pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
     let certificates = dir.certificates();

@@ -56,7 +56,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Prints one value as a complete document.
+/// Prints one value as a complete document. Any format but YAML produces JSON.
 pub fn value<T: Serialize>(out: &mut impl Write, format: Format, value: &T) -> io::Result<()> {
     match format {
         Format::Yaml => out.write_all(yaml(value)?.as_bytes()),
@@ -132,7 +132,7 @@ impl<W: Write> Document<W> {
         if self.yaml {
             let text = yaml(&BTreeMap::from([(key, value)]))?;
             let indent = self.indent();
-            return self.lines(&text, &indent, &indent);
+            return self.write_indented(&text, &indent, &indent);
         }
         let quoted = serde_json::to_string(key)?;
         write!(self.out, "{quoted}:")?;
@@ -145,7 +145,7 @@ impl<W: Write> Document<W> {
         if self.yaml {
             let indent = self.indent();
             let (first, rest) = (format!("{indent}- "), format!("{indent}  "));
-            return self.lines(&yaml(value)?, &first, &rest);
+            return self.write_indented(&yaml(value)?, &first, &rest);
         }
         Ok(serde_json::to_writer(&mut self.out, value)?)
     }
@@ -191,7 +191,7 @@ impl<W: Write> Document<W> {
         "  ".repeat(self.open_levels.len().saturating_sub(1))
     }
 
-    fn lines(&mut self, text: &str, first: &str, rest: &str) -> io::Result<()> {
+    fn write_indented(&mut self, text: &str, first: &str, rest: &str) -> io::Result<()> {
         for (number, line) in text.lines().enumerate() {
             match number {
                 0 => writeln!(self.out, "{first}{line}")?,
@@ -213,7 +213,7 @@ enum Target<'a, W: Write> {
     Table {
         out: &'a mut W,
         page: Vec<Vec<String>>,
-        is_first: bool,
+        is_first_page: bool,
     },
     Document(Document<&'a mut W>),
 }
@@ -224,7 +224,7 @@ impl<'a, W: Write> List<'a, W> {
             Format::Table => Target::Table {
                 out,
                 page: Vec::new(),
-                is_first: true,
+                is_first_page: true,
             },
             _ => Target::Document(Document::new(out, format, true)?),
         };
@@ -254,16 +254,16 @@ impl<'a, W: Write> List<'a, W> {
         let Target::Table {
             out,
             page,
-            is_first,
+            is_first_page,
         } = &mut self.target
         else {
             return Ok(());
         };
         // An empty list still prints its header.
-        if page.is_empty() && !*is_first {
+        if page.is_empty() && !*is_first_page {
             return Ok(());
         }
-        *is_first = false;
+        *is_first_page = false;
         let text = table(self.columns, page.drain(..));
         out.write_all(text.as_bytes())
     }

@@ -1,5 +1,5 @@
-//! Redaction of secrets in JSON output: secret and config payloads, keys, join tokens, registry
-//! credentials and environment variable values.
+//! Redaction of secrets in JSON output: secret and config payloads, keys, join tokens, external CA
+//! settings, registry credentials and environment variable values.
 
 use serde_json::Value;
 

@@ -18,7 +18,7 @@ const PARTS: [&str; 4] = ["certificates", "state.json", "node.json", "raft"];
 /// An import in progress. Dropping it before [`Staging::commit`] removes all that it has written.
 pub struct Staging {
     target: PathBuf,
-    created: bool,
+    created_target: bool,
     _lock: File,
 }
 
@@ -44,7 +44,7 @@ impl Staging {
     }
 
     pub fn begin(target: &Path) -> anyhow::Result<Staging> {
-        let created = !target.exists();
+        let created_target = !target.exists();
         state_dir::create_dir(target)?;
         let lock =
             File::open(target).with_context(|| format!("cannot open {}", target.display()))?;
@@ -53,7 +53,7 @@ impl Staging {
         Staging::check(target)?;
         let staging = Staging {
             target: target.to_owned(),
-            created,
+            created_target,
             _lock: lock,
         };
         staging
@@ -78,7 +78,7 @@ impl Staging {
         files::sync_directory(&self.target)
     }
 
-    /// Removes an unfinished import, the staging directory last.
+    /// Removes an unfinished import. `.importing` goes last: it marks the rest as unfinished.
     fn clear(&self) -> io::Result<()> {
         if !self.path().exists() {
             return Ok(());
@@ -95,7 +95,7 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        if self.clear().is_ok() && self.created {
+        if self.clear().is_ok() && self.created_target {
             // This fails after a commit, because the directory is not empty.
             let _ = fs::remove_dir(&self.target);
         }

@@ -38,6 +38,7 @@ pub async fn run(context: &Context) -> anyhow::Result<()> {
             clean(name)
         );
     }
+    // The manager lists critical findings first.
     match findings.first() {
         Some(worst) if is_critical(worst) => std::process::exit(EXIT_CRITICAL),
         Some(_) => std::process::exit(EXIT_WARNING),

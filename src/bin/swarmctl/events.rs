@@ -116,7 +116,7 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
 #[derive(Default, serde::Serialize)]
 struct Event {
     version: u64,
-    /// Commit time. Removals have none and show the time of receipt.
+    /// The time of the change. A removal is not timestamped, so the time of receipt is used.
     time: String,
     r#type: &'static str,
     action: &'static str,

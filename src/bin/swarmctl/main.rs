@@ -331,11 +331,12 @@ fn status_text(status: &tonic::Status) -> String {
 struct ConflictBackoff(u64);
 
 impl ConflictBackoff {
-    /// Each conflict means that another write succeeded, so this many clients can write at once.
+    /// The retry limit. Each conflict means that another client's write succeeded, so this many
+    /// concurrent updates of one object can all complete.
     const MAX: u64 = 100;
 
-    /// Sleeps for a random time before the next attempt. Returns `status` if it is not a version
-    /// conflict, or if there were too many.
+    /// Sleeps for a random time before the next attempt. Fails with `status` if it is not a version
+    /// conflict, or if the retry limit is reached.
     async fn back_off(&mut self, status: tonic::Status) -> tonic::Result<()> {
         self.0 += 1;
         if self.0 > Self::MAX || conflicting_versions(&status).is_none() {

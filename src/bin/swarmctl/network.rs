@@ -150,7 +150,7 @@ struct NetworkRow {
     scope: &'static str,
     labels: BTreeMap<String, String>,
     subnets: Vec<String>,
-    /// IPv4 addresses; `None` for node-local and unallocated networks.
+    /// The numbers of used and free IPv4 addresses; `None` for node-local and unallocated networks.
     used: Option<u64>,
     free: Option<u64>,
     status: String,

@@ -104,7 +104,8 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     Err(node_not_found(reference, &all))
 }
 
-/// Returns the only match. The live node is not preferred, since `node rm` would then remove it.
+/// Returns the only match. A live node is not preferred to a down node of the same name, because
+/// `node rm NAME` would then pick the live one.
 fn single_node(reference: &str, found: Vec<Node>) -> anyhow::Result<Node> {
     if found.len() > 1 {
         let matches: Vec<_> = found.iter().map(describe_node).collect();
@@ -121,7 +122,7 @@ fn describe_node(node: &Node) -> String {
     format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
-/// Minimum length of an ID prefix.
+/// Minimum length of an ID prefix, except for secrets and configs.
 const PREFIX_MIN: usize = 4;
 /// Maximum number of suggestions in a "not found" error.
 const SUGGESTIONS_MAX: usize = 3;

@@ -56,7 +56,7 @@ struct TaskRow<'a> {
     desired_state: String,
     state: String,
     since: String,
-    /// The time at which the task's node went down; empty if the state is current.
+    /// The last update of the node, if it is down and the task has not ended; otherwise empty.
     stale_since: String,
     node: String,
     node_id: String,

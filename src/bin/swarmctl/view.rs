@@ -81,7 +81,8 @@ impl ListArgs {
     }
 }
 
-/// Tests a field against the values of one filter key: all labels, or any other value, must match.
+/// Tests a field against the values of one filter key. A label map must match all values; a string
+/// must match at least one.
 fn matches(key: &str, field: &Value, values: &[&str]) -> bool {
     let Value::String(actual) = field else {
         return values.iter().all(|label| match label.split_once('=') {
@@ -142,7 +143,7 @@ pub struct InspectArgs {
 }
 
 impl InspectArgs {
-    /// Converts an object of the protobuf type `kind` to JSON.
+    /// Returns `docker` as JSON or, with `--raw`, `stored`, which has the protobuf type `kind`.
     pub fn document(
         &self,
         kind: &str,

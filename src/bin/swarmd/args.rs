@@ -332,7 +332,7 @@ impl KeyFlags {
     /// Reads the unlock keys, if any were given.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         match &self.unlock_key_command {
-            Some(command) => unlock::run(command),
+            Some(command) => unlock::from_command(command),
             None => self.unlock.read(),
         }
     }

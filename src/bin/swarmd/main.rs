@@ -37,7 +37,7 @@ use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 
-/// The shortest backup interval; each backup must also be verified.
+/// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The exit code that clap uses for usage errors. The systemd unit does not restart after it.
@@ -122,8 +122,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Builds the runtime. Tokio starts its workers first, named `net`; later threads belong to the
-/// blocking pool.
+/// Builds the runtime. Tokio starts its workers first, so the first threads are named `net` and all
+/// later ones `blocking`.
 fn build_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(WORKER_THREADS_MIN, |n| n.get());
     let threads = threads.max(WORKER_THREADS_MIN);
@@ -185,7 +185,7 @@ async fn run_node(
     };
     let has_started = !status.borrow().id.is_empty();
     match result {
-        // The flag is disarmed now, so a restart by the service manager would only fail again.
+        // `--force-new-cluster` acts only once, so a restart by systemd would only fail again.
         Err(error) if is_forced && !has_started => {
             eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
@@ -220,7 +220,8 @@ fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
     })
 }
 
-/// Rejects values that no retry can make valid. Addresses and files may still appear later.
+/// Rejects values that no restart can make valid. Addresses and files are not checked here, because
+/// a missing one may exist by the next start.
 fn check_values(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
@@ -243,9 +244,8 @@ fn check_values(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> 
     executor::factory(flags).map(drop)
 }
 
-/// Builds the node's configuration.
 fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
-    // Keeps hostnames unique where both nodes of a pair are listed.
+    // The paired Engine is a node too and reports the plain hostname; keep the two names distinct.
     let paired_hostname = flags.pair_engine.is_some().then(|| {
         format!(
             "{}-swarmd",
@@ -286,7 +286,6 @@ fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     })
 }
 
-/// Builds the backup options.
 fn backup_options(flags: BackupFlags) -> anyhow::Result<BackupOptions> {
     let interval = flags.backup_interval;
     let absolute = |path: PathBuf| {

@@ -17,8 +17,8 @@ const STATUS_CHARS_MAX: usize = 500;
 
 /// Reports each state of the node to the service manager, if there is one.
 ///
-/// The process is ready once it serves requests. Readiness does not wait for a quorum or an unlock
-/// key, which would block the boot of the host on other hosts or on an operator.
+/// The process is ready once it serves requests. Readiness requires neither a quorum nor an unlock
+/// key; otherwise booting this host would wait for other hosts or for an operator.
 pub async fn report(mut node: watch::Receiver<LocalNode>) -> Infallible {
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         node.mark_changed();

@@ -48,7 +48,7 @@ model!(SecretSpec {
     "Driver" => driver,
     "Templating" => templating,
 } read |this, input| {
-    // Not in the table, so that it is never written.
+    // Not in the table, so that the secret's data never appears in a response.
     this.data = input.field("Data").decode()?;
 });
 

@@ -309,7 +309,8 @@ pub struct Enum {
     names: &'static [&'static str],
     /// The value of an empty name; `None` if a name is required.
     default: Option<i32>,
-    /// The message for an unknown name, which replaces `{}`; `None` to use value 0, as Docker does.
+    /// The error for an unknown name, with `{}` standing for the name. With `None`, unknown names
+    /// are read as value 0, as in Docker.
     error: Option<&'static str>,
 }
 
@@ -331,7 +332,7 @@ impl Enum {
         }
     }
 
-    /// Sets the value of an empty name. With `None`, it is treated as unknown.
+    /// Sets the value of an empty name. With `None`, an empty name is treated as unknown.
     pub(crate) const fn if_empty(self, default: Option<i32>) -> Enum {
         Enum { default, ..self }
     }

@@ -1,8 +1,8 @@
 //! The JSON representation of SwarmKit's messages in the Docker Engine API.
 //!
-//! Each message has one table of `"Key" => field` pairs that drives both directions, so a field
-//! cannot be accepted and then missing from responses. Responses are written straight from the
-//! protobuf types. See [`json`] for the table syntax.
+//! Most messages have one table of `"Key" => field` rows that drives both directions, so a listed
+//! field cannot be accepted and then missing from responses. Responses are written straight from
+//! the protobuf types. See [`json`] for the table syntax.
 
 mod common;
 mod container;

@@ -39,6 +39,7 @@ pub struct ServiceView {
 impl ServiceView {
     /// Prepares `service` for a client of the given version, with its task counts if requested.
     pub fn new(mut service: Service, status: Option<ServiceStatus>, version: ApiVersion) -> Self {
+        // Before API 1.25, networks were listed in the service spec, not in the task template.
         if !version.at_least(25) {
             for spec in service.spec.iter_mut().chain(&mut service.previous_spec) {
                 if let Some(task) = spec.task.as_ref().filter(|task| !task.networks.is_empty()) {

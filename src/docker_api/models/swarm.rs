@@ -78,7 +78,7 @@ model!(CaConfig {
     "ExternalCAs" => external_cas,
     "ForceRotate" => force_rotate,
 } read |this, input| {
-    // Not in the table, so that they are never written.
+    // Not in the table, so that these fields never appear in a response.
     this.signing_ca_cert = Pem.read(input, "SigningCACert")?;
     this.signing_ca_key = Pem.read(input, "SigningCAKey")?;
 });

@@ -1,4 +1,4 @@
-//! An HTTP client for the paired Engine's socket.
+//! An HTTP client for the socket of this host's Docker Engine.
 
 use std::fmt::Display;
 use std::io;

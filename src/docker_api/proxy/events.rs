@@ -24,8 +24,8 @@ use crate::docker_api::request::Call;
 /// Event types that a worker Engine never emits.
 const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
-/// Both backends send past events at once, but neither marks where they end. Events that arrive
-/// within this window are sorted by time.
+/// The swarm API and the Engine both send their past events first, but neither marks where those
+/// end. Events that arrive within this window are therefore sorted by time.
 const REPLAY_WINDOW: Duration = Duration::from_millis(250);
 const MAX_REPLAY_EVENTS: usize = 4096;
 
@@ -72,7 +72,7 @@ fn lines(body: Body) -> Events {
     lines.scan((), |(), line| ready(line.ok())).boxed()
 }
 
-/// Ends with the first source to end, so that the client reconnects instead of missing events.
+/// Merges two streams until either ends, so that the client reconnects instead of missing events.
 fn until_either_ends(first: Events, second: Events) -> Events {
     let mark_end = |events: Events| events.map(Some).chain(stream::iter([None]));
     stream::select(mark_end(first), mark_end(second))

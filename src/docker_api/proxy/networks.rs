@@ -1,4 +1,4 @@
-//! Network routes on a paired manager.
+//! Network routes on a manager that also serves the API of its host's Docker Engine.
 //!
 //! The cluster decides which swarm-scoped networks exist: the Engine knows only those in use on
 //! this host, and keeps a removed one until its last container stops. Local networks, and the
@@ -41,8 +41,8 @@ pub async fn route(backends: &Backends, rest: &str, request: Request) -> Result<
     }
 }
 
-/// Replaces the Engine's IDs of `host` and `bridge` in a service spec with their names. Clients that
-/// take network IDs from the list send these, but the cluster has its own IDs for both.
+/// Replaces the Engine's IDs of `host` and `bridge` in a service spec with their names. Clients get
+/// the Engine's IDs from `GET /networks`, but the cluster knows both networks by other IDs.
 pub async fn resolve_local_targets(backends: &Backends, request: Request) -> Result<Request> {
     let (head, body) = request.into_parts();
     let mut spec = Call::read(Request::from_parts(head.clone(), body))

@@ -1,8 +1,8 @@
 //! `/_ping`, `/version` and `/info`: the Engine's response with our swarm state, or our own
 //! response while the Engine is down.
 //!
-//! A client uses one API version for all routes, so the pair announces the versions that both
-//! backends support.
+//! A client uses one API version for all routes, so the responses announce only the versions that
+//! both `swarmd` and the Engine support.
 
 use std::time::Duration;
 

@@ -57,6 +57,7 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
 async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response> {
     let command = decode_init(Input::new(&body, version))?;
     let is_new = matches!(command, Command::Init(..));
+    // If only pairing with the Engine failed, the cluster exists, so apply the spec before failing.
     let outcome = match cx.lifecycle.execute(command).await {
         Err(error) if error.status != PAIRING_FAILED => return Err(error),
         outcome => outcome,
@@ -80,8 +81,8 @@ async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response>
     Ok(json(&outcome?.node_id))
 }
 
-/// Merges the spec of an init request into the cluster's. Clients omit what they do not change, so
-/// this never disables autolock or rotates the root CA of a recovered cluster.
+/// Merges the spec of an init request into the cluster's. Omitted settings keep their values, so
+/// `--force-new-cluster` does not disable autolock or rotate the root CA by accident.
 async fn apply_spec(cx: &Context, body: &Value, version: ApiVersion) -> Result<()> {
     let client = cx.client()?;
     let cluster = client.cluster().await?;
@@ -160,6 +161,7 @@ fn manager_cannot_leave(reachable: usize, total: usize) -> Error {
 }
 
 fn decode_init(input: Input) -> Result<Command> {
+    // Only validates the spec; `apply_spec` stores it once the cluster runs.
     models::merge_cluster_spec(&mut ClusterSpec::default(), input.field("Spec"))?;
     let node = decode_node(&input)?;
     if input.field("ForceNewCluster").decode()? {

@@ -152,7 +152,8 @@ impl Format {
     }
 }
 
-/// Returns sorted `key=value` pairs. The message's origin overrides attributes of the same name.
+/// Returns the attributes as sorted `key=value` pairs. The node, service and task IDs override
+/// attributes of the same name.
 fn details(message: &LogMessage) -> String {
     let mut pairs = BTreeMap::new();
     pairs.extend(

@@ -144,7 +144,7 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
 }
 
 /// Serves the routes that need a container runtime. Lists are empty and lookups fail with status
-/// 404, because dashboards and `docker inspect` stop at any other error.
+/// 404, because dashboards and `docker inspect` stop at any other error. Other operations get 501.
 fn engine_only(call: &Call, segments: &[&str]) -> Result<Response> {
     let missing = |message: String| Err(Error::not_found(message));
     match (call.method.as_str(), segments) {

@@ -75,7 +75,8 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     Ok(json(&Vec::from_iter(networks.into_iter().map(resource))))
 }
 
-/// Returns a test for unanchored regular expressions. Invalid expressions match only themselves.
+/// Returns a predicate that accepts text equal to a pattern, or matching it as an unanchored
+/// regular expression. Without patterns, it accepts any text.
 fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
     let valid: Vec<Regex> = patterns
         .iter()

@@ -95,8 +95,8 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let current = service.spec.unwrap_or_default();
     keep_grpc_fields(&mut spec, &current);
     set_default_name(&mut spec, current.annotations.unwrap_or_default().name);
-    // Templates that differ in protobuf can have the same JSON, for example when swarmctl or an
-    // Engine created the service. Keep the stored one, or scaling would restart every task.
+    // Task templates that differ in protobuf can have the same JSON, for example when swarmctl or
+    // an Engine created the service. Keep the stored template, or scaling would restart every task.
     if spec.task.to_json() == current.task.to_json() {
         spec.task = current.task;
     }

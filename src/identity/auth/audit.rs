@@ -75,7 +75,6 @@ struct CallerState {
     suppressed: u64,
 }
 
-/// Rate limiter state.
 struct AuditState {
     callers: LruCache<u64, CallerState>,
     window_start: Instant,
@@ -91,7 +90,8 @@ impl AuditState {
         }
     }
 
-    /// Returns the number of lines suppressed since the last one, or `None` to suppress this one.
+    /// Returns `None` if this denial must not be logged. Otherwise returns the number of denials
+    /// suppressed since the last line for `key`, a hash of the caller and method.
     fn admit(&mut self, key: u64, now: Instant) -> Option<u64> {
         if now.duration_since(self.window_start) >= WINDOW {
             (self.window_start, self.lines) = (now, 0);

@@ -36,7 +36,7 @@ pub struct Authorizer {
     security: Arc<SecurityConfig>,
     is_removed: Box<RemovedNodes>,
     audit: Audit,
-    /// The recovery epoch that the list of removed nodes belongs to.
+    /// This manager's recovery epoch: an ID of its raft group that each forced recovery replaces.
     epoch: u64,
 }
 
@@ -255,14 +255,15 @@ fn removed_error(node_id: &str) -> Status {
 
 /// The end of SwarmKit's error text for a removed node.
 const REMOVED_SUFFIX: &str = "was removed from swarm";
-/// The metadata key of the epoch in which a node was removed.
+/// The metadata key for the recovery epoch of the manager that reports a removal.
 const METADATA_EPOCH: &str = "swarm-epoch";
 
 fn is_removal(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && status.message().ends_with(REMOVED_SUFFIX)
 }
 
-/// Returns the recovery epoch in which the caller was removed, if `status` reports a removal.
+/// If `status` reports that the caller was removed, returns the reporting manager's recovery epoch,
+/// or 0 if it sent none.
 pub fn removal_epoch(status: &Status) -> Option<u64> {
     let epoch = status
         .metadata()

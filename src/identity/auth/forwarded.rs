@@ -1,8 +1,8 @@
 //! SwarmKit's metadata for requests that a manager forwards to the leader.
 //!
 //! The receiver parses it with [`read`] and must check that the direct caller is a manager. The
-//! sender calls [`prepare`], which overwrites client-supplied values with the verified identity. It
-//! does so for anonymous callers too: without the blank values, their calls would appear to come
+//! sender calls [`prepare`], which overwrites client-supplied values with the verified identity.
+//! Anonymous callers get blank values; with no metadata at all, their calls would appear to come
 //! from the forwarding manager.
 
 use std::net::SocketAddr;
@@ -30,6 +30,7 @@ pub const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:"
 pub struct Forwarded {
     pub node_id: String,
     pub organization: String,
+    /// The certificate's organizational units (OUs), which name the caller's role.
     pub units: Vec<String>,
     pub remote_addr: Option<SocketAddr>,
 }

@@ -78,7 +78,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         Some(file) => Directory::open(&arguments.second, &unlock::read(file)?)?,
         None => Directory::open(&arguments.second, &keys)?,
     };
-    // If the pipe closes early, assume a difference: identical directories print very little.
+    // A broken pipe leaves this value in place. Only long output is likely to be cut off, and long
+    // output means that the directories differ.
     let mut outcome = Outcome::Different;
     print::to_stdout(|out| {
         let format = arguments.format.format;
@@ -195,7 +196,7 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
         Difference::Added(object) => make_line("added", object),
         Difference::Removed(object) => make_line("removed", object),
         Difference::Changed { old, new } => Line {
-            fields: fields(old, new, show_secrets)?,
+            fields: changed_fields(old, new, show_secrets)?,
             ..make_line("changed", new)
         },
         Difference::Unreadable { side, reason } => Line {
@@ -210,7 +211,11 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
 }
 
 /// Returns the differing fields. Compares unredacted values but reports redacted ones.
-fn fields(old: &AnyObject, new: &AnyObject, show_secrets: bool) -> anyhow::Result<Vec<Field>> {
+fn changed_fields(
+    old: &AnyObject,
+    new: &AnyObject,
+    show_secrets: bool,
+) -> anyhow::Result<Vec<Field>> {
     let unredacted = (object_json(old, true)?, object_json(new, true)?);
     let shown = (
         object_json(old, show_secrets)?,

@@ -74,7 +74,6 @@ pub struct Decrypt {
     unlock: Unlock,
 }
 
-/// A summary of the output.
 #[derive(Serialize)]
 struct ExportSummary {
     path: String,
@@ -93,6 +92,7 @@ struct LogSummary {
     entries: u64,
     /// Entries after this index may or may not be committed.
     known_committed: u64,
+    /// Unreadable entries, plus one if corruption has cut off the end of the log.
     omitted: u64,
 }
 
@@ -107,7 +107,7 @@ pub fn export(arguments: &Export) -> anyhow::Result<Outcome> {
     let summary = write_snapshot(&inspection, file.as_file_mut(), path)?;
     file.persist_noclobber(path).with_context(context)?;
     sync_directory(parent_of(path)).with_context(context)?;
-    report(&summary, arguments.format.format)?;
+    print_summary(&summary, arguments.format.format)?;
     Ok(Outcome::Success)
 }
 
@@ -137,7 +137,7 @@ pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<Outcome> {
     sync_directory(parent).with_context(context)?;
     let complete = log.omitted == 0;
     summary.log = Some(log);
-    report(&summary, arguments.format.format)?;
+    print_summary(&summary, arguments.format.format)?;
     Ok(Outcome::from_intact(complete))
 }
 
@@ -234,7 +234,7 @@ fn write_entries(inspection: &Inspection, file: File, applied: u64) -> anyhow::R
     Ok(log)
 }
 
-fn report(summary: &ExportSummary, format: Format) -> anyhow::Result<()> {
+fn print_summary(summary: &ExportSummary, format: Format) -> anyhow::Result<()> {
     print::to_stdout(|out| match format {
         Format::Table => {
             writeln!(

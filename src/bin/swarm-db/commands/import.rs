@@ -86,7 +86,7 @@ impl EngineState {
         Ok(state)
     }
 
-    /// Returns the contents of `node.json`. A new address replaces all of the Engine's.
+    /// Returns the contents of `node.json`. With `new_addr`, the Engine's addresses are ignored.
     fn node_settings(&self, advertise: &str, new_addr: Option<SocketAddr>) -> serde_json::Value {
         let Some(addr) = new_addr else {
             return serde_json::json!({
@@ -105,7 +105,7 @@ impl EngineState {
     }
 }
 
-/// Imports the directory and prints the next steps.
+/// Imports the directory and prints the next steps. Never returns `false`: corruption is an error.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let summary = import(arguments)?;
@@ -221,8 +221,8 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
     Staging::check(target)
 }
 
-/// Rejects an import that would duplicate a running member or split a working cluster. The source
-/// may be a copy, so its file locks prove neither.
+/// Rejects an import that would duplicate a running member or split a working cluster. Probes the
+/// managers' addresses, because the source may be a copy that no running Engine has locked.
 fn check_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
     let own_addr = summary.managers.get(&summary.node_id).with_context(|| {
         format!(

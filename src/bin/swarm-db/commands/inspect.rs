@@ -53,7 +53,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     Ok(Outcome::from_intact(report.startup.usable))
 }
 
-/// Replaces or clears the fields that describe the temporary conversion of a Docker directory.
+/// Makes the report describe an Engine's directory instead of the temporary copy in our format.
 fn describe_source(report: &mut Report, dir: &Path, summary: &Summary) {
     report.state_dir = dir.display().to_string();
     if let Part::Read(log) = &mut report.log {
@@ -148,7 +148,6 @@ fn print_text(
     Ok(())
 }
 
-/// Prints the objects of a table.
 fn print_table(
     out: &mut impl Write,
     inspection: &Inspection,

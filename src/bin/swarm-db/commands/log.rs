@@ -56,7 +56,7 @@ pub struct Arguments {
 struct EntryOutput<'a> {
     #[serde(flatten)]
     line: &'a EntryLine,
-    /// One per action; null where none can be decoded.
+    /// The object of each action; null if it cannot be decoded.
     #[serde(skip_serializing_if = "Option::is_none")]
     objects: Option<Vec<Value>>,
 }
@@ -125,13 +125,12 @@ fn cells(line: &EntryLine) -> Vec<String> {
     ]
 }
 
-/// Summarizes an entry's changes.
 fn summarize(line: &EntryLine) -> String {
     if let Some(reason) = &line.unreadable {
         return format!("unreadable: {reason}");
     }
     if let Some(change) = &line.change {
-        return change_text(change);
+        return member_change_text(change);
     }
     let listed = line.actions.iter().take(LISTED_CHANGES_MAX);
     let mut words: Vec<String> = listed
@@ -143,7 +142,7 @@ fn summarize(line: &EntryLine) -> String {
     words.join(", ")
 }
 
-fn change_text(change: &MemberChange) -> String {
+fn member_change_text(change: &MemberChange) -> String {
     let text = format!(
         "{} member {:x} {} {}",
         change.change.replace('_', " "),

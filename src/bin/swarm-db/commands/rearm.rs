@@ -1,4 +1,4 @@
-//! `swarm-db rearm`: lets a used recovery flag act once more.
+//! `swarm-db rearm`: re-enables a `swarmd` flag that acts only once, such as `--force-new-cluster`.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ pub struct Arguments {
 
 pub fn run(Arguments { state_dir, flag }: &Arguments) -> anyhow::Result<Outcome> {
     crate::directory::reject_docker(state_dir)?;
-    // Opening for writing would create a directory whose name was mistyped.
+    // Check that the directory exists: `StateDir::open` would create a mistyped one.
     drop(StateDir::open_shared(state_dir)?);
     flag.rearm(&StateDir::open(state_dir)?)?;
     println!("{flag} acts at the next start that has it.");

@@ -47,12 +47,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let (mut scratch, mut survivors) = (Vec::new(), Vec::new());
     for path in &arguments.plan {
         let dir = Directory::open(path, &keys)?;
-        // Keep the temporary conversion on disk until the plan is printed.
+        // An Engine's directory is read through a temporary conversion, which is deleted on drop.
         scratch.push(dir.docker);
         survivors.push(dir.inspection);
     }
     // Name each Docker directory instead of its temporary conversion.
-    let rename = |mut text: String| {
+    let with_source_paths = |mut text: String| {
         for (path, survivor) in arguments.plan.iter().zip(&survivors) {
             if is_swarm_directory(path) {
                 text = text.replace(
@@ -63,10 +63,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         }
         text
     };
-    let mut plan =
-        RecoveryPlan::of(&survivors).map_err(|error| anyhow::anyhow!(rename(error.to_string())))?;
+    let mut plan = RecoveryPlan::of(&survivors)
+        .map_err(|error| anyhow::anyhow!(with_source_paths(error.to_string())))?;
     for survivor in &mut plan.survivors {
-        survivor.state_dir = rename(survivor.state_dir.clone());
+        survivor.state_dir = with_source_paths(survivor.state_dir.clone());
     }
     print::to_stdout(|out| match arguments.format.format {
         Format::Table => print_text(out, &plan),

@@ -130,7 +130,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     Ok(Outcome::from_intact(clean))
 }
 
-/// Returns the report for a Docker directory, which opening has verified in full.
+/// Returns the report for an Engine's directory. `Directory::open` has already verified its data.
 fn docker_verification(summary: &Summary) -> Verification {
     let mut verification = Verification::default();
     verification.parts.extend([

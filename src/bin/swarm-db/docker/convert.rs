@@ -16,7 +16,7 @@ use super::digest::Digests;
 use super::files::Corruption;
 use super::snapshot::Snapshot;
 use super::source::Source;
-use super::wal::Location;
+use super::wal::EntryLocation;
 use swarm_manager::api::unknown::UnknownFields;
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::identity::{Dek, DekHeaders};
@@ -37,8 +37,8 @@ const OBJECT_CACHE_BYTES: usize = 16 << 20;
 pub enum Mode {
     /// The same member, with its term, vote and uncommitted entries.
     InPlace,
-    /// The only member of a new epoch, optionally at a new address. Entries of unknown outcome are
-    /// applied, because they may have been acknowledged.
+    /// The only member of a new raft group, optionally at a new address. Entries after the commit
+    /// index are applied too, because they may have been acknowledged.
     Takeover(Option<SocketAddr>),
 }
 
@@ -172,7 +172,8 @@ struct Converter {
 }
 
 impl Converter {
-    /// Writes the target, and returns the membership at the end of the source's log.
+    /// Writes the target. Returns the takeover plan in either mode, because the plan lists the
+    /// members at the end of the source's log.
     fn write(
         &mut self,
         source: &mut Source,
@@ -206,7 +207,7 @@ impl Converter {
         log.append(&[], Some(&hard_state))?;
 
         let plan = ForcePlan::new(&log, &store.membership(), store.applied(), false)?;
-        // The log's header has the address at which the member first joined.
+        // The log's header has the member's first address; replace it with the current one.
         let identity = &mut source.identity;
         if let Some(member) = plan
             .members
@@ -264,7 +265,7 @@ impl Converter {
     fn append(
         &mut self,
         source: &Source,
-        entries: &[Location],
+        entries: &[EntryLocation],
         log: &mut RaftLog,
         store: Option<&Store>,
     ) -> anyhow::Result<()> {

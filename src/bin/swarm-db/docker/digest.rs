@@ -91,8 +91,8 @@ impl Digests {
         Ok(())
     }
 
-    /// Applies a transaction. Like an Engine, it skips one that creates an existing object or
-    /// changes a missing one.
+    /// Applies a transaction. As in an Engine, the entire transaction is skipped if it creates an
+    /// existing object, or updates or removes a missing one.
     pub fn apply(&mut self, request: Bytes) -> anyhow::Result<()> {
         let mut changes = BTreeMap::new();
         for change in proposal::decode(request)?.actions {

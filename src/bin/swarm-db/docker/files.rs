@@ -10,7 +10,7 @@ use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
 /// Suffixes of the `wal` and `snap` directories, newest first. Only the newest is encrypted.
 const LAYOUTS: [&str; 3] = ["-v3-encrypted", "-v3", ""];
-/// The limit of a protobuf message, and so of a snapshot.
+/// The maximum size of a protobuf message, and so of a snapshot file.
 const FILE_BYTES_MAX: u64 = 2 << 30;
 
 /// Invalid or missing raft data.
@@ -107,7 +107,7 @@ fn parse_name(path: PathBuf, extension: &str) -> Option<(u64, u64, PathBuf)> {
     Some((first?, second?, path))
 }
 
-/// Returns the size of a file that is safe to read into memory.
+/// Returns the size of a file. Fails unless it is a regular file of at most `FILE_BYTES_MAX`.
 pub(super) fn checked_size(path: &Path) -> anyhow::Result<usize> {
     let metadata = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
     ensure!(

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! [`Source`] validates the files, and [`convert()`] writes them to a state directory through the
-//! code that a follower uses. Commands that only read work on a [`Scratch`] conversion.
+//! code that a follower uses. Read-only commands convert into a temporary [`Scratch`] directory.
 
 mod convert;
 mod digest;

@@ -71,14 +71,15 @@ impl Source {
         });
         let mut scan = wal.scan(start.unwrap_or_default())?;
 
-        // The log can replace a corrupt snapshot unless it was compacted or has an older key.
-        let replaces_snapshot = || {
+        // A corrupt snapshot can be skipped if the log still has the entries that it covered. They
+        // may have been compacted, or be encrypted with a key that has since been rotated.
+        let can_replay_log = || {
             scan.entries
                 .first()
                 .is_some_and(|entry| wal.entry(entry).is_ok())
                 && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate)
         };
-        if !skipped.is_empty() && !replaces_snapshot() {
+        if !skipped.is_empty() && !can_replay_log() {
             bail!(skipped.remove(0));
         }
         let skipped = skipped.iter().map(|Corruption { file, reason, .. }| {

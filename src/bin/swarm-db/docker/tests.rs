@@ -1,4 +1,4 @@
-//! Property tests of the readers. `PROPTEST_CASES` sets the length of a run and makes it random.
+//! Property tests of the log and snapshot readers. Setting `PROPTEST_CASES` randomizes the seed.
 
 use std::fs;
 
@@ -36,7 +36,7 @@ impl Mutation {
         ]
     }
 
-    /// Mutates `bytes` from an offset below `limit`.
+    /// Applies the mutation, starting at an offset below `limit`.
     fn apply(&self, mut bytes: Vec<u8>, limit: usize) -> Vec<u8> {
         let limit = limit.min(bytes.len());
         let mut write = |at: usize, new: &[u8]| {
@@ -92,7 +92,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     append_committed(&mut writer, 6..20);
     let first = writer.cut(20);
     append_committed(&mut writer, 20..40);
-    // A fault in the last two writes cannot be told from a torn write.
+    // Limit mutations to this length: corruption near the end of the log looks like a torn write.
     let synced = writer.segment.len();
     append_committed(&mut writer, 40..60);
     let files = [snapshot, first, writer.flush().to_owned()];

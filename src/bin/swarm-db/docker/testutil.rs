@@ -29,7 +29,7 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT_MARKER: i64 = 5;
 
-/// Unpacks a recording. `tests/data/docker-swarm/record` describes its contents.
+/// Unpacks a directory recorded from a real Engine by `tests/data/docker-swarm/record`.
 pub fn unpack(name: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
     let archive = format!("tests/data/docker-swarm/{name}.tar.gz");
@@ -171,7 +171,7 @@ impl Writer {
         );
     }
 
-    /// Appends a hard state with a vote for the owner.
+    /// Appends a hard state that commits `index` and votes for raft ID 1.
     pub fn commit(&mut self, index: u64, term: u64) {
         self.record(
             HARD_STATE,

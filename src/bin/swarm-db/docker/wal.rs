@@ -29,7 +29,7 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT_MARKER: i64 = 5;
 
-const WORD_BYTES: usize = 8;
+const LENGTH_WORD_BYTES: usize = 8;
 /// The unit in which an interrupted write reaches the disk.
 const SECTOR_BYTES: usize = 512;
 /// The size to which a new segment is preallocated with zeros.
@@ -49,8 +49,8 @@ struct Segment {
     bytes: usize,
 }
 
-/// The position of an entry's frame.
-pub(super) struct Location {
+/// The position of an entry's frame, and the entry's term.
+pub(super) struct EntryLocation {
     segment: usize,
     pub frame: Range<usize>,
     term: u64,
@@ -63,8 +63,8 @@ pub(super) struct Scan {
     pub start: LogPosition,
     /// The member that wrote the log.
     pub owner: Option<RaftMember>,
-    pub entries: Vec<Location>,
-    /// The fault at which the scan ended.
+    pub entries: Vec<EntryLocation>,
+    /// The corruption at which the scan ended.
     pub corruption: Option<Corruption>,
     /// An anomaly at the end of the log that a crash explains.
     pub warning: Option<String>,
@@ -82,7 +82,8 @@ impl Wal {
             let bytes = checked_size(&path)?;
             let file =
                 File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-            // Other errors mean that the file system has no locks, which an Engine needs.
+            // Ignore other errors: they mean that the file system does not support locks, and an
+            // Engine cannot run on such a file system.
             let lock = fcntl_lock(&file, FlockOperation::NonBlockingLockShared);
             ensure!(
                 !matches!(lock, Err(Errno::AGAIN | Errno::ACCESS)),
@@ -114,7 +115,8 @@ impl Wal {
         if let Err(error) = self.scan_segments(&mut scan) {
             scan.corruption = Some(error.downcast()?);
         }
-        // A snapshot from the leader supersedes a conflicting tail of an earlier term.
+        // Terms never decrease along a log. Entries of an older term than the snapshot's are thus
+        // left from before the leader sent that snapshot, which replaces them.
         if scan
             .entries
             .first()
@@ -165,7 +167,7 @@ impl Wal {
     }
 
     /// Reads and decrypts an entry.
-    pub fn entry(&self, location: &Location) -> anyhow::Result<Entry> {
+    pub fn entry(&self, location: &EntryLocation) -> anyhow::Result<Entry> {
         let segment = &self.segments[location.segment];
         let frame = segment.read(location.frame.clone())?;
         let decode = || -> anyhow::Result<Entry> {
@@ -187,9 +189,10 @@ impl Segment {
         Ok(content)
     }
 
-    /// Checks that the valid records may end at `offset`. Returns a warning if that implies a crash.
+    /// Checks that the bytes after the last valid record, which ends at `offset`, are unused space
+    /// or a torn write. Returns a warning for a torn write, or if a later segment may be missing.
     ///
-    /// etcd takes a short file or a zeroed sector for a torn write, and silently drops the rest of
+    /// etcd treats a short file or a zeroed sector as a torn write, and silently drops the rest of
     /// the log. An incomplete copy looks the same, so the rules here are stricter.
     fn check_end(
         &self,
@@ -226,7 +229,7 @@ impl Segment {
             }
         }
         ensure!(
-            !has_synced_write(content, offset),
+            !was_synced(content, offset),
             "invalid record before the end of the log"
         );
         Ok(Some(format!(
@@ -247,8 +250,8 @@ impl Scan {
         }
     }
 
-    /// Returns the hard state. etcd writes it after the snapshot and entries, so after a crash it
-    /// can lag behind them and is advanced to match.
+    /// Returns the hard state, adjusted to match the snapshot and entries. etcd writes the hard
+    /// state last, so a crash can leave the stored one outdated.
     pub fn hard_state(&self) -> HardState {
         let (state, last) = (&self.state, self.last());
         HardState {
@@ -291,7 +294,7 @@ impl Scan {
                 let preceding_entries = index.saturating_sub(self.start.index + 1);
                 self.entries.truncate(usize::try_from(preceding_entries)?);
                 if index > self.start.index {
-                    self.entries.push(Location {
+                    self.entries.push(EntryLocation {
                         segment,
                         frame,
                         term,
@@ -321,7 +324,8 @@ impl Scan {
 }
 
 /// Returns the encoded record at `offset` and the end of its frame, unless the frame overruns the
-/// file. The length word has the record's size in its low 56 bits, and the padding's above them.
+/// file. The low 7 bytes of the 8-byte length word hold the record's size. If the top bit of the
+/// last byte is set, that byte's low 3 bits hold the size of the padding.
 fn frame_at(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
     let (word, rest) = content.get(offset..)?.split_first_chunk()?;
     let length = usize::try_from(u64::from_le_bytes(*word) << 8 >> 8).ok()?;
@@ -332,7 +336,7 @@ fn frame_at(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
     } else {
         0
     };
-    let end = offset + WORD_BYTES + length + padding;
+    let end = offset + LENGTH_WORD_BYTES + length + padding;
     (end <= content.len()).then_some((record, end))
 }
 
@@ -347,7 +351,7 @@ fn is_zero(bytes: &[u8]) -> bool {
         .all(|chunk| *chunk == [0; SECTOR_BYTES][..chunk.len()])
 }
 
-/// Returns whether the part of `frame` that lies in one of its sectors is all zeros.
+/// Splits `frame` at sector boundaries, and returns whether any piece is all zeros.
 fn has_unwritten_sector(content: &[u8], frame: Range<usize>) -> bool {
     let boundary = (frame.start + 1)
         .next_multiple_of(SECTOR_BYTES)
@@ -358,13 +362,13 @@ fn has_unwritten_sector(content: &[u8], frame: Range<usize>) -> bool {
             .any(is_zero)
 }
 
-/// Returns whether records after the invalid one at `offset` prove that it had been synced. A write
-/// with entries is synced and ends with at most one hard state, so a record that follows an entry
-/// and a hard state belongs to a later write.
-fn has_synced_write(content: &[u8], offset: usize) -> bool {
+/// Returns whether the invalid record at `offset` had been synced, and so is not a torn write. etcd
+/// writes entries, then at most one hard state, and syncs before its next write. Finding an entry,
+/// a hard state and one more record after `offset` therefore proves a sync.
+fn was_synced(content: &[u8], offset: usize) -> bool {
     let mut expected = [ENTRY, HARD_STATE].into_iter().peekable();
-    for offset in (offset..content.len()).step_by(WORD_BYTES).skip(1) {
-        // A record begins with its type and the key of its checksum.
+    for offset in (offset..content.len()).step_by(LENGTH_WORD_BYTES).skip(1) {
+        // 0x08 and 0x10 are the protobuf tags of a record's first two fields, `type` and `crc`.
         if let Some(([0x08, kind, 0x10, ..], _)) = frame_at(content, offset) {
             if expected.peek().is_none() {
                 return true;

@@ -60,7 +60,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command if it needs no manager. Returns `false` otherwise.
+    /// Runs the command if it needs no manager, and returns whether it ran.
     pub fn run_locally(&self, format: Format) -> anyhow::Result<bool> {
         match self {
             Command::Ls { dir: Some(dir) } => list_locally(dir, format)?,

@@ -280,14 +280,14 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
         let rotation = rotation
             .zip(next)
             .map(|(rotation, (digest, (name, expires)))| {
-                let node = rotation.pending.iter().map(|node| {
+                let pending = rotation.pending.iter().map(|node| {
                     serde_json::json!({
                         "node_id": node.node_id, "hostname": node.hostname, "reason": node.reason,
                     })
                 });
                 serde_json::json!({
                     "digest": digest, "name": name, "expires": expires, "nodes": rotation.nodes,
-                    "rotated": rotation.rotated(), "left": node.collect::<Vec<_>>(),
+                    "rotated": rotation.rotated(), "left": pending.collect::<Vec<_>>(),
                 })
             });
         let urls: Vec<&str> = config

@@ -423,7 +423,7 @@ fn quorum_text(status: &StatusResponse) -> String {
     )
 }
 
-/// Describes a lost quorum: the missing members and the recovery steps.
+/// Explains why there is no leader, with the recovery steps if the quorum is lost.
 fn no_leader_text(status: &StatusResponse) -> String {
     if !status.warnings.is_empty() {
         return "\nThere is no leader; tasks keep running. Resolve the warnings above first. If a \

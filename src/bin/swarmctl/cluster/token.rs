@@ -114,7 +114,7 @@ struct TokenRow {
     uses: u32,
     uses_max: u32,
     labels: std::collections::BTreeMap<String, String>,
-    /// The last nodes that have joined with it, oldest first.
+    /// The nodes that most recently joined with the token, oldest first.
     joined: Vec<String>,
 }
 

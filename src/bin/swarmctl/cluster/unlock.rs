@@ -65,7 +65,7 @@ pub async fn unlock(context: &mut Context, args: &UnlockArgs) -> anyhow::Result<
     Ok(())
 }
 
-/// Prints the unlock key of the cluster, if its managers are locked.
+/// Prints the unlock key of the cluster, after replacing it if `--rotate` is given.
 pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::Result<()> {
     if args.rotate {
         let cluster = resolve::cluster(context, "default").await?;
@@ -141,7 +141,8 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     Ok(print_text(&text)?)
 }
 
-/// Describes how the root CA key is encrypted. `state.passphrase` is true if this manager has one.
+/// Describes how the root CA key is encrypted. `state.passphrase` is true if the reporting manager
+/// was given a passphrase.
 pub fn root_key_text(state: &RootKeyState) -> &'static str {
     match (state.protection.as_str(), state.passphrase) {
         ("none", _) => "not in the cluster: the CA is external",

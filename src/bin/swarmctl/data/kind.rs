@@ -16,7 +16,7 @@ use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
 use swarm_manager::services::control::METADATA_OMIT_DATA;
 
-/// Limit on the input, above the maximum size of a secret or config.
+/// Input is cut off at this size. It exceeds the manager's limits, so truncated data is rejected.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Clone, Copy, PartialEq)]

@@ -1,8 +1,8 @@
 //! Rotation of secrets and configs.
 //!
-//! Their data is immutable, so each version is a separate object. All state is in the labels of
-//! these objects and in the service specs; an interrupted rotation can be resumed or rolled back
-//! from any manager.
+//! The data of a secret or config is immutable, so each version is a separate object: `NAME`,
+//! `NAME-v2` and so on. A rotation creates a version and switches the services to it. All state is
+//! in labels and service specs, so any manager can resume or roll back an interrupted rotation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use swarm_manager::api::types::{Service, ServiceSpec};
 use swarm_manager::cli::output::print_text;
 use swarm_manager::services::orchestrator::task::is_job;
 
-/// Label with the name of the first version.
+/// The label that holds the base name, which is the name of the first version.
 const VERSION_OF_LABEL: &str = "swarmmanager.version-of";
-/// Label with the ID of the version that a rollback of this one restores.
+/// The label that holds the ID of the replaced version, to which `--rollback` returns.
 const REPLACES_LABEL: &str = "swarmmanager.replaces";
 
 #[derive(clap::Args)]
@@ -46,9 +46,9 @@ pub struct Args {
 }
 
 pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
-    let versions = versions(context, kind, &args.name).await?;
+    let versions = list_versions(context, kind, &args.name).await?;
     let newest = versions.last().context("all versions were removed")?;
-    let (services, in_use) = services_using(context, kind, &versions).await?;
+    let (services, oldest_in_use) = services_using(context, kind, &versions).await?;
     let target = if let Some(file) = &args.file {
         ensure!(
             newest.driver.is_none(),
@@ -59,8 +59,9 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
         next.name = next_name(newest, &kind.list(context).await?);
         next.labels
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
-        let current = in_use.unwrap_or(newest);
-        // After an unfinished rotation, the version to roll back to stays the same.
+        let current = oldest_in_use.unwrap_or(newest);
+        // If the rotation to `newest` is unfinished, `newest` is not known to work. `next` then
+        // keeps the rollback target in the labels that it copied from `newest`.
         let is_unfinished = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
             && services
@@ -115,11 +116,11 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     }
 
     // The rollback target is never removed, and counts as one of the `--keep` versions.
-    let old = versions
+    let removable = versions
         .iter()
         .rev()
         .filter(|old| old.id != target.id && !replaces(&target, old));
-    for old in old.skip(args.keep.map_or(usize::MAX, |keep| usize::from(keep) - 1)) {
+    for old in removable.skip(args.keep.map_or(usize::MAX, |keep| usize::from(keep) - 1)) {
         match kind.remove(context, &old.id).await {
             Ok(_) => eprintln!("Removed {}", old.name),
             Err(error) => eprintln!("Warning: kept {}: {}", old.name, one_line(&error)),
@@ -128,8 +129,9 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns all versions, oldest first. The name of the first one works even after its removal.
-async fn versions(context: &mut Context, kind: Kind, reference: &str) -> Result<Vec<Entry>> {
+/// Returns all versions of the secret or config, oldest first. `reference` may identify any
+/// version, or be the base name even if the first version has been removed.
+async fn list_versions(context: &mut Context, kind: Kind, reference: &str) -> Result<Vec<Entry>> {
     let mut all = kind.list(context).await?;
     let mut base = reference.to_owned();
     if !all.iter().any(|entry| base_name(entry) == base) {
@@ -145,8 +147,8 @@ async fn versions(context: &mut Context, kind: Kind, reference: &str) -> Result<
     Ok(all)
 }
 
-/// Returns the services to switch, by name, and the oldest version that they use. A newer one is
-/// left from a rotation that did not complete.
+/// Returns the services that use any of `versions`, sorted by name and without jobs, and the oldest
+/// version that they use. They can use different versions after an incomplete rotation.
 async fn services_using<'a>(
     context: &mut Context,
     kind: Kind,
@@ -191,14 +193,15 @@ fn references(kind: Kind, spec: &mut ServiceSpec) -> Vec<(&mut String, &mut Stri
 /// Returns true if the update that gave the service this version is in progress or paused.
 fn is_switching(kind: Kind, service: &Service, version: &Entry) -> bool {
     let mut previous = service.previous_spec.clone().unwrap_or_default();
-    let is_new = references(kind, &mut previous)
+    let is_new_to_service = references(kind, &mut previous)
         .iter()
         .all(|(id, _)| **id != version.id);
+    // Resuming a paused update resends the same spec, which overwrites `previous_spec`.
     let was_resumed = service.previous_spec == service.spec;
     matches!(
         update_state(service),
         UpdateState::Updating | UpdateState::Paused
-    ) && (is_new || was_resumed)
+    ) && (is_new_to_service || was_resumed)
 }
 
 /// Returns the name of the next version, skipping names that unrelated objects have.

@@ -259,8 +259,9 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     );
 }
 
-/// Returns the Engines whose [`pair::join_addr`] would not respond after their promotion, each as
-/// "name (address)". The address of another Engine will do if that one can join first.
+/// Returns the Engines that could not join the raft group once promoted, each as "name (address)".
+/// A promoted Engine dials only its [`pair::join_addr`], so that address must belong to a current
+/// manager or to another Engine that can join first.
 fn stranded_engines(state: &State) -> Vec<String> {
     let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
     let mut engines: Vec<_> = state.paired_workers().collect();

@@ -1,4 +1,4 @@
-//! The connection to a manager on this host: `swarmd` if it is one, or else the Docker Engine.
+//! The connection to this host's manager: `swarmd` if its control socket is open, else the Engine.
 
 use std::path::Path;
 
@@ -96,7 +96,7 @@ impl Client {
             .list_services(ListServicesRequest::default())
             .await?;
         let volumes = match control.list_volumes(ListVolumesRequest::default()).await {
-            // Engines before version 23 have no volumes.
+            // Engines before version 23 have no CSI volumes.
             Err(status) if status.code() == Code::Unimplemented => Vec::new(),
             response => response?.into_inner().volumes,
         };
@@ -114,8 +114,9 @@ impl Client {
         })
     }
 
-    /// Lists the fields of a newer Engine. A `swarmd` scans its own store; the objects of an Engine
-    /// are fetched without decoding, which would drop those fields.
+    /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`
+    /// scans its own store. An Engine's objects are scanned here, still encoded, because decoding
+    /// would drop the unknown fields.
     async fn unknown_fields(&self) -> anyhow::Result<Vec<String>> {
         if self.is_swarmd {
             let response = self

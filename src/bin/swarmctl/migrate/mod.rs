@@ -227,7 +227,7 @@ impl Migration<'_> {
         }
     }
 
-    /// Returns the first remaining step, after performing it if it is `expected`.
+    /// Returns the first remaining step. If that is still `expected`, also performs it.
     async fn attempt(&self, expected: Option<&Step>, risks: Risks) -> anyhow::Result<Option<Step>> {
         let (client, state) = self.read_state().await?;
         let mut steps = state.steps(self.direction).into_iter();
@@ -240,7 +240,7 @@ impl Migration<'_> {
             state.ensure_connected(risks)?;
             client.perform(step, &state).await?;
         } else if expected.is_some() && next.is_none() {
-            // The last step must not have cut off a node either.
+            // All steps are done. Check that the last one has not disconnected a node.
             state.ensure_connected(risks)?;
         }
         Ok(next)

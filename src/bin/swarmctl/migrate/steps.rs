@@ -1,4 +1,5 @@
-//! The remaining steps of a migration, as a function of the cluster's state.
+//! The remaining steps of a migration, as a function of the cluster's state. A *pair* is a `swarmd`
+//! and the Docker Engine on its host; see `api::pair`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use swarm_manager::api::pair;
 use swarm_manager::api::types::raft_member_status::Reachability;
 use swarm_manager::api::types::{Node, NodeRole, node_status};
 
-/// The number of entries by which a member may trail the commit index and count as caught up.
+/// A member counts as caught up if it trails the commit index by fewer entries than this.
 const LAG_MAX: u64 = 100;
 
 /// The handling of conditions that `--force` overrides.
@@ -163,7 +164,7 @@ impl State {
             .then_some(Step::TakeLeadership)
     }
 
-    /// Fails if a node is disconnected. Accepting risks skips workers and nodes that are down.
+    /// Fails if a node is disconnected. `Risks::Accept` exempts all workers and down managers.
     pub fn ensure_connected(&self, risks: Risks) -> anyhow::Result<()> {
         // A node without a description has never connected.
         for node in self.nodes.iter().filter(|node| node.description.is_some()) {
@@ -240,8 +241,8 @@ impl State {
         })
     }
 
-    /// Returns whether a `swarmd` manager has the Engine's IP address. This predicts a pair, which
-    /// is recorded only once a `swarmd` leads.
+    /// Returns whether a `swarmd` manager has the Engine's IP address. The two are then expected to
+    /// pair, but pairs are recorded only once a `swarmd` is the leader.
     fn has_swarmd_on_host(&self, engine: &Node) -> bool {
         raft_addr(engine).is_some_and(|engine| {
             self.swarmd_managers()

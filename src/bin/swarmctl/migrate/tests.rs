@@ -1,4 +1,4 @@
-//! Steps and findings for states that an interrupted or unusual migration can meet.
+//! Tests of the steps and findings of interrupted or unusual migrations.
 
 use swarm_manager::api::admin::{MemberStatus, StatusResponse};
 use swarm_manager::api::pair;

@@ -67,9 +67,9 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         if is_down(&resolve::node(context, &node.id).await?) {
             remaining.retain(is_runnable);
         }
-        let replacements = replacements(context, &services, &node.id).await?;
+        let replacements = pending_replacements(context, &services, &node.id).await?;
         let blockers = blockers(&remaining, &replacements);
-        // A task that is being replaced counts once, whether the old one stops or the new one starts.
+        // Not the sum: a stopping task and its starting replacement are one move.
         let in_progress = remaining.len().max(replacements.len());
         let total = initial_tasks.len().max(in_progress);
         let diagnosis = blockers.first().map_or("", String::as_str);
@@ -136,7 +136,7 @@ async fn move_replicas(
             let mut notes = response.notes;
             notes.extend(blockers(
                 &[],
-                &replacements(context, services, node_id).await?,
+                &pending_replacements(context, services, node_id).await?,
             ));
             if notes.is_empty() {
                 notes = blockers(&tasks_on_node(context, node_id).await?, &[]);
@@ -228,7 +228,7 @@ async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<V
 }
 
 /// Returns the runnable tasks of `services` on other nodes that are not running yet.
-async fn replacements(
+async fn pending_replacements(
     context: &mut Context,
     services: &BTreeSet<String>,
     node_id: &str,

@@ -297,7 +297,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
             "Warning: nodes that are down cannot renew their certificates; the first expires at {first}."
         );
     }
-    let duplicate_names = prune::duplicate_names(&nodes);
+    let duplicate_names = prune::count_duplicate_names(&nodes);
     if duplicate_names > 0 && context.format == Format::Table {
         eprintln!(
             "{duplicate_names} down nodes share a hostname with another node and may be left from a \
@@ -396,8 +396,9 @@ async fn set_roles(
     Ok(())
 }
 
-/// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. A
-/// live node must also have its new certificate, so that its role can be changed again.
+/// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. If
+/// the demoted node `was_alive` before the change and is still ready, also waits for its worker
+/// certificate, so that its role can be changed again.
 async fn await_role(
     context: &mut Context,
     reference: &str,
@@ -465,7 +466,8 @@ fn is_ready(node: &Node) -> bool {
     node.status().state == node_status::State::Ready as i32
 }
 
-/// Returns true for a reachable manager. Raft notices a crash sooner than the dispatcher does.
+/// Returns true for a manager that is both ready and reachable. Readiness alone is not enough: the
+/// dispatcher notices a crash later than raft does.
 fn is_live_manager(node: &Node) -> bool {
     let reachable = raft_member_status::Reachability::Reachable as i32;
     let member = node.manager_status.as_ref();
@@ -530,7 +532,7 @@ pub async fn remove(
 ) -> anyhow::Result<()> {
     for name in references {
         let node = resolve::node(context, name).await?;
-        // This manager could not complete its own removal.
+        // Demote a manager first, except the connected one: demotion would close its socket.
         if force && node.manager_status.is_some() && node.id != own_id(context).await? {
             let worker = NodeRole::Worker;
             update_spec(context, &node.id, false, |spec| {

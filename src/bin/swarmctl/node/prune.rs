@@ -135,8 +135,8 @@ fn down_since(node: &Node) -> Option<prost_types::Timestamp> {
     }
 }
 
-/// Counts the down workers that share their name with another node.
-pub fn duplicate_names(nodes: &[Node]) -> usize {
+/// Counts the down workers that repeat a name. Among down workers alone, the first does not count.
+pub fn count_duplicate_names(nodes: &[Node]) -> usize {
     let is_down = |node: &&Node| node.status().state() == State::Down;
     let (down, others): (Vec<_>, Vec<_>) = nodes.iter().partition(is_down);
     let mut names: HashSet<_> = others.into_iter().map(node_name).collect();
@@ -196,8 +196,17 @@ mod tests {
         let worker = NodeRole::Worker;
         let down = |id| node(id, "x", State::Down, worker);
         let ready = |id, host| node(id, host, State::Ready, worker);
-        assert_eq!(duplicate_names(&[ready("a", "x"), down("b"), down("c")]), 2);
-        assert_eq!(duplicate_names(&[down("b"), down("c"), ready("a", "y")]), 1);
-        assert_eq!(duplicate_names(&[ready("a", "x"), ready("b", "x")]), 0);
+        assert_eq!(
+            count_duplicate_names(&[ready("a", "x"), down("b"), down("c")]),
+            2
+        );
+        assert_eq!(
+            count_duplicate_names(&[down("b"), down("c"), ready("a", "y")]),
+            1
+        );
+        assert_eq!(
+            count_duplicate_names(&[ready("a", "x"), ready("b", "x")]),
+            0
+        );
     }
 }

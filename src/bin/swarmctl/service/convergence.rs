@@ -16,7 +16,7 @@ use swarm_manager::services::orchestrator::updater::is_dirty;
 /// Number of restarts of one slot during the wait that counts as a crash loop.
 pub const CRASH_LOOP_RESTARTS: usize = 3;
 
-/// A replica number, or the node ID for a global service.
+/// `(replica number, "")`, or `(0, node ID)` for a global service.
 type Slot = (u64, String);
 
 /// The progress of a service towards its spec.
@@ -24,12 +24,12 @@ type Slot = (u64, String);
 pub enum Phase {
     /// Tasks are starting, stopping or being updated.
     Progressing,
-    /// All tasks run, but not yet for this monitor period.
+    /// All tasks are running, but some for less than the given monitor period.
     Monitoring(Duration),
     Converged,
     /// The missing tasks cannot be scheduled or allocated.
     Blocked,
-    /// The missing tasks will not be created, or not again.
+    /// The missing tasks have exited without a replacement, or a job has no eligible node.
     Abandoned,
     /// A slot has been restarted [`CRASH_LOOP_RESTARTS`] times during the wait.
     CrashLoop,
@@ -44,7 +44,7 @@ pub struct Assessment {
     pub total: u64,
     /// Number of tasks seen during the wait; a restart increases it.
     pub started: usize,
-    /// The task that best explains why slots are not done; may be empty.
+    /// A description of the main obstacle, usually one task's state and error; may be empty.
     pub reason: String,
 }
 
@@ -118,8 +118,8 @@ impl View {
         observed(task) == TaskState::Running && node.is_some_and(|node| !task::is_down(node))
     }
 
-    /// Counts the running tasks of any spec, except those that a global service leaves alone.
-    fn running(&self) -> u64 {
+    /// Counts the running tasks of any spec version, except a global service's on paused nodes.
+    fn running_count(&self) -> u64 {
         let is_skipped = |task: &Task| {
             let spec = self
                 .nodes
@@ -171,7 +171,7 @@ struct SlotSummary<'a> {
 pub struct Tracker {
     spec_version: Option<Version>,
     /// Tasks that had ended before the wait; their errors are not reported as new.
-    history: Option<HashSet<String>>,
+    ended_before_wait: Option<HashSet<String>>,
     /// The IDs of the other tasks seen in each slot.
     started: HashMap<Slot, HashSet<String>>,
 }
@@ -209,7 +209,7 @@ impl Tracker {
             Phase::Progressing
         } else if blocked.is_none() && (abandoned.is_some() || (is_job && has_no_node)) {
             Phase::Abandoned
-        } else if blocked.is_some() || done < total || view.running() > total {
+        } else if blocked.is_some() || done < total || view.running_count() > total {
             Phase::Blocked
         } else if summary.done.into_iter().all(is_stable) {
             Phase::Converged
@@ -248,20 +248,22 @@ impl Tracker {
                 ..Default::default()
             };
         }
-        let history = self.history.get_or_insert_with(|| {
+        let ended_before_wait = self.ended_before_wait.get_or_insert_with(|| {
             let ended = view.tasks.iter().filter(|task| task::is_terminal(task));
             ended.map(|task| task.id.clone()).collect()
         });
         let mut summary = SlotSummary::default();
         for (slot, tasks) in slots {
             let mut tasks = tasks.iter().copied();
-            let mut recent = tasks.clone().filter(|task| !history.contains(&task.id));
+            let mut recent = tasks
+                .clone()
+                .filter(|task| !ended_before_wait.contains(&task.id));
             let started = self.started.entry(slot).or_default();
             started.extend(recent.clone().map(|task| task.id.clone()));
             let is_current =
                 |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
             let Some(task) = tasks.clone().rfind(is_current) else {
-                let last = tasks.next_back().filter(|task| is_final(task));
+                let last = tasks.next_back().filter(|task| may_stay_stopped(task));
                 summary.abandoned = summary.abandoned.or(last);
                 continue;
             };
@@ -303,7 +305,7 @@ fn has_exited(task: &Task) -> bool {
 }
 
 /// Returns true if the task has exited and its restart policy may forbid a replacement.
-fn is_final(task: &Task) -> bool {
+fn may_stay_stopped(task: &Task) -> bool {
     let always_restarts = task::restart_condition(task) == RestartCondition::Any
         && task::restart_attempts_max(task.spec.as_ref()) == 0;
     has_exited(task) && !always_restarts

@@ -212,10 +212,10 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Applies `edit` to the service's spec, and again to the new spec after a version conflict.
+/// Applies `edit` to the service's spec and sends it, starting over after a version conflict.
 ///
-/// An unchanged spec is sent only to resume a paused update. Otherwise it would needlessly
-/// overwrite the spec that a rollback returns to.
+/// An unchanged spec is sent only to resume a paused update, because every update overwrites the
+/// spec that a rollback returns to.
 pub async fn update_spec(
     context: &mut Context,
     reference: &str,

@@ -81,7 +81,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     let mut progress = Progress::new("moved");
     let mut started = 0;
     loop {
-        // With an update delay, finish each step before starting the next.
+        // With an update delay, let the started moves finish (polling with dry runs), then pause.
         let delay = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
         let mut response = send(context, &request).await?;

@@ -69,10 +69,10 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Describes the task whose failure ended an update, skipping the `newer` most recent records.
-pub async fn failure(context: &mut Context, service_id: &str, newer: usize) -> Option<String> {
+/// Describes the task whose failure ended an update. The latest update has `position` 0.
+pub async fn failure(context: &mut Context, service_id: &str, position: usize) -> Option<String> {
     let rows = history(context, service_id).await.ok()?;
-    rows.get(newer)
+    rows.get(position)
         .filter(|row| !row.task.is_empty())
         .map(UpdateRow::reason)
 }

@@ -140,7 +140,8 @@ impl WaitOptions {
                 progress.show(assessment.done, assessment.total, &detail);
             }
             let unchanged_for = polled_at.saturating_duration_since(changed_at);
-            // Task ages come from the leader's clock, so the period is also measured here.
+            // Task timestamps come from the leader's clock, which may be ahead of ours. The monitor
+            // period therefore also ends once it has elapsed locally.
             let was_monitored =
                 matches!(assessment.phase, Phase::Monitoring(period) if unchanged_for >= period);
             if assessment.phase == Phase::Converged || was_monitored {
@@ -198,6 +199,7 @@ async fn check_update(
     current: &Service,
 ) -> anyhow::Result<()> {
     use UpdateState::*;
+    // A completed rollback has its own history record, newer than that of the failed update.
     let (outcome, newer_records) = match (update_state(requested), update_state(current)) {
         (_, Paused) => ("update paused", 0),
         (_, RollbackPaused) => ("rollback paused", 0),

@@ -53,7 +53,7 @@ impl HealthFlags {
             set(&mut check.retries, &self.health_retries);
             set(&mut check.start_period, &self.health_start_period);
             set(&mut check.start_interval, &self.health_start_interval);
-            // Any setting enables the image's check again.
+            // Changing any setting undoes an earlier `--no-healthcheck`.
             if *check != before && check.test == ["NONE"] {
                 check.test.clear();
             }

@@ -220,7 +220,7 @@ impl Additions {
         });
     }
 
-    /// Edits the secrets and configs. An added one replaces the one at the same path.
+    /// Edits the secrets and configs. An addition replaces the reference with the same target path.
     pub async fn apply_files(
         &self,
         context: &mut Context,
@@ -266,8 +266,8 @@ impl Additions {
     }
 }
 
-/// Removes entries by key, then adds entries. One with an existing key replaces that entry in
-/// place. Duplicates among the new keys are left for the manager to reject.
+/// Removes entries by key, then adds entries. An added entry overwrites an existing entry with the
+/// same key. Duplicates among the new keys are left for the manager to reject.
 fn merge<T: Clone, K: PartialEq>(
     list: &mut Vec<T>,
     add: &[T],

@@ -103,12 +103,13 @@ impl CreateFlags {
         spec.annotations.get_or_insert_default().name =
             self.name.clone().unwrap_or_else(random_name);
         spec.task.get_or_insert_default().runtime = Some(Runtime::Container(container));
-        // The docker CLI adds an endpoint spec on update, which would restart the tasks.
+        // If this were unset, the docker CLI would add it on update and thereby restart the tasks.
         spec.endpoint = Some(EndpointSpec::default());
         spec.mode = Some(match self.mode {
             ModeName::Replicated => Mode::Replicated(ReplicatedService { replicas: 1 }),
             ModeName::Global => Mode::Global(GlobalService {}),
             ModeName::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
+                // Each value defaults to the other's flag; `apply` below sets it from its own flag.
                 max_concurrent: self.shared.replicas.unwrap_or(1),
                 total_completions: self.shared.max_concurrent.unwrap_or(1),
             }),
@@ -298,7 +299,8 @@ impl ContainerFlags {
     }
 }
 
-/// Adds a capability to `list`. As in Docker, an entry of the `opposite` list is only cancelled.
+/// Adds a capability to `list`. As in Docker, one that is in `opposite` is removed from there
+/// instead. `RESET` clears `list`, and `ALL` replaces its contents.
 fn add_capability(name: &String, list: &mut Vec<String>, opposite: &mut Vec<String>) {
     if name == "RESET" {
         list.clear();

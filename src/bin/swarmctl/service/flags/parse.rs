@@ -67,7 +67,7 @@ pub fn image(text: &str) -> Result<String> {
     ))
 }
 
-/// Parses `KEY=VALUE`, or `KEY` for a variable of this process.
+/// Parses `KEY=VALUE`. A bare `KEY` takes its value from this process's environment, if set there.
 pub fn env(text: &str) -> Result<String> {
     let (key, _) = pair(text)?;
     Ok(match std::env::var(&key) {
@@ -76,7 +76,7 @@ pub fn env(text: &str) -> Result<String> {
     })
 }
 
-/// Reads one variable per line, skipping comments and names without a value.
+/// Reads one variable per line, skipping comments and bare names that are not in the environment.
 pub fn env_file(path: &Path) -> Result<Vec<String>> {
     let error_context = || format!("cannot read {}", path.display());
     let text = std::fs::read_to_string(path).with_context(error_context)?;
