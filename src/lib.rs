@@ -26,8 +26,8 @@ mod runtime;
 pub mod services;
 pub mod storage;
 
-/// Writers, the raft thread and the applier free each other's allocations, which causes lock
-/// contention in the system allocator. RocksDB allocates through jemalloc too.
+/// The allocator. Writers, the raft thread and the apply thread free each other's allocations,
+/// which causes lock contention in the system allocator. RocksDB allocates through jemalloc too.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

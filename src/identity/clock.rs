@@ -59,7 +59,7 @@ impl Clock {
         }
     }
 
-    /// Returns the current time, or the Unix epoch if the offset overflows.
+    /// Returns the current time, or 1970-01-01 if the offset overflows.
     pub fn now(&self) -> SystemTime {
         match &self.0 {
             Source::System(offset) => {

@@ -81,7 +81,7 @@ pub enum ExternalErrorKind {
 }
 
 impl ExternalErrorKind {
-    /// Returns whether a retry may succeed. Only an explicit result from the CA is final.
+    /// Returns whether a retry may succeed. Only a JSON response with status 200 is final.
     pub fn is_retryable(&self) -> bool {
         use ExternalErrorKind::{CertificateType, Failed, Rejected, ResultType};
         !matches!(self, Rejected(_) | Failed | ResultType | CertificateType)

@@ -1,9 +1,9 @@
 //! Fuzz tests for the parsers of untrusted input: none may panic or allocate out of proportion to
 //! the input size.
 //!
-//! The parsers run in parallel at low priority, for ten seconds (ten minutes in a soak run). Most
-//! inputs are mutations of valid seeds, which reach deeper than random bytes. Past failures in
-//! `proptest-regressions` are replayed first.
+//! The parsers run in parallel at low priority, for ten seconds (ten minutes if `SWARM_TEST_SCALE`
+//! is at least 1). Most inputs are mutations of valid seeds, which reach deeper than random bytes.
+//! Past failures in `proptest-regressions` are replayed first.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -163,7 +163,7 @@ fn thread_allocated_bytes() -> u64 {
     bytes
 }
 
-/// Other allocators have no per-thread statistics.
+/// Returns 0, because other allocators have no per-thread statistics.
 #[cfg(not(feature = "jemalloc"))]
 fn thread_allocated_bytes() -> u64 {
     0
@@ -269,10 +269,9 @@ fn metadata_of_forwarded_calls() {
         })),
         ..Connection::local(CancellationToken::new())
     };
-    let seeds =
-        "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
-    let seeds = seeds.as_bytes().to_vec();
-    fuzz("metadata_of_forwarded_calls", vec![seeds], |bytes| {
+    let seed = "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
+    let seed = seed.as_bytes().to_vec();
+    fuzz("metadata_of_forwarded_calls", vec![seed], |bytes| {
         let mut headers = decode_headers(bytes);
         let _ = forwarded::read(&headers);
         // A worker cannot influence the identity that the leader sees.

@@ -9,7 +9,7 @@
 //!
 //! - [`clock`], [`files`]: the validity clock and atomic file writes.
 //! - [`pki`]: PEM, private keys, certificate issuance and verification, cross-signing.
-//! - [`keys`]: the node key file, the raft DEK, the unlock key and the CA key passphrase.
+//! - [`keys`]: the node key file, the raft data key, the unlock key and the CA key passphrase.
 //! - [`tls`]: replaceable credentials, rustls configuration and dialing.
 //! - [`external_ca`]: the CFSSL client.
 //! - [`auth`]: per-RPC authorization, forwarded callers and the audit log.

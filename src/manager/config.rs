@@ -21,9 +21,9 @@ pub struct ManagerConfig {
     pub state_dir: Arc<StateDir>,
     /// The node's credentials.
     pub security: Arc<SecurityConfig>,
-    /// The remote port, already bound.
+    /// The listener for other nodes (the remote port), already bound.
     pub remote: Listener,
-    /// The address at which other nodes reach the remote port. Never unspecified.
+    /// The address at which other nodes reach the remote port. Never `0.0.0.0` or `::`.
     pub advertise: SocketAddr,
     /// The path of the control socket.
     pub control_socket: PathBuf,
@@ -49,11 +49,12 @@ pub struct ManagerConfig {
     pub managers: Vec<String>,
     /// The manager named by `--join-addr`, as `host:port`.
     pub join_addr: Option<String>,
-    /// Whether to start a new epoch as its only member. Acts once.
+    /// Whether to become the only member of a new raft group. Like the other flags that act once,
+    /// it is ignored at later starts.
     pub force_new_cluster: bool,
     /// Whether a forced recovery drops entries beyond the known commit index.
     pub discard_uncommitted: bool,
-    /// Whether to quarantine the raft data and join under a new raft ID. Acts once.
+    /// Whether to move the raft data aside and join under a new raft ID. Acts once.
     pub rejoin: bool,
     /// Whether a sole manager starts although its log lost entries. Acts once.
     pub accept_log_loss: bool,
@@ -63,7 +64,7 @@ pub struct ManagerConfig {
     pub autolock: bool,
     /// Whether the raft group may have Docker Engine managers.
     pub allow_engine_managers: bool,
-    /// Whether to run the gossip rendezvous.
+    /// Whether to run the gossip rendezvous, through which Docker Engines find each other.
     pub gossip: bool,
     /// The trigger for renewing this node's certificate.
     pub renew: RenewalTrigger,

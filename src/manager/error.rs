@@ -53,10 +53,12 @@ pub enum ManagerError {
     },
     #[error(transparent)]
     Force(#[from] ForceError),
-    /// A quorum of this epoch removed the member, and therefore holds its committed entries.
+    /// The member's own raft group removed it. That took a quorum, so the group holds every entry
+    /// that the member committed.
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
-    /// The manager must be restarted to join the successor epoch at this address.
+    /// The manager must be restarted to join the group that a forced recovery created at this
+    /// address.
     #[error("the cluster was recovered by the manager at {0}")]
     Superseded(String),
     /// The manager must be restarted to reopen its data.

@@ -1,9 +1,9 @@
 //! Offline certificate renewal for a stopped manager.
 //!
 //! If the certificates of all managers have expired, none can renew online. Each manager's store
-//! holds the root CA key, however, so it can issue its own. This is allowed only for the node that
-//! owns the directory, and only if the store lists it as a manager. The node ID, data keys and
-//! unlock key do not change.
+//! holds the root CA key, however, so it can issue its own certificate. This is allowed only for
+//! the node that owns the directory, and only if the store lists it as a manager. The node ID, data
+//! keys and unlock key do not change.
 
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 //!
 //! [`Manager::start`] opens the state, starts the member and begins serving. [`Manager::ended`]
 //! waits for a failure, and [`Manager::stop`] shuts down within ten seconds. Leader services run
-//! once per leadership term; all other services run for the life of the manager.
+//! only while this manager leads (see `terms`); all other services run for the life of the manager.
 
 mod config;
 mod error;
@@ -71,7 +71,7 @@ pub struct Manager {
     reader: Arc<DirectReader>,
     /// Stops the listeners and background tasks.
     stop_serving: CancellationToken,
-    /// Stops the current term and the term loop.
+    /// Stops the leader services and the loop that restarts them.
     stop_terms: CancellationToken,
     terms: JoinHandle<()>,
     reclaim: JoinHandle<()>,

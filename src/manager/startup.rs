@@ -1,7 +1,8 @@
 //! Starting the raft member.
 //!
 //! Startup opens the local data, probes the known managers, lets [`start_mode::choose`] pick a
-//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged.
+//! mode, and runs the function for that mode. A refused start leaves the raft data unchanged. The
+//! glossary in `ARCHITECTURE.md` defines epoch, fork point, quarantine, rollback and version 0.1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,11 +34,11 @@ use crate::storage::{RaftStoreOptions, RaftStores, Store};
 /// The longest that silent peers delay an ordinary start.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
-/// a split brain or lets a copy run beside its original.
+/// a split brain or lets a copied state directory run beside its original.
 const RECOVERY_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The interval between probes while peers may still report a leader that they have lost.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// The time a forced member has to apply its log and elect itself.
+/// The time a member has to apply its log and elect itself after a forced recovery.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rounds over the known managers before a rejoin fails.
 const REJOIN_ROUNDS: usize = 2;
@@ -88,7 +89,10 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     let mode = match choose_mode(config, request, data_state, &history, &members, addrs).await {
         // The error from opening names the corrupt file.
         Err(error @ StartError::Corrupt) => {
-            return Err(with_used_flag(config, data.err().unwrap_or(error.into())));
+            return Err(with_used_flag_hint(
+                config,
+                data.err().unwrap_or(error.into()),
+            ));
         }
         mode => mode?,
     };
@@ -114,8 +118,8 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     Ok(started)
 }
 
-/// Adds to a corruption error that the flag which it suggests is set, but has already acted.
-fn with_used_flag(config: &ManagerConfig, error: ManagerError) -> ManagerError {
+/// Extends a corruption error with a hint if a recovery flag is given but was already used.
+fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerError {
     let flags = [
         (OneShotFlag::Rejoin, config.rejoin),
         (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
@@ -201,13 +205,13 @@ fn requested_recovery(
     } else {
         return Ok(Request::None);
     };
-    // Restoring a backup is a new decision by the operator.
+    // A used flag acts again on a restored backup: restoring is a new decision by the operator.
     let is_armed = restored || !flag.is_used(&config.state_dir)?;
     Ok(if is_armed { request } else { Request::None })
 }
 
 /// Moves records of used flags from the log, where they are written atomically with their effect,
-/// to the safety state, which outlives the log.
+/// to the `safety/` directory, which outlives the log.
 fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
     for (marker, flag, is_given) in [
         (
@@ -276,7 +280,7 @@ async fn choose_mode(
     members: &[RaftMember],
     mut addrs: BTreeSet<String>,
 ) -> Result<StartMode, StartError> {
-    // This process holds the port, so no copy of it can be running there.
+    // This process holds the port, so no copy of this manager can be running there.
     if is_local(config.advertise.ip()) {
         addrs.remove(&config.advertise.to_string());
     }
@@ -592,7 +596,7 @@ async fn launch(
         raft_id,
         config.advertise.to_string(),
     ));
-    // Engines and version 0.1 do not announce themselves.
+    // Engines and version 0.1 send no handshake with their address.
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }
@@ -629,7 +633,7 @@ async fn launch(
     })
 }
 
-/// Waits until a forced member accepts writes.
+/// Waits until the member accepts writes after a forced recovery.
 async fn await_leadership(member: &Handle) -> Result<(), ManagerError> {
     let mut leadership = member.leadership();
     tokio::select! {

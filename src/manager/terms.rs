@@ -1,7 +1,8 @@
 //! The loop that runs the leader services once per leadership term.
 //!
-//! A term starts only after all services of the previous one have stopped. If a term fails and this
-//! member remains leader, it restarts with exponential backoff.
+//! A term here is one run of the leader services; a raft term may contain several. A term starts
+//! only after all services of the previous one have stopped. If a term fails and this member
+//! remains leader, the next term starts after an exponential backoff.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use crate::storage::Store;
 
 /// The initial backoff after a failed term.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// The timeout of the bootstrap transaction. Only a wedged store exceeds it.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of each write that precedes the services. Only a stalled store exceeds it.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum backoff, so that the cause is logged at least this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A term that lasts this long resets the backoff.
@@ -109,14 +110,14 @@ impl Terms {
             biased;
             () = cancel.cancelled() => return TermEnd::Cancelled,
             result = tokio::time::timeout(
-                BOOTSTRAP_TIMEOUT,
+                SETUP_TIMEOUT,
                 bootstrap::ensure_initial_objects(&self.store, &bootstrap_config),
             ) => result,
         };
         let Ok(result) = result else {
             return TermEnd::Failed {
                 service: "bootstrap",
-                reason: format!("timed out after {} s", BOOTSTRAP_TIMEOUT.as_secs()),
+                reason: format!("timed out after {} s", SETUP_TIMEOUT.as_secs()),
             };
         };
         match result {
@@ -154,7 +155,7 @@ impl Terms {
         let result = tokio::select! {
             biased;
             () = cancel.cancelled() => return,
-            result = tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.root_key.protect()) => result,
+            result = tokio::time::timeout(SETUP_TIMEOUT, self.root_key.protect()) => result,
         };
         match result {
             Ok(Ok(_)) => {}
@@ -175,7 +176,7 @@ pub(super) async fn transfer_leadership(member: &Handle) {
     }
 }
 
-/// Waits for leadership and returns its term, or `None` on shutdown.
+/// Waits for leadership and returns the raft term, or `None` on shutdown.
 async fn await_leadership(
     leadership: &mut watch::Receiver<Leadership>,
     stop: &CancellationToken,

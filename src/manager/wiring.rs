@@ -238,7 +238,6 @@ impl Services {
             .add_service(self.raft.membership_server())
     }
 
-    /// Returns the Control service.
     pub fn control(&self) -> ControlService {
         self.control.clone()
     }
@@ -271,7 +270,8 @@ impl Services {
     }
 }
 
-/// Returns the gossip rendezvous, which listens on the same IP address as the remote API.
+/// Returns the gossip member through which Docker Engines find each other. It listens on the same
+/// IP address as the remote API.
 pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store) -> Rendezvous {
     Rendezvous {
         store: store.clone(),
@@ -361,11 +361,11 @@ impl GroupControl for RaftMembers {
 
 /// The poll interval for membership changes.
 const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
-/// The poll interval while the list is empty, which blocks the first session.
+/// The poll interval while the manager list is empty. The first agent session waits for that list.
 const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns a predicate for nodes on the deny list. It runs for every request, so it keeps the
-/// cluster object, which a long list makes too large for the store's cache.
+/// Returns a predicate for nodes on the deny list. It runs for every request, so it caches the
+/// cluster object itself: with a long list, the object is too large for the store's cache.
 pub(super) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     let load =

@@ -83,7 +83,7 @@ pub(super) fn has_port(addr: &str) -> bool {
     addr.contains(':') && !addr.ends_with(']') && addr.parse::<IpAddr>().is_err()
 }
 
-/// Converts `HOST[:PORT]` to `HOST:PORT`.
+/// Adds the default port to a `HOST[:PORT]` that has none.
 pub(super) fn with_default_port(addr: &str) -> String {
     match addr.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, DEFAULT_REMOTE_PORT).to_string(),
@@ -154,7 +154,7 @@ pub fn advertise(
 }
 
 /// Returns whether a listener can receive connections to `advertise`. Within an address family,
-/// another port or another host's address is assumed to be forwarded to it.
+/// another port or another host's address is assumed to be forwarded to the listener.
 fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
     let (listen_ip, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
     if listen_ip.is_unspecified() {
@@ -193,8 +193,8 @@ fn choose_advertise(
     Ok(SocketAddr::new(only_address(usable)?, bound.port()))
 }
 
-/// Returns a warning if `address` is not in `all`. That is correct behind NAT, but makes a
-/// renumbered or restored host unreachable.
+/// Returns a warning if `address` is not in `all`. Such an address is expected behind NAT, but on a
+/// renumbered or restored host it is stale and unreachable.
 pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Option<String> {
     if address.is_loopback() || all.iter().any(|local| local.ip == address) {
         return None;

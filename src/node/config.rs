@@ -51,7 +51,7 @@ pub struct NodeConfig {
     pub accept_log_loss: bool,
     /// Allows a raft group with Docker Engine managers.
     pub allow_engine_managers: bool,
-    /// Enables the gossip rendezvous.
+    /// Enables the gossip rendezvous, through which Docker Engines find each other.
     pub gossip: bool,
     /// Scheduled backups.
     pub backups: BackupOptions,
@@ -59,7 +59,7 @@ pub struct NodeConfig {
     pub force_new_cluster: bool,
     /// With `force_new_cluster`, drops log entries that are not known to be committed.
     pub discard_uncommitted: bool,
-    /// Quarantines the raft data and fetches a new copy from the other managers.
+    /// Moves the raft data aside and fetches a new copy from the other managers.
     pub rejoin: bool,
     /// Key-encryption settings.
     pub keys: NodeKeys,
@@ -68,7 +68,7 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// Returns each one-shot flag and whether it is given.
+    /// Returns each recovery flag that acts only once, and whether it is given.
     pub(super) fn one_shot_flags(&self) -> [(OneShotFlag, bool); 3] {
         [
             (OneShotFlag::ForceNewCluster, self.force_new_cluster),

@@ -3,7 +3,7 @@
 //! `swarmd leave` connects to a socket in the state directory, which exists for every role. A
 //! manager first demotes itself, which fails if the cluster would lose its quorum. The node then
 //! removes its tasks, which may take a minute, and finally erases its state. If it crashes before
-//! that, it can be restarted and leave again.
+//! erasing, it can be restarted and leave again.
 //!
 //! The node object stays in the cluster, marked down, until an operator removes it.
 

@@ -1,10 +1,11 @@
 //! Autolock: a manager whose keys are encrypted with the unlock key.
 //!
 //! A wrong key at startup is an error. Without a key the node waits: the remote port stays closed,
-//! health reports NOT_SERVING, a gauge is set, and the control socket serves only `Admin.Status`,
-//! `Admin.Unlock` and `Monitoring`. Flags such as `--force-new-cluster` act after unlocking.
+//! health reports NOT_SERVING, the metrics report the lock, and the control socket serves only
+//! `Admin.Status`, `Admin.Unlock` and `Monitoring`. Flags such as `--force-new-cluster` act after
+//! unlocking.
 //!
-//! A forced leave needs no key and quarantines the encrypted state.
+//! A forced leave needs no key and quarantines the encrypted state: it is moved aside, not deleted.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -92,8 +93,8 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
 }
 
 /// Erases a stopped node after a forced leave. A manager may hold the last copy of the cluster's
-/// state, and a locked node's key may be found later, so these are quarantined instead and their
-/// new path is returned. Blocks.
+/// state, and a locked node's key may be found later, so in both cases the state is quarantined and
+/// its new path is returned. Blocks.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
     let path = (dir.has_raft_data() || is_locked(dir))
         .then(|| {
@@ -117,8 +118,8 @@ fn key_path(dir: &Path) -> PathBuf {
     KeyFile::new(&certificates_dir(dir), Kek::default()).key_path()
 }
 
-/// Returns the KEK of the node key. A missing or corrupt file counts as unlocked, so that startup
-/// reports the actual problem.
+/// Returns the key encryption key that opens the node key. A missing or corrupt file counts as
+/// unlocked, so that startup reports the actual problem.
 fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
     let content = std::fs::read(key_path(dir)).map(Zeroizing::new);
     match content
@@ -184,7 +185,7 @@ impl LockedServer {
         self.keys.recv().await
     }
 
-    /// Releases the socket and the port, which the manager binds next.
+    /// Releases the socket and the ports, which the manager binds next.
     pub async fn stop(self) {
         server::shutdown(self.control, &self.stop, DRAIN_TIMEOUT).await;
         let _ = self.monitoring.await;
@@ -414,8 +415,8 @@ mod tests {
         }
     }
 
-    /// Returns whether the stored DEKs are those from before or after a change. Either set decrypts
-    /// the data, because a pending key is stored next to the current one.
+    /// Returns whether the stored data keys are those from before or after a change. Either set
+    /// decrypts the data, because a pending key is stored next to the current one.
     fn is_one_of(stored: &DekHeaders, before: &DekHeaders, after: Option<&DekHeaders>) -> bool {
         let same =
             |other: &DekHeaders| stored.current == other.current && stored.pending == other.pending;

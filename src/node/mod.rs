@@ -7,7 +7,8 @@
 //! running, so an upgrade does not restart them.
 //!
 //! The [`daemon`] owns the node. It serves the Docker API, handles the phases in which no node runs
-//! (before `init`, while [`locked`], after [`leave`]) and pairs with the host's Docker Engine.
+//! (before `init`, while [`locked`], after [`leave`]) and pairs with the host's Docker Engine, so
+//! that clients see the two as one node.
 
 pub mod addresses;
 mod changes;

@@ -1,6 +1,7 @@
 //! Startup checks of the recovery flags and the join token against the node's identity.
 //!
-//! The checks against the raft data are in [`crate::raft::membership::start_mode`].
+//! The checks against the raft data are in [`crate::raft::membership::start_mode`]. The glossary in
+//! `ARCHITECTURE.md` defines epoch, one-shot flag and quarantine.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -125,7 +126,8 @@ pub async fn check_token(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
-            // The new identity could not open task records under the old unlock key.
+            // A locked node's task records move too (`Kind::Node`): the new identity lacks the
+            // unlock key that opens them.
             let locked = security.key_file().kek().key().is_some();
             quarantine::create(dir, if locked { Kind::Node } else { Kind::Removed })?;
             if is_rejoin {
@@ -154,7 +156,8 @@ enum Conflict {
     UnknownNode,
 }
 
-/// Asks the manager at `addr` about this node. Returns `None` if it is unreachable or accepts it.
+/// Asks the manager at `addr` about this node. Returns `None` if the manager is unreachable or
+/// accepts the node.
 async fn probe(
     security: &SecurityConfig,
     addr: &str,

@@ -53,7 +53,8 @@ impl Node {
         Node::start_in(config, state_dir, CancellationToken::new()).await
     }
 
-    /// Starts a node in a locked state directory. `cancel` aborts a join that is in progress.
+    /// Starts a node in a state directory whose lock is held. `cancel` aborts a join that is in
+    /// progress.
     pub(super) async fn start_in(
         config: NodeConfig,
         state_dir: Arc<StateDir>,
@@ -252,7 +253,8 @@ async fn checked_identity(
     quarantine::resume(state_dir)?;
     let pending = preflight::pending_flag(state_dir, config.one_shot_flags())?;
     if !has_certificate(state_dir.path()) {
-        // Even a used flag must not create a new cluster in place of a missing one.
+        // A recovery flag, even a used one, means that the operator expects existing state. Do not
+        // create a new cluster in its place.
         let given = config
             .one_shot_flags()
             .into_iter()
@@ -329,7 +331,8 @@ fn known_managers(
     Ok(remotes)
 }
 
-/// Opens the agent's data key and ties its KEK to the node key's. Must run before any KEK change.
+/// Opens the agent's data key and keeps it encrypted with the same unlock key as the node key. Must
+/// run before the unlock key can change.
 fn open_worker_key(
     state_dir: &StateDir,
     security: &SecurityConfig,

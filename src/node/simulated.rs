@@ -26,7 +26,8 @@ use crate::identity::{Clock, JoinToken, Kek, KeyFile, RootCa, SecurityConfig};
 
 /// The number of concurrent joins; more would only queue at the managers.
 const MAX_CONCURRENT_JOINS: usize = 32;
-/// Retries of a failed join. One failure would abort the whole fleet, so they outlast an election.
+/// Retries of a failed join. One failure would abort the whole fleet, so the retries outlast an
+/// election.
 const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
 
 /// The configuration of a [`Fleet`].

@@ -1,9 +1,9 @@
 //! The supervisor, which runs a manager while the node's certificate has the manager role.
 //!
 //! A promoted worker joins the raft group through a known manager. A manager that is demoted or
-//! removed from the group stops and quarantines its raft data; that copy is erased only if the
-//! group has confirmed the removal and the node holds a worker certificate. The agent and its tasks
-//! keep running throughout.
+//! removed from the group stops and quarantines (moves aside) its raft data; that copy is erased
+//! only if the group has confirmed the removal and the node holds a worker certificate. The agent
+//! and its tasks keep running throughout.
 //!
 //! At most one manager runs at a time, raft data is moved only after it has stopped, and a node
 //! that regains the role never bootstraps a second group.
@@ -96,7 +96,7 @@ enum StopReason {
     Demoted,
     /// The member was removed from the raft group.
     Removed,
-    /// The manager must reopen its storage, for example to install a snapshot.
+    /// The manager must reopen its storage, after an unusable snapshot or a full disk.
     Restart,
     Failed(ManagerError),
 }
@@ -104,7 +104,8 @@ enum StopReason {
 impl Supervisor {
     /// Clears a worker's directory of raft data and drops its data key. Does nothing on a manager.
     ///
-    /// Data that is still in place was not released by its group, so it is quarantined.
+    /// If the data is still in place, the group never confirmed the removal and may lack some of
+    /// it, so the data is quarantined.
     pub async fn release_raft_data(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
@@ -351,7 +352,7 @@ impl Supervisor {
     }
 
     /// Returns whether the node gets a worker certificate after its removal. If two renewals keep
-    /// the manager role, it was not demoted or was promoted again.
+    /// the manager role, the node was not demoted or was promoted again.
     async fn wait_for_demotion(&self) -> bool {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();
@@ -377,8 +378,9 @@ impl Supervisor {
         false
     }
 
-    /// Quarantines the raft data of a member that its group has removed. After a rollback the group
-    /// may lack some of its committed entries, so that copy outlives a demotion.
+    /// Quarantines the raft data of a member that its group has removed. If the member has detected
+    /// a disk rollback, the group may lack some of its committed entries, so the copy is kept even
+    /// after a demotion.
     async fn quarantine_raft_data(&self) -> Result<(), NodeError> {
         let (state_dir, security) = (self.state_dir.clone(), self.security.clone());
         blocking(move || {

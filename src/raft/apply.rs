@@ -1,7 +1,7 @@
 //! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
-//! Entries that queued up during a write are applied as one batch. Other tasks take effect exactly
-//! at their position between entries. The applier waits out a full disk. Any other failure is
+//! Entries that queued up during a write are applied as one batch. Other tasks, such as a sync, run
+//! in queue order between the entries. The applier waits out a full disk. Any other failure is
 //! fatal, because a member that skipped an entry would diverge from its peers.
 
 use super::config::Retention;
@@ -365,7 +365,7 @@ impl<M: StateMachine> Applier<M> {
                     self.applied = *index;
                 }
                 let _ = reply.send(installed);
-                // The report wakes the raft thread, so it comes second.
+                // The report wakes the raft thread, so it must follow the reply.
                 self.report_applied(0);
             }
             Task::FinishInstall => self.machine.finish_install()?,
@@ -493,7 +493,8 @@ fn disk_error(error: impl ToString) -> DiskError {
     }
 }
 
-/// Classifies a failed installation. Its database is deleted, so any lack of space can be retried.
+/// Classifies a failed installation. A retry starts with a new database, so a full disk never
+/// requires a reopen.
 fn install_error(error: SnapshotError) -> DiskError {
     let text = error.to_string();
     if matches!(error, SnapshotError::Full | SnapshotError::Interrupted)

@@ -11,7 +11,7 @@ const MESSAGE_BYTES_MAX: u64 = 65_535;
 /// Append messages in flight to one voter.
 pub(super) const INFLIGHT_MAX: usize = 256;
 /// Uncommitted bytes at which raft-rs would drop proposals. The raft loop stops taking proposals
-/// far below it; a limit is set only because raft-rs does not count otherwise.
+/// far below it; a limit is set only because raft-rs does not track the uncommitted size otherwise.
 const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
 /// Committed bytes per `Ready`.
 const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
@@ -138,7 +138,7 @@ impl From<&RaftConfig> for Retention {
     fn from(config: &RaftConfig) -> Retention {
         Retention {
             interval: config.snapshot_interval,
-            // A partial cluster update stores 0.
+            // A cluster update that omits this field stores 0.
             slow_follower_entries: match config.log_entries_for_slow_followers {
                 0 => Retention::default().slow_follower_entries,
                 entries => entries,

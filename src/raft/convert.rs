@@ -83,8 +83,8 @@ pub(crate) fn message_from_wire(
 
 /// Returns whether the otherwise unused `reject_hint` carries the term of the commit index.
 ///
-/// With it, a learner finds out from a vote request that its promotion is committed. Otherwise one
-/// with the longest log would reject every candidate and never campaign itself.
+/// With that term, a learner finds out from a vote request that its promotion is committed.
+/// Otherwise a learner with the longest log would reject every candidate and never campaign itself.
 fn carries_commit_term(kind: eraftpb::MessageType) -> bool {
     use eraftpb::MessageType::*;
     matches!(
@@ -93,7 +93,7 @@ fn carries_commit_term(kind: eraftpb::MessageType) -> bool {
     )
 }
 
-/// Converts a message type. Only the nineteen types common to both are valid.
+/// Converts a message type. Only the nineteen types common to both libraries are valid.
 fn message_type(kind: i32) -> Result<eraftpb::MessageType, ConvertError> {
     eraftpb::MessageType::from_i32(kind).ok_or(ConvertError::MessageType(kind))
 }
@@ -122,7 +122,7 @@ pub fn entry_from_wire(entry: raftpb::Entry) -> Result<eraftpb::Entry, ConvertEr
             converted.set_entry_type(eraftpb::EntryType::EntryConfChange);
             decode_conf_change(index, entry.data.as_deref().unwrap_or_default())?;
         }
-        // SwarmKit ignores version 2 changes, so applying one would diverge from it.
+        // SwarmKit ignores `ConfChangeV2`, so applying one would diverge from it.
         Ok(raftpb::EntryType::EntryConfChangeV2) | Err(_) => {
             return Err(ConvertError::EntryType { index, kind });
         }

@@ -17,7 +17,7 @@ pub enum RaftError {
     CannotRemoveMember,
     #[error("raft: no elected cluster leader")]
     NoClusterLeader,
-    /// The recipient's raft ID was removed. It stops its manager on this error.
+    /// The caller's raft ID was removed. A manager that receives this error stops.
     #[error("raft: member was removed from the cluster")]
     MemberRemoved,
     #[error("membership: can't add node to cluster, node id is a duplicate")]

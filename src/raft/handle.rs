@@ -98,7 +98,8 @@ pub struct Status {
     pub applied: u64,
     /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
-    /// The reason this member cannot store writes: it is out of space or was rolled back.
+    /// The reason this member cannot store writes: it is out of space or has detected that a disk
+    /// was reverted to an older state.
     pub storage_error: Option<String>,
     /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,
@@ -159,7 +160,7 @@ impl Shared {
         self.leadership.send_replace(leadership);
     }
 
-    /// Updates the leader that a follower announces.
+    /// Publishes the current leader's raft ID, unless this member is serving as leader.
     pub(crate) fn set_known_leader(&self, leader: Option<u64>) {
         self.leadership.send_if_modified(|current| match current {
             Leadership::Follower {
@@ -183,8 +184,8 @@ impl Shared {
 
 /// A handle to a raft member.
 ///
-/// It is cheap to clone and blocks only to read history or reseal the log. It stays valid after the
-/// member has stopped; calls then fail.
+/// It is cheap to clone and blocks only to read history or re-encrypt the log. It stays valid after
+/// the member has stopped; calls then fail.
 #[derive(Clone)]
 pub struct Handle {
     pub(super) shared: Arc<Shared>,

@@ -23,7 +23,7 @@ impl LogRateLimiter {
     }
 }
 
-/// Returns the logger for raft-rs. It drops debug records unformatted; there is one per message.
+/// Returns the logger for raft-rs. Debug records, one per raft message, are dropped unformatted.
 /// Info records, which dump internal state, are logged at debug level.
 pub fn logger() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())

@@ -195,7 +195,8 @@ pub enum JoinCredential {
     Member(Arc<SecurityConfig>),
 }
 
-/// A newly issued certificate with its key, and the KEK for its role.
+/// A newly issued certificate with its key, and the key encryption key (KEK) under which to store
+/// that key. A worker's KEK is empty.
 #[derive(Debug)]
 pub struct IssuedCertificate {
     pub pair: CertAndKey,
@@ -246,7 +247,7 @@ fn certificate_error(error: CertError, certificate_pem: &[u8]) -> JoinError {
     }
 }
 
-/// Fetches the cluster's current roots over a connection verified with the known ones.
+/// Fetches the cluster's current roots over a connection verified with the locally trusted roots.
 pub async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
@@ -275,7 +276,8 @@ async fn request_certificate(
     clock: &Clock,
 ) -> Result<Vec<u8>, JoinError> {
     let is_new_node = matches!(credential, JoinCredential::Token { .. });
-    // Each use of a token creates a node, and the token may be single-use, so keep the node ID.
+    // Each use of a token creates a node, and the token may be single-use, so retries reuse the
+    // node ID instead of sending the token again.
     let mut assigned_node_id = None;
     let mut attempt = 1;
     loop {
@@ -500,7 +502,7 @@ fn with_timeout<T>(message: T) -> Request<T> {
     request
 }
 
-/// Returns whether a deadline expired. tonic reports the client-side one as `CANCELLED`.
+/// Returns whether a deadline expired. tonic reports a client-side timeout as `CANCELLED`.
 fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded)
         || (status.code() == Code::Cancelled && status.message().contains("Timeout expired"))

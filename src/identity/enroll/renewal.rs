@@ -1,8 +1,8 @@
 //! Automatic renewal of the node certificate.
 //!
 //! A certificate is renewed at a random point between 50% and 80% of its lifetime
-//! ([`renewal_time`]), which spreads the load on the CA. One that is expired, or not yet valid
-//! because it was issued under a wrong clock, is renewed immediately.
+//! ([`renewal_time`]), which spreads the load on the CA. A certificate that is expired, or not yet
+//! valid because it was issued under a wrong clock, is renewed immediately.
 //!
 //! During a role change, renewal repeats until the CA issues a certificate for the expected role. A
 //! certificate for neither the current nor the expected role is discarded.
@@ -116,7 +116,6 @@ impl Renewer {
         }
     }
 
-    /// Returns a handle that requests early renewal.
     pub fn trigger(&self) -> RenewalTrigger {
         self.trigger.clone()
     }
@@ -206,7 +205,7 @@ impl Renewer {
     /// Obtains, saves and uses a new certificate.
     async fn renew(&self) -> Result<(), RenewalError> {
         let issued = match self.obtain().await {
-            // The root was rotated while this worker was offline. Managers learn it through raft.
+            // The root was rotated while this worker was offline. Managers get roots through raft.
             Err(JoinError::UnknownAuthority { role: Role::Worker }) => {
                 let root = join::fetch_current_root(&*self.managers, &self.security).await?;
                 self.security.replace_root(root)?;

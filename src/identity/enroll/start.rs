@@ -2,7 +2,7 @@
 //!
 //! The CA key of a new cluster belongs in the replicated cluster object and is never written in
 //! plaintext. A crash before the first commit would lose it for good, so it is kept in a file
-//! sealed with the node's DEK until [`remove_pending_ca_key`] is called.
+//! sealed with the node's data encryption key (DEK) until [`remove_pending_ca_key`] is called.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -217,7 +217,7 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
         ..RootCaParts::default()
     };
     let root = match RootCa::new(parts, clock.now()) {
-        // The root may have been rotated since. The key is only needed for bootstrap.
+        // The root may have been rotated since the key was written. Only bootstrap needs the key.
         Err(RootCaError::KeyMismatch) => {
             let path = key_path.display();
             tracing::warn!(%path, "ignoring CA key that does not match the root certificate");
@@ -297,8 +297,8 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
         key,
     };
 
-    // An unlock key alone does not enable autolock. With autolock but no key, the manager locks
-    // itself once it has stored the key it generates.
+    // An unlock key alone does not enable autolock. With autolock but no key, the manager generates
+    // one, and encrypts its key file once that key is committed.
     let kek = if options.autolock {
         options.kek()
     } else {

@@ -92,7 +92,7 @@ impl JoinToken {
         &self.text
     }
 
-    /// Returns the SHA-256 of the secret, which is stored for tokens that are shown only once.
+    /// Returns the SHA-256 of the secret. `swarmctl token create` stores this instead of the token.
     pub(crate) fn secret_digest(&self) -> Digest {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         sha256(secret.as_bytes())

@@ -1,4 +1,4 @@
-//! Passphrase encryption of the root CA key (the root CA KEK).
+//! Passphrase encryption of the root CA key. The passphrase is its key encryption key (KEK).
 //!
 //! The CA key is in the replicated cluster object, so every manager and backup has a copy. With a
 //! passphrase it is stored encrypted, and only managers that know the passphrase can sign. The
@@ -144,7 +144,7 @@ impl fmt::Debug for CaPassphrases {
 }
 
 impl Default for CaPassphrases {
-    /// Returns no passphrases, which leaves keys unchanged.
+    /// Sets neither passphrase, so keys are stored as they are.
     fn default() -> CaPassphrases {
         CaPassphrases::new(b"", b"")
     }
@@ -157,14 +157,14 @@ impl CaPassphrases {
             [] => None,
             bytes => Some(Zeroizing::new(bytes.to_vec())),
         };
-        let pair = LoadedPassphrases {
+        let loaded = LoadedPassphrases {
             current: secret(current),
             previous: secret(previous),
         };
         CaPassphrases {
-            current: Source::Fixed(pair.current.clone()),
-            previous: Source::Fixed(pair.previous.clone()),
-            loaded: ArcSwap::from_pointee(pair),
+            current: Source::Fixed(loaded.current.clone()),
+            previous: Source::Fixed(loaded.previous.clone()),
+            loaded: ArcSwap::from_pointee(loaded),
         }
     }
 
@@ -181,11 +181,11 @@ impl CaPassphrases {
 
     /// Rereads the passphrase files. On error, keeps the old values.
     pub(crate) fn reload(&self) -> Result<(), PassphraseError> {
-        let pair = LoadedPassphrases {
+        let loaded = LoadedPassphrases {
             current: self.current.read()?,
             previous: self.previous.read()?,
         };
-        self.loaded.store(Arc::new(pair));
+        self.loaded.store(Arc::new(loaded));
         Ok(())
     }
 
@@ -230,8 +230,9 @@ impl CaPassphrases {
         }
     }
 
-    /// Re-encrypts a key with the current passphrase, or decrypts it if only a previous one is set.
-    /// Fails if neither decrypts it. With no passphrases at all, returns the key unchanged.
+    /// Re-encrypts a key with the current passphrase, or decrypts it if only the previous
+    /// passphrase is set. Fails if neither passphrase opens the key. With no passphrases at all,
+    /// returns the key unchanged.
     pub fn protect(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let loaded = self.loaded.load();
         let unchanged = || Ok(Zeroizing::new(key.to_vec()));

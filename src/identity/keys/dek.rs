@@ -158,7 +158,7 @@ fn open_header(name: &'static str, value: &str, kek: Option<&[u8]>) -> Result<De
 }
 
 /// Length to which keys are padded or truncated.
-const KEY_BYTES: usize = 32;
+const RECORD_KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
 
 /// An error sealing or opening a record.
@@ -245,7 +245,7 @@ fn open_secretbox(
 }
 
 /// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The
-/// first half of the key signs, the second encrypts. Its age is not checked.
+/// first half of the key signs, the second encrypts. The token's age is not checked.
 fn open_fernet(token: &[u8], key: &[u8]) -> Result<Zeroizing<Vec<u8>>, RecordError> {
     const VERSION: u8 = 0x80;
     const HEADER_BYTES: usize = 1 + 8;
@@ -275,9 +275,9 @@ fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {
 }
 
 /// Zero-pads or truncates a key to 32 bytes.
-fn padded(key: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
-    let mut out = Zeroizing::new([0u8; KEY_BYTES]);
-    let used = key.len().min(KEY_BYTES);
+fn padded(key: &[u8]) -> Zeroizing<[u8; RECORD_KEY_BYTES]> {
+    let mut out = Zeroizing::new([0u8; RECORD_KEY_BYTES]);
+    let used = key.len().min(RECORD_KEY_BYTES);
     out[..used].copy_from_slice(&key[..used]);
     out
 }

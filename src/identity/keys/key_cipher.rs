@@ -3,7 +3,8 @@
 //! The parameters are the only ones SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds, and
 //! OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the unlock
 //! key is 32 random bytes. Neither format is authenticated, so decryption succeeds only if the
-//! result parses as a key. The node key file is also checked against its sealed DEK.
+//! result parses as a key. The node key file has a stronger check: its data encryption key is
+//! sealed with the same password.
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
@@ -202,7 +203,7 @@ fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>
     key
 }
 
-/// Deterministic variants for test vectors.
+/// Access to the ciphers for tests.
 #[cfg(test)]
 pub(crate) mod testutil {
     use super::*;

@@ -1,10 +1,12 @@
 //! The node's private key and certificate on disk.
 //!
-//! A [`KeyFile`] serializes all access to `swarm-node.key` and `swarm-node.crt`. The KEK version
-//! and the raft DEKs are PEM headers of the key file, so they change atomically with the key.
+//! A [`KeyFile`] serializes all access to `swarm-node.key` and `swarm-node.crt`. With autolock, a
+//! key encryption key (KEK) encrypts the key file. The KEK's version and the raft data encryption
+//! keys (DEKs) are PEM headers of that file, so all of them change atomically.
 //!
-//! Replacing the pair is crash-safe: write the new certificate under a temporary name, replace the
-//! key, then rename the certificate. A reader that finds a mismatched pair completes the rename.
+//! Replacing the pair of key and certificate is crash-safe: write the new certificate under a
+//! temporary name, replace the key, then rename the certificate. A reader that finds a mismatched
+//! pair completes the rename.
 //!
 //! KEK rotation is a single write of the key file, and an older version never replaces a newer one
 //! ([`KeyFile::follow_kek`]). Another file that depends on the KEK ([`KekFollower`]) is wrapped for
@@ -64,7 +66,7 @@ impl KeyFileError {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Kek {
     key: Zeroizing<Vec<u8>>,
-    /// Index of the cluster object the key came from; 0 if never locked.
+    /// The version of the cluster object that the key came from; 0 if never locked.
     pub version: u64,
 }
 
@@ -294,8 +296,8 @@ impl KeyFile {
         result
     }
 
-    /// Writes the key encrypted with `kek`. A DEK that has been on disk in plaintext is marked for
-    /// rotation.
+    /// Writes the key, encrypted with `kek`. If that locks an unlocked file, marks the DEK for
+    /// rotation, because it has been on disk in plaintext.
     fn write_with_kek(
         &self,
         state: &mut State,

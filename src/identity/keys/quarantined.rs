@@ -1,7 +1,8 @@
-//! KEK rotation for the node keys in quarantined copies.
+//! Rotation of the key encryption key (KEK) for the node keys in quarantined copies.
 //!
-//! A copy holds the cluster's secrets and the keys that open them. Left alone, it would defeat a
-//! later autolock or unlock key rotation.
+//! A quarantined copy is state that the node has moved aside instead of deleting it. It holds the
+//! cluster's secrets and the keys that open them. Unless re-encrypted, it would defeat a later
+//! autolock or unlock key rotation.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ impl QuarantinedKeys {
 }
 
 impl KekFollower for QuarantinedKeys {
-    /// Switches before the node key does, because the old KEK is unknown after that.
+    /// Re-encrypts the copies in the first of the two calls, the only one that has the old KEK.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         if let [old, new] = keks {
             self.rewrap_all(old, new);

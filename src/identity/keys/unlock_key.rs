@@ -1,8 +1,8 @@
-//! The unlock key: the manager KEK in the form that operators handle.
+//! The unlock key: the managers' key encryption key, in the form that operators handle.
 //!
-//! Its text form is `SWMKEY-1-` followed by unpadded base64. A key file may list several keys.
-//! During a rotation each manager needs either the old or the new one, so listing both always
-//! works.
+//! Its text form is `SWMKEY-1-` followed by unpadded base64. An `--unlock-key-file` may list
+//! several keys. During a rotation each manager needs either the old or the new one, so listing
+//! both always works.
 
 use std::fmt;
 

@@ -100,7 +100,7 @@ impl CertError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub der: Vec<u8>,
-    /// Subject and issuer names, DER.
+    /// The subject name in DER, like `issuer`.
     pub subject: Vec<u8>,
     pub issuer: Vec<u8>,
     /// SubjectPublicKeyInfo, DER.
@@ -109,7 +109,7 @@ pub struct Certificate {
     pub organizations: Vec<String>,
     pub units: Vec<String>,
     pub dns_names: Vec<String>,
-    /// Validity period, in Unix seconds.
+    /// The start of validity in Unix seconds, like `not_after`.
     pub not_before: i64,
     pub not_after: i64,
     pub is_ca: bool,
@@ -189,8 +189,8 @@ impl Certificate {
         Ok(certificate)
     }
 
-    /// Parses a PEM bundle. Corrupt or non-certificate blocks are errors, so that a root bundle is
-    /// never partially trusted.
+    /// Parses a PEM bundle. Invalid certificates, other kinds of block and trailing text are
+    /// errors. Malformed PEM before a valid block is skipped.
     pub fn parse_bundle(text: &[u8]) -> Result<Vec<Certificate>, CertError> {
         let mut certificates = Vec::new();
         let mut blocks = pem::blocks(text);
@@ -339,7 +339,7 @@ pub struct Roots {
 
 /// A verified certificate bundle and the issuer of its leaf.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifiedChain {
     /// The original bundle, leaf first.
     pub bundle: Vec<Certificate>,
     /// Raw subject of the leaf's issuer in the verified path.
@@ -348,7 +348,7 @@ pub struct Verified {
     pub issuer_public_key: Vec<u8>,
 }
 
-impl Verified {
+impl VerifiedChain {
     pub fn leaf(&self) -> Option<&Certificate> {
         self.bundle.first()
     }
@@ -389,7 +389,7 @@ impl Roots {
         bundle: Vec<Certificate>,
         now: SystemTime,
         allow_expired: bool,
-    ) -> Result<Verified, CertError> {
+    ) -> Result<VerifiedChain, CertError> {
         if bundle.is_empty() {
             return Err(CertError::NoCertificates);
         }
@@ -410,7 +410,7 @@ impl Roots {
         } else {
             self.verify_path(&bundle, unix_secs(now))?
         };
-        Ok(Verified {
+        Ok(VerifiedChain {
             bundle,
             issuer_subject,
             issuer_public_key,
@@ -438,7 +438,7 @@ impl Roots {
     }
 
     /// Builds a path from the first certificate to a root, through the others. Returns the subject
-    /// and public key of its issuer.
+    /// and public key of the first certificate's issuer.
     fn verify_path(
         &self,
         bundle: &[Certificate],

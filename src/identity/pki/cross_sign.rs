@@ -4,8 +4,9 @@
 //! the old one. Sent as an intermediate, it lets nodes that trust only the old root accept
 //! certificates issued by the new key, so nodes can migrate one at a time.
 //!
-//! Generated roots share one subject, so the certificate always has an authority key identifier. Go
-//! and webpki do not need it, but OpenSSL would consider the certificate self-signed.
+//! Generated roots share one subject, so the certificate names the old root's key identifier, if it
+//! has one. Go and webpki do not need that, but without it OpenSSL would consider the certificate
+//! self-signed.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::{OctetString, SetOfVec};

@@ -1,8 +1,8 @@
 //! PEM with headers, compatible with Go's `encoding/pem`.
 //!
-//! The node key file stores the KEK version and raft DEKs in PEM headers, which most parsers reject
-//! or drop. Output is canonical: LF line endings, 64 columns and sorted headers. Like Go's, the
-//! parser never fails: it skips leading text and corrupt blocks.
+//! The node key file stores the raft data keys and their metadata in PEM headers, which most
+//! parsers reject or drop. Output is canonical: LF line endings, 64 columns and sorted headers.
+//! Like Go's, the parser never fails: it skips leading text and corrupt blocks.
 
 use data_encoding::BASE64;
 use zeroize::Zeroizing;
@@ -104,7 +104,7 @@ pub(crate) fn encode_certificates<'a>(ders: impl IntoIterator<Item = &'a [u8]>) 
     out
 }
 
-/// See [`blocks`].
+/// The iterator returned by [`blocks`].
 pub struct Blocks<'a> {
     rest: &'a [u8],
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use data_encoding::HEXLOWER;
 use zeroize::Zeroizing;
 
-use super::cert::{CertError, Certificate, Roots, Verified};
+use super::cert::{CertError, Certificate, Roots, VerifiedChain};
 use super::cert::{Digest, sha256};
 use super::cross_sign::{self, CaRequest};
 use super::issue::{self, IssueError, NodeNames};
@@ -86,7 +86,7 @@ pub struct RootCaParts<'a> {
     pub roots: &'a [u8],
     /// Signing certificate and private key.
     pub signing: Option<(&'a [u8], &'a [u8])>,
-    /// Certificates appended to every issued one.
+    /// Certificates appended to every issued certificate.
     pub intermediates: &'a [u8],
     /// Lifetime of issued node certificates; see [`node_lifetime`].
     pub node_lifetime: Duration,
@@ -228,7 +228,7 @@ impl RootCa {
         Ok(pem::encode_certificates([signed.der.as_slice()]))
     }
 
-    /// Builds the request with which an external CA can cross-sign this one.
+    /// Builds the request with which an external CA can cross-sign this CA.
     pub(crate) fn ca_request(&self) -> Result<CaRequest, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
         Ok(cross_sign::ca_request(&signer.certificate, &signer.key)?)
@@ -240,7 +240,7 @@ impl RootCa {
         bundle_pem: &[u8],
         now: SystemTime,
         allow_expired: bool,
-    ) -> Result<Verified, CertError> {
+    ) -> Result<VerifiedChain, CertError> {
         let bundle = Certificate::parse_bundle(bundle_pem)?;
         self.roots.verify_bundle(bundle, now, allow_expired)
     }

@@ -49,7 +49,7 @@ impl TestCluster {
         self.pair_in_organization(node_id, role, &self.id)
     }
 
-    /// Issues a certificate and key for another organization.
+    /// Issues a certificate and key for `organization`.
     pub fn pair_in_organization(
         &self,
         node_id: &str,

@@ -188,8 +188,8 @@ pub(crate) async fn connect_control(path: &Path) -> Result<Channel, ConnectError
     connect(&Address::Unix(path.to_owned()), TransportSecurity::Plain).await
 }
 
-/// HTTP/2 connection window. Many calls share a connection, each with a 2 MiB stream window, so it
-/// must be large enough that a few stalled readers cannot exhaust it.
+/// HTTP/2 connection window. Many calls share a connection, each with a 2 MiB stream window, so the
+/// connection window must be large enough that a few stalled readers cannot exhaust it.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
 /// Builds the endpoint. Servers ignore the authority, and the scheme is `http` because the dialer
@@ -434,7 +434,7 @@ mod tests {
             let transport = TransportSecurity::unverified(&clock).unwrap();
             let error = connect(&address, transport).await.unwrap_err();
             assert_eq!(error.is_refused(), refused, "{error}");
-            // The first connection was closed during the handshake.
+            // Close the listener. It dropped the first connection, and the second is refused.
             accepting.abort();
             while !accepting.is_finished() {
                 tokio::task::yield_now().await;

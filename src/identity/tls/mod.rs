@@ -36,7 +36,7 @@ use super::clock::Clock;
 use super::files::{self, FileError};
 use super::keys::ca_key::CaPassphrases;
 use super::keys::key_file::{CertAndKey, KeyFile, KeyFileError};
-use super::pki::cert::{CertError, Certificate, Roots, Subject, Verified};
+use super::pki::cert::{CertError, Certificate, Roots, Subject, VerifiedChain};
 use super::pki::pem;
 use super::pki::private_key::{KeyForm, PrivateKey};
 use super::pki::root_ca::RootCa;
@@ -102,16 +102,16 @@ pub struct HandshakeConfig {
 impl HandshakeConfig {
     pub fn new(
         root: &RootCa,
-        verified: &Verified,
+        node_chain: &VerifiedChain,
         key: PrivateKeyDer<'static>,
     ) -> Result<HandshakeConfig, TlsError> {
-        let chain = verified
+        let chain = node_chain
             .bundle
             .iter()
             .map(|certificate| CertificateDer::from(certificate.der.clone()))
             .collect();
         let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(config_error)?;
-        let (client_verifier, server_verifier) = verifiers(root, verified)?;
+        let (client_verifier, server_verifier) = verifiers(root, node_chain)?;
         Ok(HandshakeConfig {
             key: Arc::new(key),
             client_verifier,
@@ -123,7 +123,7 @@ impl HandshakeConfig {
     pub(crate) fn with_root(
         &self,
         root: &RootCa,
-        node_chain: &Verified,
+        node_chain: &VerifiedChain,
     ) -> Result<HandshakeConfig, TlsError> {
         let (client_verifier, server_verifier) = verifiers(root, node_chain)?;
         Ok(HandshakeConfig {
@@ -136,11 +136,11 @@ impl HandshakeConfig {
 
 type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
 
-/// Builds verifiers that trust the roots and any CA in the node's own chain that chains to them.
+/// Builds verifiers that trust the roots and any intermediate in `node_chain` that they certify.
 ///
-/// The latter is the cross-signed new root during a rotation. A node that missed the end of the
-/// rotation still has only the old root, while its peers no longer send the intermediate.
-fn verifiers(root: &RootCa, node_chain: &Verified) -> Result<Verifiers, TlsError> {
+/// Such an intermediate is the cross-signed new root during a rotation. A node that missed the end
+/// of the rotation still has only the old root, while its peers no longer send the intermediate.
+fn verifiers(root: &RootCa, node_chain: &VerifiedChain) -> Result<Verifiers, TlsError> {
     let authorities = node_chain.bundle.get(1..).unwrap_or_default();
     let cross_signed = authorities
         .iter()
@@ -362,38 +362,39 @@ pub enum SecurityError {
 #[derive(Debug)]
 pub struct Credentials {
     root: Arc<RootCa>,
-    verified: Verified,
+    /// The node certificate and its intermediates, verified against `root`.
+    node_chain: VerifiedChain,
     subject: Subject,
     pub(super) handshake: HandshakeConfig,
 }
 
 impl Credentials {
-    /// Checks a pair against a root and prepares both for TLS.
+    /// Verifies a certificate against `root`, and prepares it and its key for TLS.
     fn new(
         root: Arc<RootCa>,
         pair: &CertAndKey,
         clock: &Clock,
         allow_expired: bool,
     ) -> Result<Credentials, SecurityError> {
-        let verified = root
+        let node_chain = root
             .verify(&pair.certificate_pem, clock.now(), allow_expired)
             .map_err(SecurityError::Certificate)?;
-        let handshake = HandshakeConfig::new(&root, &verified, to_rustls_key(&pair.key))?;
-        Credentials::assemble(root, verified, handshake)
+        let handshake = HandshakeConfig::new(&root, &node_chain, to_rustls_key(&pair.key))?;
+        Credentials::assemble(root, node_chain, handshake)
     }
 
     fn assemble(
         root: Arc<RootCa>,
-        verified: Verified,
+        node_chain: VerifiedChain,
         handshake: HandshakeConfig,
     ) -> Result<Credentials, SecurityError> {
-        let leaf = verified.leaf().ok_or(CertError::NoCertificates);
+        let leaf = node_chain.leaf().ok_or(CertError::NoCertificates);
         let subject = leaf
             .and_then(|leaf| leaf.node_subject())
             .map_err(SecurityError::Subject)?;
         Ok(Credentials {
             root,
-            verified,
+            node_chain,
             subject,
             handshake,
         })
@@ -431,10 +432,10 @@ impl Credentials {
     pub(crate) fn with_intermediates(&self, renewed_pem: &[u8]) -> Vec<u8> {
         let mut bundle = pem::normalize_bundle(renewed_pem);
         if let Ok([leaf]) = Certificate::parse_bundle(&bundle).as_deref()
-            && let Some(issuer) = self.verified.bundle.get(1)
+            && let Some(issuer) = self.node_chain.bundle.get(1)
             && leaf.is_signed_by(issuer)
         {
-            let intermediates = self.verified.bundle.iter().skip(1);
+            let intermediates = self.node_chain.bundle.iter().skip(1);
             bundle.extend(pem::encode_certificates(
                 intermediates.map(|certificate| certificate.der.as_slice()),
             ));
@@ -444,7 +445,7 @@ impl Credentials {
 
     /// Returns `(not_before, not_after)` of the node certificate, in Unix seconds.
     pub fn validity(&self) -> (i64, i64) {
-        self.verified
+        self.node_chain
             .leaf()
             .map_or((0, 0), |leaf| (leaf.not_before, leaf.not_after))
     }
@@ -453,8 +454,8 @@ impl Credentials {
     pub(crate) fn tls_info(&self) -> NodeTlsInfo {
         NodeTlsInfo {
             trust_root: self.root.roots_pem().to_vec(),
-            cert_issuer_subject: self.verified.issuer_subject.clone(),
-            cert_issuer_public_key: self.verified.issuer_public_key.clone(),
+            cert_issuer_subject: self.node_chain.issuer_subject.clone(),
+            cert_issuer_public_key: self.node_chain.issuer_public_key.clone(),
         }
     }
 }
@@ -570,13 +571,13 @@ impl SecurityConfig {
     pub(crate) fn replace_root(&self, root: RootCa) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let current = self.current();
-        let verified = root
+        let node_chain = root
             .roots()
-            .verify_bundle(current.verified.bundle.clone(), self.clock.now(), false)
+            .verify_bundle(current.node_chain.bundle.clone(), self.clock.now(), false)
             .map_err(SecurityError::RootMismatch)?;
-        let handshake = current.handshake.with_root(&root, &verified)?;
+        let handshake = current.handshake.with_root(&root, &node_chain)?;
         save_root(&self.dir, root.roots_pem())?;
-        let next = Credentials::assemble(Arc::new(root), verified, handshake)?;
+        let next = Credentials::assemble(Arc::new(root), node_chain, handshake)?;
         self.publish(next);
         Ok(())
     }

@@ -2,7 +2,8 @@
 //!
 //! The leader dials a joiner before admitting it, but the joiner's raft member is not running yet.
 //! During the request, a stub server on the remote port reports the joiner's capabilities and drops
-//! raft messages, which the leader sends again.
+//! raft messages, which the leader sends again. The joiner also adopts the group's epoch: the ID of
+//! its raft history, which changes with each forced recovery.
 
 pub(super) mod progress;
 
@@ -135,9 +136,9 @@ type EpochFilter<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 /// The rule for which raft ID a joiner may accept.
 ///
-/// An Engine leader ignores the requested ID, and gives a known node its old one even if the node
-/// has lost that log. The joiner could then vote twice in a term, or elect a leader that lacks
-/// entries which it has acknowledged.
+/// An Engine leader ignores the requested ID, and gives a known node its old ID even if the node
+/// has lost the log that went with it. The joiner could then vote twice in a term, or elect a
+/// leader that lacks entries which it has acknowledged.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RaftIdPolicy {
     /// The ID stored in the joiner's log, or a new one.
@@ -285,8 +286,8 @@ pub async fn update_address(
             tokio::time::sleep(RETRY_DELAY).await;
             Ok(())
         };
-        // Start over under a new leader. If that is this member, its own request would be forwarded
-        // to its old address.
+        // Start over under a new leader. If this member is now the leader, the peers would forward
+        // the request in flight to its old address.
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
             Ok(()) = leadership.changed() => {}
@@ -343,7 +344,8 @@ impl JoinClient<'_> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
             let address = address.to_owned();
-            // The peer's text advises forcing "this manager", which would be read as the joiner.
+            // Replace the peer's text: it advises a forced recovery of "this manager", which the
+            // operator would take to mean the joiner.
             if status.message().starts_with(NO_LEADER) {
                 return JoinGroupError::NoQuorum(address);
             }
@@ -524,7 +526,8 @@ impl Raft for RaftStub {
 }
 
 /// Returns the unlock key for a new cluster with autolock. A provided key already protects the key
-/// file. A generated one does so only after it is committed, because a crash would lose it.
+/// file. A generated key must be committed first, or a crash would leave the file locked with a
+/// lost key.
 pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<UnlockKey>, String> {
     if !config.autolock {
         return Ok(None);
@@ -538,8 +541,8 @@ pub(super) fn initial_unlock_key(config: &ManagerConfig) -> Result<Option<Unlock
     }
 }
 
-/// Adopts the group's unlock key. The local key may be newer than a restored group's, and operators
-/// could then no longer look it up.
+/// Adopts the group's unlock key. The local key may be newer than a restored group's, in which case
+/// `swarmctl unlock-key` would print a key that does not unlock this node.
 pub(super) async fn adopt_unlock_key(
     security: &SecurityConfig,
     admission: &Admission,

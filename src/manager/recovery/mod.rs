@@ -32,7 +32,8 @@ pub struct Preview {
     pub applied: u64,
     /// The last index of the log.
     pub last: u64,
-    /// The approximate time of the last entry: the modification time of the watermark.
+    /// The approximate time of the last entry: the modification time of the watermark, the file
+    /// that tracks the end of the log.
     pub last_write: Option<SystemTime>,
     /// The number of objects in each table at the applied index.
     pub objects: Vec<(Table, u64)>,

@@ -1,9 +1,10 @@
 //! Detection of split brain and of removal while a manager runs.
 //!
-//! The monitor probes the managers that raft has no contact with: unreachable members, members of
-//! earlier epochs and callers from other epochs. It never touches data. If a successor epoch seems
-//! to cover the local log, it restarts the manager, and startup decides again on a log that can no
-//! longer grow.
+//! An epoch is one raft history of a cluster; a forced recovery starts a successor. The monitor
+//! probes the managers that raft has no contact with: unreachable members, members of earlier
+//! epochs and callers from other epochs. It never touches data. If a successor epoch seems to cover
+//! the local log (to hold all its committed entries), the manager restarts. Startup then repeats
+//! the check while the log cannot grow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,11 +26,11 @@ use crate::storage::safety::EpochHistory;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Former members are probed every this many rounds. Most of them never return.
+/// Rounds between probes of former members, most of which never return.
 const FORMER_MEMBER_ROUNDS: u64 = 5;
 /// Leaderless rounds before a successor epoch is considered, so an election can finish first.
 const LEADERLESS_ROUNDS: u64 = 4;
-/// A raised alarm is logged again every this many rounds.
+/// Rounds between repeated log lines for a raised alarm.
 const ALARM_LOG_ROUNDS: u64 = 60;
 
 /// A finding that stops the manager.

@@ -1,4 +1,5 @@
-//! Probing other managers for their epoch, their leader and whether they have removed this one.
+//! Probing other managers for their leader, their epoch (the ID of their raft history) and whether
+//! they have removed this manager.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -80,7 +80,8 @@ impl Launch {
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;
         launch.config.force_new_cluster = true;
-        // The flag acts only once because it may stay in a unit file. A request always acts.
+        // The command-line flag acts only once, because it may stay in a systemd unit. An API
+        // request must always act, so clear the record of an earlier use.
         OneShotFlag::ForceNewCluster
             .rearm(dir)
             .map_err(|error| Error::internal(error.to_string()))?;

@@ -59,7 +59,7 @@ pub struct DaemonConfig {
     pub wait_for_init: bool,
     /// The socket of the Docker API.
     pub api_socket: Option<ApiSocket>,
-    /// The socket of the Engine to pair with.
+    /// The socket of the Docker Engine to pair with, so that clients see the two as one node.
     pub engine_socket: Option<PathBuf>,
 }
 
@@ -95,7 +95,7 @@ enum OnFailure {
     Keep,
     /// Return to the empty state directory that `init` or `join` began with.
     Erase,
-    /// Restart as before a rejected `force-new-cluster`.
+    /// Restart with the parameters from before the failed `force-new-cluster`.
     Resume(Box<Launch>),
 }
 
@@ -207,7 +207,8 @@ impl Daemon {
     fn first_phase(&self) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Only the command line counts. Later starts in this process never have a flag.
+        // Record omitted recovery flags only here: restarts within this process drop the flags even
+        // though they are still on the command line.
         for (flag, given) in config.one_shot_flags() {
             if !given {
                 flag.mark_omitted(&self.state_dir)?;
@@ -230,7 +231,7 @@ impl Daemon {
     async fn while_inactive(&self) -> Phase {
         tracing::info!("waiting for `docker swarm init` or `docker swarm join`");
         while let Some((command, reply)) = self.next_command().await {
-            match self.new_node(command).await {
+            match self.plan_new_node(command).await {
                 Ok(launch) => return Phase::start(launch, Some(reply), OnFailure::Erase),
                 Err(error) => send_error(reply, error),
             }
@@ -239,7 +240,7 @@ impl Daemon {
     }
 
     /// Validates a command that is to create the node.
-    async fn new_node(&self, command: Command) -> Result<Launch, Error> {
+    async fn plan_new_node(&self, command: Command) -> Result<Launch, Error> {
         // A failed start erases the directory, so it must not hold files copied in since startup.
         if locked::has_node(&self.state_dir) {
             return Err(Error::unavailable(
@@ -327,7 +328,8 @@ impl Daemon {
                 self.check_free_space()?;
                 launch.settings.save(&self.state_dir)?;
                 let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
-                // An Engine leader would schedule containers on this node.
+                // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
+                // schedule containers on this `swarmd` node.
                 if is_new
                     && let Some(pairing) = &self.pairing
                     && pairing.is_manager().await
@@ -379,13 +381,14 @@ impl Daemon {
             OnFailure::Keep if reply.is_none() && !self.wait_for_init => return Err(error),
             OnFailure::Keep => Phase::Failed(launch.into(), message.clone()),
             OnFailure::Resume(previous) => {
-                // The request has rearmed the used flag in the unit file, which must stay ignored.
+                // The failed request cleared the record that the flag was used. Restore it, or the
+                // flag on the command line would act at the next start.
                 if self.config.force_new_cluster {
                     OneShotFlag::ForceNewCluster.mark_used(&self.state_dir)?;
                 }
                 Phase::start(*previous, None, OnFailure::Keep)
             }
-            // The group may already count this manager as a voter.
+            // Keep the state: the group may already count this manager as a voter.
             OnFailure::Erase
                 if launch.config.join_token.is_some() && self.state_dir.has_raft_data() =>
             {
@@ -448,7 +451,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Rejects commands until a forced leave, whose reply it returns, or shutdown.
+    /// Rejects commands until a forced leave, and returns its reply channel, or `None` on shutdown.
     async fn wait_for_forced_leave(&self) -> Option<Reply> {
         loop {
             match self.next_command().await? {
@@ -525,7 +528,7 @@ impl Daemon {
             }
             StopReason::Failure(error) => {
                 tracing::error!(%error, "stopping after a failure");
-                let relaunch = self.relaunch(&node, &launch);
+                let relaunch = self.plan_restart(&node, &launch);
                 match (
                     tokio::time::timeout(STOP_TIMEOUT, node.stop()).await,
                     relaunch,
@@ -556,7 +559,7 @@ impl Daemon {
                     Err(error) => unavailable(error),
                 },
                 Command::ForceNewCluster(options) if is_manager => {
-                    let launches = self.relaunch(node, launch).and_then(|current| {
+                    let launches = self.plan_restart(node, launch).and_then(|current| {
                         Ok((
                             current
                                 .clone()
@@ -579,8 +582,8 @@ impl Daemon {
         StopReason::Shutdown
     }
 
-    /// Returns the parameters for restarting `node`, whose unlock key may have been rotated.
-    fn relaunch(&self, node: &Node, launch: &Launch) -> Result<Launch, Error> {
+    /// Returns the parameters for restarting `node`, including its current unlock key.
+    fn plan_restart(&self, node: &Node, launch: &Launch) -> Result<Launch, Error> {
         let mut launch = launch.clone().without_one_shot_options();
         launch.settings = Settings::load(&self.state_dir).map_err(unavailable)?;
         let kek = node.security().key_file().kek();

@@ -1,4 +1,5 @@
-//! Background work of a running node: publishing its status and keeping its Engine paired.
+//! Background work of a running node: publishing its status and keeping it paired with the host's
+//! Docker Engine, so that clients see the two as one node.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -16,9 +17,11 @@ use crate::node::NodeConfig;
 use crate::node::addresses::parse_listen;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Detects an Engine that was made to leave through its own socket. Also caps the retry delay.
+/// The interval between pairing checks, which detect an Engine that was made to leave through its
+/// own socket. Also caps the retry delay.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Records the pair soon after a `swarmd` has replaced an Engine as the leader.
+/// The interval during a migration. Only a `swarmd` leader can record the pair, and one may take
+/// over at any time.
 const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Pairing failures after which a waiting client gets the error. Retries continue.
 const FAILURES_BEFORE_REPLY: u32 = 4;
@@ -29,7 +32,7 @@ pub struct Monitor<'a> {
     pub config: &'a NodeConfig,
     pub status: &'a watch::Sender<LocalNode>,
     pub pairing: Option<&'a Pairing>,
-    /// Whether the join token is known to be a worker token. The Engine must never get another.
+    /// Whether the join token is known to be a worker token. Only then may the Engine get it.
     pub has_worker_token: bool,
 }
 
@@ -133,7 +136,7 @@ impl Monitor<'_> {
 
     /// Makes one pairing attempt, according to the node's role.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
-        // A `RunningManager` keeps the database open, which would block a manager restart.
+        // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self
             .node
             .manager()

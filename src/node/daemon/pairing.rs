@@ -1,9 +1,9 @@
-//! Pairing with the Docker Engine on this host.
+//! Pairing with the Docker Engine on this host, so that clients see it and `swarmd` as one node.
 //!
 //! An inactive Engine joins as a worker with availability `pause`, so that it gets no tasks meant
-//! for workers. One transaction then records the pair and activates it. An Engine that is already a
-//! member of this cluster is only recorded, and an Engine of another cluster is never touched. Each
-//! step is idempotent, and the sequence repeats after either process restarts.
+//! for workers. One transaction then records the pair and activates the Engine. An Engine that is
+//! already a member of this cluster is only recorded, and an Engine of another cluster is never
+//! touched. Each step is idempotent, and the sequence repeats after either process restarts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -105,8 +105,8 @@ impl Pairing {
             .is_ok_and(|swarm| swarm.control_available)
     }
 
-    /// Returns whether the last pairing found Engine managers. An Engine leader cannot record the
-    /// pair, and erases the record when it updates either node.
+    /// Returns whether the last pairing found the Engine to be a manager. An Engine leader cannot
+    /// record the pair, and erases the record when it updates either node.
     pub fn is_migrating(&self) -> bool {
         self.migrating.load(Ordering::Relaxed)
     }
@@ -155,7 +155,7 @@ impl Pairing {
         self.migrating
             .store(swarm.control_available, Ordering::Relaxed);
         let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
-            // An Engine leads, so only check that this one belongs to the cluster.
+            // An Engine leads, so only check that the local Engine belongs to the cluster.
             Err(status) if status.code() == Code::Unimplemented && swarm.control_available => {
                 let mut request = tonic::Request::new(GetNodeRequest {
                     node_id: swarm.node_id.clone(),
@@ -179,8 +179,8 @@ impl Pairing {
         }
     }
 
-    /// Joins an inactive Engine with the token that has just admitted this node as a worker. An Engine
-    /// that has already joined stays a separate node until this one is promoted.
+    /// Joins an inactive Engine with the token that has just admitted this node as a worker. An
+    /// Engine that has already joined stays a separate node until this node is promoted.
     pub async fn join_as_worker(
         &self,
         config: &NodeConfig,
@@ -276,8 +276,8 @@ impl Pairing {
             listen.set_ip(std::net::Ipv4Addr::UNSPECIFIED.into());
         }
         let request = json!({
-            // A worker binds only the gossip port on this address. If it is ever promoted, it uses
-            // its default port.
+            // A worker binds only the gossip port on this address. No port is given, so after a
+            // promotion the Engine uses its default.
             "ListenAddr": listen.ip(),
             "AdvertiseAddr": advertise,
             "DataPathAddr": settings.data_path_addr,
@@ -296,7 +296,8 @@ impl Pairing {
     }
 
     /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
-    /// ones only through a session, and making it join again would stop its tasks and change its ID.
+    /// addresses only through a session, and making it join again would stop its tasks and change
+    /// its ID.
     async fn check_managers(
         &self,
         engine: &SwarmInfo,
@@ -317,7 +318,8 @@ impl Pairing {
     }
 
     /// Unlocks an Engine that was paired before. A promoted Engine first dials the address that it
-    /// once joined through. If no manager is there, it restarts its node and forgets the unlock key.
+    /// once joined through. If no manager is there, the Engine restarts its node and forgets the
+    /// unlock key.
     async fn unlock(&self, manager: Channel) -> anyhow::Result<SwarmInfo> {
         let kek = request_kek(manager, RPC_TIMEOUT).await?;
         if Settings::load(&self.state_dir)?.engine_id.is_some()
@@ -342,7 +344,8 @@ impl Pairing {
     async fn join_addr(&self) -> anyhow::Result<Option<String>> {
         let info = self.engine.get("/info").await?;
         let swarm_dir = PathBuf::from(text(&info["DockerRootDir"])).join("swarm");
-        // The only file in `worker` is created by the join, and the default bridge by every start.
+        // `worker` was last modified by the join, which creates its only file. The default bridge
+        // dates from the last start, because `dockerd` recreates it.
         let joined_at = tokio::fs::metadata(swarm_dir.join("worker"))
             .await?
             .modified()?;
@@ -400,8 +403,8 @@ async fn engine_token(
     let mut ca = NodeCaClient::new(connect_manager(security, manager).await?);
     match ca.issue_node_certificate(request).await {
         Ok(response) => {
-            let alias = response.metadata().get(METADATA_ENGINE_TOKEN);
-            Ok(alias
+            let pairing_token = response.metadata().get(METADATA_ENGINE_TOKEN);
+            Ok(pairing_token
                 .context("the manager returned no token")?
                 .to_str()?
                 .into())

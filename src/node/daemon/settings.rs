@@ -16,12 +16,12 @@ pub struct Settings {
     pub listen_addr: Option<SocketAddr>,
     pub advertise_addr: Option<String>,
     pub data_path_addr: Option<String>,
-    /// Used until the agent has saved a list of managers.
+    /// The manager to dial until the agent has saved a list of managers.
     pub join_addr: Option<String>,
-    /// The node ID of the paired Engine.
+    /// The node ID of the Docker Engine that is paired with this node; see `pairing`.
     pub engine_id: Option<String>,
-    /// Set from just before the Engine joins, paused, until the pair is recorded. After a crash it
-    /// distinguishes that Engine from a worker that an operator has paused.
+    /// Set from just before the Engine joins until the pair is recorded. The Engine joins paused,
+    /// so after a crash this distinguishes it from a worker that an operator has paused.
     pub engine_joining: bool,
 }
 

@@ -28,8 +28,8 @@ pub fn initial_log(members: &[RaftMember]) -> (HardState, Vec<Entry>) {
     (hard_state, entries.collect())
 }
 
-/// Initializes an unclaimed log for the first member of a new group, which advertises `addr`.
-/// Returns its raft ID.
+/// Initializes an empty log for the first member of a new group, which advertises `addr`. Returns
+/// its raft ID.
 pub fn bootstrap(
     log: &mut RaftLog,
     node_id: &str,

@@ -123,7 +123,7 @@ impl ConfChanges {
         matches!(self.current, Some((_, Stage::Probing { .. })))
     }
 
-    /// Records a message of the current term.
+    /// Counts the sender of a response as reachable. `message` must be of the current term.
     pub fn observe(&mut self, message: &Message) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
         if let Some((_, Stage::Probing { responded, .. })) = &mut self.current

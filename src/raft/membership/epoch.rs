@@ -12,12 +12,14 @@ use crate::storage::log::LogPosition;
 
 pub use crate::api::admin::Epoch;
 
-/// Fork points kept per epoch. A member that missed more recoveries needs `--rejoin`.
+/// Fork points kept per epoch. Each is the last entry that a recovery kept. A member that missed
+/// more recoveries needs `--rejoin`.
 const FORKS_MAX: usize = 16;
 /// Former members kept per epoch.
 const FORMER_MEMBERS_MAX: usize = 16;
 
-/// Returns a random epoch ID. It is never 0, which denotes a group created by version 0.1.
+/// Returns a random epoch ID. It is never 0, which denotes a group created by `swarmd` 0.1, before
+/// epochs existed.
 pub fn new_epoch_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }
@@ -36,7 +38,8 @@ impl Epoch {
     #[must_use]
     pub fn fork(&self, id: u64, at: LogPosition, commit: u64, former: &[RaftMember]) -> Epoch {
         let mut forks = self.forks.clone();
-        // A learner inherits the fork points before it has the entries that they describe.
+        // A learner inherits the fork points before it has their entries. Drop those beyond its
+        // log.
         forks.retain(|fork| fork.index <= at.index);
         forks.push(ForkPoint {
             epoch: self.id,
@@ -63,9 +66,9 @@ impl Epoch {
     /// Returns whether this epoch provably holds every committed entry of a log of `epoch` that
     /// ends at `last`.
     ///
-    /// Two logs that end in the same term are prefixes of that term's leader's log. A log that ends
-    /// in an earlier term may differ anywhere after the commit index, and a later leader may have
-    /// committed its version (Raft paper, figure 8).
+    /// If the log ends in the fork point's term, both logs are prefixes of one leader's log. A log
+    /// that ends in an earlier term may differ anywhere after the commit index, and a later leader
+    /// may have committed the differing entries (Raft paper, figure 8).
     pub fn covers(&self, epoch: u64, last: LogPosition) -> bool {
         let mut forks = self.forks.iter().filter(|fork| fork.epoch == epoch);
         forks.any(|fork| match last.term.cmp(&fork.term) {

@@ -40,7 +40,7 @@ pub struct CatchUp {
 struct Learner {
     progress: CatchUp,
     last_progress: Instant,
-    /// The index to apply for promotion: the commit index at `target_set_at`.
+    /// The index that the learner must apply to be promoted: the commit index at `target_set_at`.
     target: u64,
     target_set_at: Instant,
 }
@@ -86,7 +86,8 @@ impl Learners {
         }
         learner.progress.out_of_space = out_of_space;
         if out_of_space {
-            // It is alive, and would only join again and repeat the transfer if it were removed.
+            // Do not count this as a stall: once removed, the learner would only join again and
+            // repeat the transfer.
             learner.last_progress = now;
         }
         applied >= learner.target && !out_of_space

@@ -35,7 +35,6 @@ pub enum ChangeOutcome {
     AddedVoter(RaftMember),
     AddedLearner(RaftMember),
     Promoted(RaftMember),
-    /// The member's address changed.
     AddressChanged(RaftMember),
     Removed(u64),
     Unchanged,
@@ -338,7 +337,7 @@ mod tests {
 
     #[test]
     fn removal_needs_a_reachable_quorum() {
-        // (members, down, removed, allowed).
+        // Group size, unreachable members, member to remove, and whether that is allowed.
         let cases: [(u64, &[u64], u64, bool); 10] = [
             (3, &[2, 3], 2, false),
             (3, &[2, 3], 1, false),

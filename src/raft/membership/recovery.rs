@@ -1,8 +1,9 @@
 //! Forced recovery: turning one member, or a restored backup, into a group of one.
 //!
-//! The member takes a new raft ID and a new epoch, and appends entries that add the new ID and
-//! remove all old ones. The whole log is then marked committed. Entries of unknown outcome are
-//! kept by default, because they may have been acknowledged. All of this is one atomic write.
+//! The member takes a new raft ID and a new epoch (the ID of a raft history), and appends entries
+//! that add the new ID and remove all old ones. The whole log is then marked committed. Entries of
+//! unknown outcome are kept by default, because they may have been acknowledged. All of this is one
+//! atomic write.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ pub enum ForceError {
 pub struct ForcePlan {
     /// The current identity of this member.
     pub identity: Identity,
-    /// The last entry to keep.
+    /// The fork point: the last entry to keep.
     pub fork: LogPosition,
     /// The known commit index.
     commit: u64,
@@ -78,8 +79,8 @@ impl ForcePlan {
         })
     }
 
-    /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records
-    /// no fork points.
+    /// Makes this manager, at `addr`, the only member of a new epoch. A `detached` epoch records no
+    /// fork points, so members of the original group never join it by themselves.
     pub fn execute(&self, log: &mut RaftLog, addr: &str, detached: bool) -> Result<(), ForceError> {
         let old = &self.identity;
         let identity = Identity::new(new_raft_id(), &old.node_id, &old.cluster_id, addr);

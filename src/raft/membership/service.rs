@@ -4,8 +4,8 @@
 //! and to read its raft ID and last index, and then adds it as a learner.
 //!
 //! A copy of a running member is rejected. So is a Docker Engine, recognized by its missing `Peer`
-//! service, except during a migration. Engines do not support learners, so a group with one adds
-//! every joiner as a voter.
+//! service, except during a migration. Engines do not support learners, so a group with an Engine
+//! adds every joiner as a voter.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -218,7 +218,8 @@ impl MembershipService {
         }
     }
 
-    /// Rejects a request that is meant for another epoch.
+    /// Rejects a request that is meant for another epoch, that is, another side of a forced
+    /// recovery.
     fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
         match Hello::of(request)? {
             Some(hello) if hello.epoch != self.epoch => Err(Rejection::OtherEpoch.into()),
@@ -307,7 +308,8 @@ impl MembershipService {
                 "cannot add a Docker Engine while another manager is catching up; try again",
             ));
         }
-        // Engines are promoted together, and the previous one counts as down until it responds.
+        // Several Engines may be promoted at once. Wait for the one added last, which counts as
+        // down until it responds.
         let deadline = tokio::time::Instant::now() + DIAL_BACK_TIMEOUT;
         let check = || check_all_reachable(&self.member.status().members, node_id);
         while check().is_err() && tokio::time::Instant::now() < deadline {
@@ -393,7 +395,8 @@ impl RaftMembership for MembershipService {
         let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
         let _guard = self.change_lock.lock().await;
         self.check_leader().map_err(rejection)?;
-        // Read before the probe, so that the joiner's log covers every acknowledgement in it.
+        // Read before the probe: a later acknowledgement could exceed the probed last index, as if
+        // the joiner had lost entries.
         let views = self.member.status().members;
         let Some(capabilities) = self.probe_joiner(&caller.node_id, &addr).await? else {
             let raft_id = self.admit_engine(&caller.node_id, addr).await?;
@@ -418,7 +421,7 @@ impl RaftMembership for MembershipService {
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
             check_learner_support(&capabilities, &views)?;
-            // A running member that merely lags looks rolled back until its first acknowledgement.
+            // A running member that merely lags seems to have lost entries until it first responds.
             let has_not_responded =
                 |view: &MemberView| view.raft_id == capabilities.raft_id && view.match_index == 0;
             let is_running = Hello::of(&request)?.is_some_and(|hello| hello.raft_id != 0);
@@ -427,7 +430,8 @@ impl RaftMembership for MembershipService {
                     "the member has not responded to this leader yet",
                 ));
             }
-            // The removal could not commit now, but would when the old data is started again.
+            // With two voters, removing the joiner's old raft ID needs that ID's acknowledgement.
+            // The entry would linger, and commit unexpectedly if the old data were started again.
             let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
             if voters.len() == 2
                 && !is_running

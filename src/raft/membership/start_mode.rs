@@ -1,5 +1,6 @@
 //! The choice of how a manager starts, as a pure function of its flags, its raft data and the
-//! responses of its peers. `docs/design/membership.md` shows the same rules as a table.
+//! responses of its peers. `docs/design/membership.md` shows the same rules as a table. The
+//! glossary in `ARCHITECTURE.md` defines epoch, fork point and quarantine.
 
 use super::epoch::Epoch;
 use super::quorum;
@@ -113,10 +114,11 @@ pub enum StartMode {
     Rejoin(JoinTarget),
 }
 
-/// The group that a manager may join. In a split brain, its known managers lead to several.
+/// The group that a manager may join. In a split brain, the managers that it knows belong to
+/// different groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinTarget {
-    /// The group of any known manager, unless this manager has left its epoch.
+    /// The group of any known manager, unless this manager has left that group's epoch.
     Known,
     /// The group that the operator named with `--rejoin --join-addr`.
     JoinAddr,
@@ -250,8 +252,9 @@ pub fn force_beside_engines(
 
 /// Returns a peer that reports this node's removal from the cluster.
 ///
-/// A removal in another epoch does not stop an ordinary start. Neither does one that a peer with
-/// a leader contradicts, because a removal can be undone and the reporting peer may lag.
+/// A removal in another epoch does not stop an ordinary start. A report is also ignored if a peer
+/// that has a leader accepts this node, because a removal can be undone and the reporting peer may
+/// lag.
 fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     let mut peers = facts
         .peers
@@ -330,7 +333,7 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
     if join_target(facts)? == JoinTarget::JoinAddr {
         return Ok(StartMode::Rejoin(JoinTarget::JoinAddr));
     }
-    // If only another epoch responds, the flag gives up the local one.
+    // If only another epoch responds, `--rejoin` abandons the local epoch for it.
     match with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
         Some(peer) => Ok(StartMode::Rejoin(JoinTarget::of(peer))),
         None if log.sole_member => Err(StartError::SoleMember),
@@ -405,7 +408,7 @@ mod tests {
         let force = |detached| Ok(StartMode::Force { detached });
         let join = || Ok(StartMode::Join(JoinTarget::Known));
         let rejoin = || Ok(StartMode::Rejoin(JoinTarget::Known));
-        let set_members = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
+        let rejoin_via = |peer| Ok(StartMode::Rejoin(JoinTarget::of(peer)));
         let alive = || Err(StartError::ClusterAlive(addr()));
         let ambiguous = || Err(StartError::AmbiguousRejoin(addr(), addr()));
         let removed = || Err(StartError::NodeRemoved(addr()));
@@ -422,7 +425,7 @@ mod tests {
             (Corrupt,  Rejoin,          vec![&live],             rejoin()),
             (member,   plain,           vec![],                  Ok(StartMode::Resume)),
             (member,   plain,           vec![&copy],             Err(StartError::Duplicate(addr()))),
-            (member,   plain,           vec![&successor, &idle], set_members(&successor)),
+            (member,   plain,           vec![&successor, &idle], rejoin_via(&successor)),
             (member,   plain,           vec![&abandoned],        Ok(StartMode::Resume)),
             (member,   plain,           vec![&successor, &live], Ok(StartMode::Resume)),
             (ahead,    plain,           vec![&successor],        Ok(StartMode::Resume)),
@@ -442,7 +445,7 @@ mod tests {
             (member,   Rejoin,          vec![&successor, &idle], ambiguous()),
             (member,   Rejoin,          vec![&denies],           removed()),
             (sole,     Rejoin,          vec![],                  Err(StartError::SoleMember)),
-            (sole,     Rejoin,          vec![&unrelated],        set_members(&unrelated)),
+            (sole,     Rejoin,          vec![&unrelated],        rejoin_via(&unrelated)),
             (restored, plain,           vec![],                  Err(StartError::Restored)),
             (restored, ForceNewCluster, vec![],                  force(false)),
             (restored, ForceNewCluster, vec![&live],             alive()),

@@ -117,9 +117,9 @@ impl RecoveryPlan {
             });
         }
         // Reversed so that the first of equal logs wins.
-        let most_recent = (0..summaries.len()).rev();
+        let positions = (0..summaries.len()).rev();
         let most_recent =
-            most_recent.max_by_key(|at| (summaries[*at].last_term, summaries[*at].last));
+            positions.max_by_key(|at| (summaries[*at].last_term, summaries[*at].last));
         let start_from = most_recent.ok_or(PlanError::Empty)?;
         let best = &survivors[start_from];
         let last = summaries[start_from].last;

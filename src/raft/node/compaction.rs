@@ -1,4 +1,5 @@
-//! Log compaction, file purging and the watermark.
+//! Log compaction, file purging and updates of the watermark (a file that holds a lower bound on
+//! the end of the log).
 //!
 //! An entry may be dropped only once its effect is durable in the state machine. A compaction
 //! therefore has two steps: request a sync from the applier, then truncate the log.
@@ -13,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between purges of log files.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// The retention of an oversized log. The counts are small because an entry can hold 1.5 MiB.
-const OVERSIZED: Retention = Retention {
+const OVERSIZED_RETENTION: Retention = Retention {
     interval: 100,
     slow_follower_entries: 50,
 };
@@ -43,7 +44,7 @@ enum Cause {
     Size,
     /// An applied entry is unreadable. Nothing is kept; lagging peers get a snapshot.
     Corruption,
-    /// A peer cannot process an applied entry. Nothing is kept, so it gets a snapshot.
+    /// A peer cannot process an applied entry. Nothing is kept, so the peer gets a snapshot.
     Unsupported,
 }
 
@@ -132,13 +133,14 @@ impl Compactor {
         if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
             self.log_bytes = log.log().size_bytes();
-            // The watermark only helps to detect corruption, so a failure can wait.
+            // The watermark only helps to detect corruption, so a failed update is not fatal.
             if let Err(error) = log.log_mut().update_watermark() {
                 tracing::warn!(%error, "cannot update the raft log watermark");
             }
         }
         if now >= self.next_purge {
-            // Without this, an idle member would keep up to `log_bytes_max` of deleted data.
+            // Compact well below the limit, or an idle member would keep up to `log_bytes_max` of
+            // deleted data.
             if self.log_bytes > self.log_bytes_max / 8 * 3 {
                 self.requested.get_or_insert(Cause::Size);
             }
@@ -156,7 +158,7 @@ impl Compactor {
         let interval = progress.retention.interval;
         let is_due = interval != 0 && count >= interval;
         let scheduled = if self.log_bytes > self.log_bytes_max {
-            (is_due || count >= OVERSIZED.interval).then_some(Cause::Size)
+            (is_due || count >= OVERSIZED_RETENTION.interval).then_some(Cause::Size)
         } else {
             is_due.then_some(Cause::Interval)
         };
@@ -195,7 +197,7 @@ impl Compactor {
             Cause::Size => progress
                 .retention
                 .slow_follower_entries
-                .min(OVERSIZED.slow_follower_entries),
+                .min(OVERSIZED_RETENTION.slow_follower_entries),
             Cause::Interval => progress.retention.slow_follower_entries,
         };
         let mut target = progress.synced.checked_sub(keep)?;

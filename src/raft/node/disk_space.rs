@@ -1,9 +1,10 @@
 //! Tracking of low and exhausted disk space.
 //!
-//! Below the reserve, only deletions are accepted. If a write to the log or the store fails, all
-//! proposals are rejected and the transactions in flight fail; those already in the log are still
-//! applied later. Reads continue in both cases, and a leader transfers leadership. With a full log
-//! it only falls silent, and is replaced after an election timeout.
+//! With less free space than `Config::reserve_bytes`, only deletions are accepted. If a write to
+//! the log or the store fails, all proposals are rejected and the transactions in flight fail;
+//! those already in the log are still applied later. Reads continue in both cases, and a leader
+//! transfers leadership. A leader that cannot write its log stops sending instead, and is replaced
+//! after an election timeout.
 
 use super::inbox::{ApplyProgress, Restriction};
 use super::watchdog::TRANSFER_BACKOFF;
@@ -31,7 +32,7 @@ pub(super) struct DiskSpace {
     store_full: Option<String>,
     /// The last seen [`ApplyProgress::disk_full_count`].
     store_full_count: u64,
-    /// Limits transfers, because the other members may be out of space too.
+    /// The earliest next leadership transfer. The other members may be out of space too.
     next_transfer: Instant,
 }
 
@@ -120,8 +121,8 @@ impl DiskSpace {
         Some(Event::WriteFailed(ProposeError::DiskFull(reason)))
     }
 
-    /// Records the applier's state. The applier ends the term whenever a write fails, so that is
-    /// reported even if it has resumed since.
+    /// Records the applier's state. The applier ends the term whenever a write fails, so the
+    /// failure is reported even if writes have resumed since.
     pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
         let failed = self.store_full_count != progress.disk_full_count;
         if !failed && self.store_full == progress.disk_full_error {

@@ -50,7 +50,8 @@ impl ElectionTimer {
     /// Ticks raft-rs if a tick is due, and returns whether one was.
     ///
     /// While the group has Docker Engines, raft-rs runs at their pace. A leader keeps sending
-    /// heartbeats to the other members at the usual pace, because they may not have met an Engine.
+    /// heartbeats to the other members at the usual pace, because those may not know of the Engines
+    /// yet and would time out.
     pub fn tick_if_due<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
@@ -70,7 +71,7 @@ impl ElectionTimer {
             return true;
         }
         self.next_engine_tick = now + ENGINE_TICK;
-        // raft-rs draws its timeout from the thread's RNG. Override it so that a seed replays.
+        // raft-rs draws its timeout from the thread's RNG. Override it to make runs reproducible.
         if raw.raft.election_elapsed == 0 {
             let min = raw.raft.election_timeout();
             self.timeout_ticks = self.rng.random_range(min..2 * min);
@@ -105,7 +106,7 @@ impl ElectionTimer {
                 "leader exited; electing another"
             );
             // The first candidate waits half a tick for the others to notice. The rest follow 1.5
-            // ticks apart, in case it cannot win.
+            // ticks apart, in case the first cannot win.
             self.campaign_at = Some(now + self.tick / 2 * (1 + 3 * rank));
         }
     }

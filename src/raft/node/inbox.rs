@@ -39,7 +39,7 @@ const REQUESTS_MAX: usize = 4096;
 /// A limit on new proposals while disk space is short.
 pub struct Restriction {
     pub error: ProposeError,
-    /// Deletions may use the reserve, because they are the way to free space.
+    /// Deletions may use the reserved disk space, because they are the way to free space.
     pub allows_deletions: bool,
 }
 
@@ -51,7 +51,7 @@ pub enum Request {
         to: u64,
         reply: crossbeam_channel::Sender<Result<HistoryPart, HistoryError>>,
     },
-    /// Reseal the log with a new data key. Entries up to `durable` may be dropped.
+    /// Re-encrypt the log with a new data key. Entries up to `durable` may be dropped.
     Reseal {
         ring: DekRing,
         durable: u64,
@@ -123,7 +123,7 @@ pub struct WakeOn {
     pub proposals: bool,
     /// Wake on a report from the applier. Every batch includes the latest report regardless.
     pub progress: bool,
-    /// Take peer messages. False while a write is pending.
+    /// Take peer messages. False while a log write or snapshot installation is pending.
     pub messages: bool,
 }
 

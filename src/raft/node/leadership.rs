@@ -45,7 +45,7 @@ pub(super) struct LeaderState {
     elected_term: u64,
     /// The index of that term's first entry.
     term_start: u64,
-    /// The number of [`Effect::Begin`] returned so far.
+    /// How often [`Effect::Begin`] has been returned.
     terms_started: u64,
     /// The last term with a known leader.
     last_term_with_leader: u64,

@@ -80,8 +80,8 @@ struct PendingReady {
     retry_at: Instant,
 }
 
-/// The next step in persisting a `Ready`. Without a snapshot, only `Append` is needed. A crash
-/// between the steps is completed at the next start; nothing is acknowledged before the last one.
+/// The next step in persisting a `Ready`. Without a snapshot, only `Append` is needed. After a
+/// crash, the next start completes the steps; nothing is acknowledged before the last step.
 enum Stage {
     /// Persist the term and vote, then send the snapshot to the applier.
     SaveVote,
@@ -233,7 +233,7 @@ impl<L: LogStore> Node<L> {
     fn iterate(&mut self, batch: InboxBatch, now: Instant) -> Result<(), Fatal> {
         let resigned = self.shared.stall_detector.lock().take_resigned();
         if resigned && self.is_leader() {
-            // The services have already ended this term, so the next leader needs a new one.
+            // During a stall, the services were told that leadership has ended. Step down to match.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -434,7 +434,8 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Reseals the log. Entries kept for slow followers are dropped only if it is too long.
+    /// Re-encrypts the log. Entries kept for slow followers are dropped only if the log is too
+    /// long.
     fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
         let slow_follower_entries = self.shared.inbox.retention().slow_follower_entries;
         let durable = durable.min(self.apply.applied());
@@ -466,9 +467,9 @@ impl<L: LogStore> Node<L> {
         )
     }
 
-    /// Returns whether the commit index passes a configuration change. It must then be durable
-    /// before any peer learns it: a removed peer discards its data, and a member that forgot the
-    /// removal in a power loss could wait for that peer's vote forever.
+    /// Returns whether the commit index passes a configuration change. The index must then be
+    /// durable before any peer learns it: a removed peer discards its data, and a member that
+    /// forgot the removal in a power loss could wait for that peer's vote forever.
     fn commits_conf_change(&self, ready: &Ready) -> bool {
         let raft = &self.raw.raft;
         let newly_committed = self.synced_commit + 1..=raft.raft_log.committed;
@@ -476,7 +477,8 @@ impl<L: LogStore> Node<L> {
             .committed_entries()
             .iter()
             .filter(|entry| entry.entry_type != EntryType::EntryNormal);
-        // Backpressure may withhold the entry from a leader that already announces its commit.
+        // Check `pending_conf_index` too: under backpressure, `ready` may omit a committed change
+        // although its messages carry the new commit index.
         changes
             .map(|entry| entry.index)
             .chain([raft.pending_conf_index])
@@ -519,7 +521,8 @@ impl<L: LogStore> Node<L> {
                 Stage::Install(result) => match result.try_recv() {
                     Ok(InstallOutcome::Done(membership)) => Stage::ResetLog(membership),
                     Ok(InstallOutcome::Unusable) => {
-                        // raft-rs has already adopted it. The leader resends after the restart.
+                        // raft-rs has already adopted the snapshot, and only a restart undoes that.
+                        // The leader then sends it again.
                         tracing::warn!(index, "snapshot is unusable; restarting without it");
                         self.pending = Some(pending);
                         self.shut_down()?;
@@ -552,7 +555,7 @@ impl<L: LogStore> Node<L> {
         store.append(&[], &hard_state)
     }
 
-    /// Writes one batch. A new commit index alone normally waits for the next one.
+    /// Writes one batch. A new commit index alone normally waits for the next batch.
     fn append(&mut self, ready: &Ready, now: Instant) -> Result<(), DiskError> {
         if !ready.must_sync() && !self.commits_conf_change(ready) {
             return Ok(());
@@ -752,7 +755,8 @@ impl<L: LogStore> Node<L> {
         let last_index = self.raw.raft.raft_log.last_index();
         let leader_term = self.is_leader().then_some(term);
         if let Some(effect) = self.leader_state.observe(leader_term, last_index) {
-            // After a drained transfer no waiting proposal is in the log, so retrying is safe.
+            // If the transfer began with the whole log applied, no waiting proposal is in the log.
+            // `NotLeader` tells the callers that a retry is safe.
             let error = if self.transfer.take_drained() {
                 ProposeError::NotLeader
             } else {
