@@ -49,7 +49,13 @@ impl ControlService {
         let ports = self.ports.clone();
         let service = self
             .write(async move {
-                let claim = claim_ports(ports, &change.id, change.spec.endpoint.as_ref()).await?;
+                // If the service changes after this read, the transaction's version check fails.
+                let stored = store.view(|tx| tx.get::<Service>(&change.id))?;
+                let new = match &stored {
+                    Some(stored) if change.rollback => stored.previous_spec(),
+                    _ => &change.spec,
+                };
+                let claim = claim_ports(ports, &change.id, new.endpoint.as_ref()).await?;
                 store.update(|tx: &mut Tx| update(tx, change, &claim)).await
             })
             .await?;
@@ -62,7 +68,12 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     check_networks(tx, &change.spec)?;
     let mut service = fetch_mut::<Service>(tx, "service", &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
-    if change.spec.endpoint.is_some() && change.spec.endpoint != old.endpoint {
+    let new = if change.rollback {
+        service.previous_spec()
+    } else {
+        &change.spec
+    };
+    if new.endpoint != old.endpoint {
         ports.check(tx)?;
     }
     check_network_migration(&old, &change.spec)?;

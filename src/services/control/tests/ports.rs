@@ -2,6 +2,7 @@
 
 use port_config::Protocol;
 use port_config::PublishMode::{self, Host, Ingress};
+use update_service_request::Rollback;
 
 use super::*;
 use crate::storage::testutil::TestStore;
@@ -105,6 +106,28 @@ async fn update_detects_conflicts() {
     assert_eq!(update(&second, &[port(9000, Ingress)], 1).await, "OK");
     let conflict = update(&first, &[port(9000, Ingress)], 1).await;
     assert!(conflict.starts_with("InvalidArgument: port '9000' is already in use"));
+}
+
+#[tokio::test]
+async fn rollback_checks_the_ports_of_the_restored_spec() {
+    let env = setup().await;
+    let web = env
+        .create(spec_with_ports("web", &[port(8080, Ingress)]))
+        .await;
+    let update = async |rollback: Rollback| {
+        let request = UpdateServiceRequest {
+            service_id: web.id.clone(),
+            service_version: version_of(&env.get::<Service>(&web.id).unwrap().meta),
+            spec: Some(replicated_spec("web")),
+            rollback: rollback.into(),
+        };
+        status_text(&Control::update_service(&env.control, Request::new(request)).await)
+    };
+    assert_eq!(update(Rollback::None).await, "OK");
+    env.create(spec_with_ports("other", &[port(8080, Ingress)]))
+        .await;
+    let conflict = update(Rollback::Previous).await;
+    assert!(conflict.contains("in use by service 'other'"), "{conflict}");
 }
 
 #[tokio::test]
