@@ -11,7 +11,6 @@ use super::active::ActiveTerm;
 use super::counters::add;
 use super::error::DispatcherError;
 use super::feed::Feed;
-use super::registry::Registry;
 use super::registry::session::OpenStream;
 use super::session::{self, Registration};
 use super::settings::{STATUS_BYTES_MAX, STATUS_TEXT_BYTES_MAX};
@@ -155,11 +154,12 @@ impl DispatcherApi for Dispatcher {
         let period = active.jittered_period();
         let deadline = active.heartbeat_deadline(period);
         let session_id = &request.get_ref().session_id;
-        let heartbeat =
-            |registry: &mut Registry| registry.heartbeat(&caller.node_id, session_id, deadline);
-        if let Some(late_node) = active.with_registry(heartbeat)? {
-            active.writer.update_node(late_node, NodeUpdate::ready());
-        }
+        active.with_registry(|registry| -> Result<(), DispatcherError> {
+            if let Some(late_node) = registry.heartbeat(&caller.node_id, session_id, deadline)? {
+                active.writer.update_node(late_node, NodeUpdate::ready());
+            }
+            Ok(())
+        })?;
         add(&active.counters.heartbeats, 1);
         Ok(Response::new(HeartbeatResponse {
             period: Some(time::from_std(period)),

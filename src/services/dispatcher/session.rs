@@ -365,7 +365,7 @@ impl ActiveTerm {
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
-        let (session, was_late_or_down) = self.with_registry(|registry| {
+        self.with_registry(|registry| {
             // The end of the term clears the registry, so a session added now would never end.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
@@ -373,20 +373,21 @@ impl ActiveTerm {
             registry.set_forwarder(node_id, registration.forwarder.clone());
             if resumes {
                 match registry.session(node_id, &registration.session_id) {
-                    Ok(session) => return Ok((session, false)),
+                    Ok(session) => return Ok(session),
                     Err(DispatcherError::NotRegistered) => {}
                     Err(error) => return Err(error),
                 }
             }
             registry.claim_latest(node_id, request_number)?;
-            Ok(registry.register(node_id, registration.peer.clone(), deadline))
-        })?;
-        if was_late_or_down {
-            // The node became late or expired during the write.
-            self.writer
-                .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
-        }
-        Ok(session)
+            let (session, was_late_or_down) =
+                registry.register(node_id, registration.peer.clone(), deadline);
+            if was_late_or_down {
+                // The node became late or expired during the write.
+                self.writer
+                    .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
+            }
+            Ok(session)
+        })
     }
 }
 
