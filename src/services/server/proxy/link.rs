@@ -41,7 +41,7 @@ struct LeaderConnection {
     channel: Channel,
     /// Cancelled when another member becomes the leader.
     deposed: CancellationToken,
-    /// Cancelled when no leader is known. The connection is then not reused.
+    /// Cancelled when a call fails or no leader is known. The connection is then not reused.
     stale: CancellationToken,
 }
 
@@ -85,7 +85,7 @@ impl LeaderLink {
         match result {
             Ok(response) => SendOutcome::Response(response, connection.deposed),
             Err(error) => {
-                self.discard(&connection).await;
+                connection.stale.cancel();
                 let reason = format!(
                     "lost connection to the leader {}: {}",
                     peer.addr,
@@ -140,13 +140,6 @@ impl LeaderLink {
             connection.stale.clone(),
         ));
         Ok(connection)
-    }
-
-    /// Drops the cached connection to `broken`'s peer, unless `broken` is stale and so may have
-    /// been replaced. Other calls on `broken` fail on their own.
-    async fn discard(&self, broken: &LeaderConnection) {
-        let mut slot = self.connection.lock().await;
-        slot.take_if(|current| !broken.stale.is_cancelled() && current.peer == broken.peer);
     }
 }
 
