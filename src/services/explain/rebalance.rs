@@ -28,7 +28,7 @@ use crate::storage::{By, Store};
 /// Maximum number of moves per plan.
 const MOVES_MAX: usize = 1_000;
 
-/// Maximum number of notes about skipped services, or about tasks that cannot leave a node.
+/// Maximum number of notes per plan.
 const NOTES_MAX: usize = 20;
 
 /// Minimum time between attempts to move a task off a node.
@@ -89,10 +89,8 @@ pub(super) fn plan(
     let mut movable = Vec::new();
     for service in services(context, &request.service_ids)? {
         if let Some(reason) = skip_reason(&service) {
-            if response.notes.len() < NOTES_MAX {
-                let name = text::service_name(&service);
-                response.notes.push(format!("skipping {name}: {reason}"));
-            }
+            let name = text::service_name(&service);
+            response.notes.push(format!("skipping {name}: {reason}"));
             continue;
         }
         let (candidate, tasks) = survey(context, service)?;
@@ -126,7 +124,8 @@ pub(super) fn plan(
             let name = text::service_name(&candidate.service);
             let waiting = candidate.waiting;
             let note = format!("{name} is blocked: {waiting} of its tasks are not running");
-            response.notes.push(note);
+            // Listed first, so that truncation keeps it.
+            response.notes.insert(0, note);
         } else if !request.dry_run && capacity > 0 && *service_moves < candidate.capacity() {
             capacity -= 1;
             *service_moves += 1;
@@ -146,6 +145,7 @@ pub(super) fn plan(
             to_node: node_name(&planned.to)?,
         });
     }
+    response.notes.truncate(NOTES_MAX);
     let factory = context.factory()?;
     Ok((response, ReadyMoves { steps, factory }))
 }

@@ -7,7 +7,7 @@ use anyhow::bail;
 use tokio::time::Instant;
 
 use crate::service::convergence::monitor_period;
-use crate::service::wait::{Progress, observed};
+use crate::service::wait::{Progress, is_transient, observed};
 use crate::{Context, node, resolve};
 use swarm_manager::api::admin::RebalanceRequest;
 use swarm_manager::api::failures::{self, Failures};
@@ -113,9 +113,7 @@ async fn move_replicas(
     let mut total = 0;
     loop {
         let response = match context.orchestration.rebalance(request.clone()).await {
-            Err(status)
-                if status.code() == tonic::Code::Unavailable && Instant::now() < deadline =>
-            {
+            Err(status) if is_transient(&status) && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }

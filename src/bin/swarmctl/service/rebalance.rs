@@ -6,7 +6,7 @@ use anyhow::bail;
 use clap::Args;
 use tokio::time::Instant;
 
-use super::wait::{POLL_INTERVAL, Progress, RETRY_TIMEOUT};
+use super::wait::{POLL_INTERVAL, Progress, RETRY_TIMEOUT, is_transient};
 use crate::{Context, resolve};
 use swarm_manager::api::admin::{PlannedMove, RebalanceRequest, RebalanceResponse};
 use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_text};
@@ -120,7 +120,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     }
 }
 
-/// Sends a request, retrying for up to [`RETRY_TIMEOUT`].
+/// Sends a request, retrying transient errors for up to [`RETRY_TIMEOUT`].
 async fn send(
     context: &mut Context,
     request: &RebalanceRequest,
@@ -129,8 +129,10 @@ async fn send(
     loop {
         match context.orchestration.rebalance(request.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
-            Err(failure) if started.elapsed() >= RETRY_TIMEOUT => return Err(failure.into()),
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(status) if is_transient(&status) && started.elapsed() < RETRY_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            Err(status) => return Err(status.into()),
         }
     }
 }

@@ -214,6 +214,15 @@ async fn check_update(
     }
 }
 
+/// Returns whether a retry may succeed. Leader changes and broken connections have many codes.
+pub fn is_transient(status: &tonic::Status) -> bool {
+    use tonic::Code::*;
+    !matches!(
+        status.code(),
+        InvalidArgument | NotFound | FailedPrecondition | PermissionDenied | Unimplemented
+    )
+}
+
 /// Reads a service with its tasks and the nodes, retrying for up to [`RETRY_TIMEOUT`].
 async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
     let started = Instant::now();
@@ -228,7 +237,10 @@ async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
             })
         };
         match read.await {
-            Err(error) if error.is::<tonic::Status>() && started.elapsed() < RETRY_TIMEOUT => {
+            Err(error)
+                if error.downcast_ref().is_some_and(is_transient)
+                    && started.elapsed() < RETRY_TIMEOUT =>
+            {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             result => return result,
