@@ -221,20 +221,21 @@ impl Reporter {
             Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
             // One task is not assigned to this node. Send the statuses one by one, so that only the
             // denied one is discarded.
-            Err(status) if status.code() == Code::PermissionDenied && batch.len() > 1 => {
+            Err(status) if is_foreign_task(&status) && batch.len() > 1 => {
                 for single in batch {
                     Box::pin(self.send(channel, vec![single])).await?;
                 }
             }
-            Err(status) => {
-                if status.code() == Code::PermissionDenied {
-                    self.pending.lock().discard(&batch);
-                }
-                return Err(status);
-            }
+            Err(status) if is_foreign_task(&status) => self.pending.lock().discard(&batch),
+            Err(status) => return Err(status),
         }
         Ok(())
     }
+}
+
+/// Returns whether a report was denied because of one of its tasks, not because of the caller.
+fn is_foreign_task(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied && status.message().contains("task not assigned")
 }
 
 async fn report(channel: &mut ReportChannel, batch: &[(String, TaskStatus)]) -> Result<(), Status> {
@@ -476,11 +477,13 @@ mod tests {
         let all = (0..20).map(|n| (format!("t{n:02}"), status(TaskState::Running)));
         reporter.session_started(channel, all.collect());
         assert_eq!(next_report(&mut calls).await.len(), 20);
-        assert_eq!(next_report(&mut calls).await, [("t00".to_owned(), RUNNING)]);
-        assert_eq!(
-            failures.recv().await.unwrap().code(),
-            Code::PermissionDenied
-        );
+        for n in 0..20 {
+            assert_eq!(
+                next_report(&mut calls).await,
+                [(format!("t{n:02}"), RUNNING)]
+            );
+        }
+        assert!(failures.try_recv().is_err(), "the session continues");
     }
 
     #[tokio::test(start_paused = true)]

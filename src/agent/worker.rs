@@ -173,6 +173,8 @@ struct TaskEntry {
     driver: AbortHandle,
     /// Number of driver panics so far.
     panics: u32,
+    /// Whether the driver has a newer version of the task than the database.
+    unstored: bool,
     /// Whether the task is being removed.
     removing: bool,
     /// The task, if it was assigned again during its removal. It starts once the removal completes.
@@ -302,11 +304,11 @@ impl Actor {
 
     /// Stops tasks after a failed write. Removals wait until an assignment set can be stored. An
     /// agent that restarts before then finds that the tasks have exited.
-    fn stop_without_storing(&self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
+    fn stop_without_storing(&mut self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
-            if let Some(entry) = self.tasks.get(&task.id) {
-                entry.handle.update(task.clone());
+            if let Some(entry) = self.tasks.get_mut(&task.id) {
+                entry.unstored |= entry.handle.update(task.clone());
             }
         }
         for entry in removals.iter().filter_map(|id| self.tasks.get(id)) {
@@ -320,7 +322,7 @@ impl Actor {
 
     fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
-            Some(entry) if !entry.removing => {
+            Some(entry) if !entry.removing && !entry.unstored => {
                 super::task::machine::is_update(&entry.handle.task(), task)
             }
             _ => true,
@@ -332,6 +334,7 @@ impl Actor {
             Some(entry) if entry.removing => entry.reassignment = Some(task),
             Some(entry) => {
                 entry.handle.update(task);
+                entry.unstored = false;
             }
             None => {
                 // Drop any unsent rejection from an earlier attempt.
@@ -349,6 +352,7 @@ impl Actor {
             handle,
             driver: join_handle.abort_handle(),
             panics: 0,
+            unstored: false,
             removing: false,
             reassignment: None,
         };
@@ -417,11 +421,13 @@ impl Actor {
             return;
         }
         self.spawn(Arc::new(task));
-        if let Some(restarted) = self.tasks.get_mut(id) {
-            restarted.panics = entry.panics + 1;
-        }
         if entry.removing {
             self.start_removal(id);
+        }
+        if let Some(restarted) = self.tasks.get_mut(id) {
+            restarted.panics = entry.panics + 1;
+            restarted.unstored = entry.unstored;
+            restarted.reassignment = entry.reassignment;
         }
     }
 
@@ -859,7 +865,9 @@ mod tests {
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
             fixture.complete(vec![stopped, assign_running("c")]).await;
             fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
-            fixture.stop().await;
+            let (_, stored) = open_db(&fixture.stop().await);
+            let stopped = stored.iter().find(|stored| stored.task.id == "a").unwrap();
+            assert_eq!(stopped.task.desired_state(), TaskState::Shutdown);
             scenario.teardown();
         }
     }
