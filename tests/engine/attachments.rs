@@ -11,7 +11,7 @@ fn words(line: &str) -> Vec<&str> {
 
 #[test]
 fn worker_uses_attachable_and_predefined_networks() {
-    if !engine_available("worker_uses_attachable_and_predefined_networks") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

@@ -154,7 +154,7 @@ pub fn scale(manager: &Swarmd, replicas: usize) {
 
 #[test]
 fn engine_survives_manager_failover() {
-    if !engine_available("engine_survives_manager_failover") {
+    if !engine_available() {
         return;
     }
     let mut managers = start_managers(3);

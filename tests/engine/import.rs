@@ -121,7 +121,7 @@ fn take_over(role: &str) {
 
 #[test]
 fn takeover_keeps_the_cluster_and_the_containers_of_workers() {
-    if engine_available("takeover_keeps_the_cluster_and_the_containers_of_workers") {
+    if engine_available() {
         take_over("worker");
     }
 }
@@ -129,7 +129,7 @@ fn takeover_keeps_the_cluster_and_the_containers_of_workers() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn takeover_recovers_from_quorum_loss() {
-    if engine_available("takeover_recovers_from_quorum_loss") {
+    if engine_available() {
         take_over("manager");
     }
 }
@@ -137,7 +137,7 @@ fn takeover_recovers_from_quorum_loss() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn in_place_import_replaces_one_of_three_managers() {
-    if !engine_available("in_place_import_replaces_one_of_three_managers") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

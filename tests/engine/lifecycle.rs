@@ -39,7 +39,7 @@ fn join(node: &Swarmd, manager: &Swarmd, role: &str) {
 
 #[test]
 fn init_and_leave_repeat_in_one_process() {
-    if !engine_available("init_and_leave_repeat_in_one_process") {
+    if !engine_available() {
         return;
     }
     let node = inactive_node();
@@ -84,7 +84,7 @@ fn init_and_leave_repeat_in_one_process() {
 
 #[test]
 fn locked_manager_unlocks_with_its_saved_address() {
-    if !engine_available("locked_manager_unlocks_with_its_saved_address") {
+    if !engine_available() {
         return;
     }
     let mut node = inactive_node();
@@ -117,7 +117,7 @@ fn locked_manager_unlocks_with_its_saved_address() {
 
 #[test]
 fn force_new_cluster_is_checked_and_repeatable() {
-    if !engine_available("force_new_cluster_is_checked_and_repeatable") {
+    if !engine_available() {
         return;
     }
     const FORCE: &str = "docker swarm init --force-new-cluster";

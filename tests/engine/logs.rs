@@ -7,7 +7,7 @@ use crate::harness::{engine_available, scaled};
 
 #[test]
 fn container_logs_reach_the_client() {
-    if !engine_available("container_logs_reach_the_client") {
+    if !engine_available() {
         return;
     }
     let host = Lan::new().host();

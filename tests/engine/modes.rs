@@ -7,7 +7,7 @@ use crate::harness::{TIMEOUT, engine_available, wait_for};
 /// Takes about half a minute, most of it for starting and stopping containers.
 #[test]
 fn global_services_and_jobs_run_on_every_engine() {
-    if !engine_available("global_services_and_jobs_run_on_every_engine") {
+    if !engine_available() {
         return;
     }
     // The manager's node cannot run containers, so it gets no task.

@@ -83,7 +83,7 @@ fn assert_serves(engine: &Engine, name: &str, body: &str) {
 
 #[test]
 fn rendezvous_connects_engines() {
-    if !engine_available("rendezvous_connects_engines") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -132,7 +132,7 @@ fn rendezvous_connects_engines() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn engine_on_the_managers_host_gets_the_gossip_port() {
-    if !engine_available("engine_on_the_managers_host_gets_the_gossip_port") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -160,7 +160,7 @@ fn engine_on_the_managers_host_gets_the_gossip_port() {
 fn traffic_survives_leader_kill_and_key_rotations() {
     use crate::harness::members::wait_converged;
 
-    if !engine_available("traffic_survives_leader_kill_and_key_rotations") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

@@ -29,7 +29,7 @@ fn assert_fails(pair: &Pair, script: &str, expected: &str) {
 
 #[test]
 fn pair_appears_as_one_manager() {
-    if !engine_available("pair_appears_as_one_manager") {
+    if !engine_available() {
         return;
     }
     let mut pair = Pair::prepare(&Lan::new().host());
@@ -135,7 +135,7 @@ fn check_events(pair: &Pair) {
 
 #[test]
 fn tasks_follow_the_role_of_swarmd() {
-    if !engine_available("tasks_follow_the_role_of_swarmd") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -180,7 +180,7 @@ fn tasks_follow_the_role_of_swarmd() {
 fn pairing_completes_after_a_crash() {
     use crate::harness::swarmd::Swarmd;
 
-    if !engine_available("pairing_completes_after_a_crash") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -223,7 +223,7 @@ fn pairing_completes_after_a_crash() {
 
 #[test]
 fn mounted_socket_works_after_a_restart() {
-    if !engine_available("mounted_socket_works_after_a_restart") {
+    if !engine_available() {
         return;
     }
     let mut pair = Pair::prepare(&Lan::new().host());

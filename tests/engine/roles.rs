@@ -9,7 +9,7 @@ use crate::harness::{TIMEOUT, engine_available, stdout, wait_for};
 
 #[test]
 fn engine_cannot_be_promoted() {
-    if !engine_available("engine_cannot_be_promoted") {
+    if !engine_available() {
         return;
     }
     let host = Lan::new().host();
@@ -25,7 +25,7 @@ fn engine_cannot_be_promoted() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn joining_engine_managers_requires_the_flag() {
-    if !engine_available("joining_engine_managers_requires_the_flag") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -51,7 +51,7 @@ fn joining_engine_managers_requires_the_flag() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
-    if !engine_available("joiner_under_an_engine_resumes_but_never_reuses_a_raft_id") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

@@ -56,7 +56,7 @@ impl Cluster {
 
 #[test]
 fn rollouts_are_safe_and_report_their_state() {
-    if !engine_available("rollouts_are_safe_and_report_their_state") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

@@ -151,7 +151,7 @@ fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
 // The leader is killed during each rotation.
 #[test]
 fn engines_go_through_every_rotation() {
-    if !engine_available("engines_go_through_every_rotation") {
+    if !engine_available() {
         return;
     }
     let mut fixture = Fixture::new();
@@ -204,7 +204,7 @@ fn engines_go_through_every_rotation() {
 // Waits for the Engines' own renewal timers, so it runs only in the soak suite.
 #[test]
 fn an_engine_renews_by_itself() {
-    if scale() < 1.0 || !engine_available("an_engine_renews_by_itself") {
+    if scale() < 1.0 || !engine_available() {
         return;
     }
     let managers = [Swarmd::start(NO_EXECUTOR)];

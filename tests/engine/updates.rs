@@ -58,7 +58,7 @@ fn failing_update(manager: &Swarmd, flags: &[&str]) -> String {
 
 #[test]
 fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
-    if !engine_available("rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back") {
+    if !engine_available() {
         return;
     }
     let manager = Swarmd::start(&["--executor", "none"]);
@@ -102,7 +102,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
 /// Covers both update orders, a missing image, and a passing and a failing health check.
 #[test]
 fn containers_are_updated_and_rolled_back() {
-    if !engine_available("containers_are_updated_and_rolled_back") {
+    if !engine_available() {
         return;
     }
     let manager = Swarmd::start(&["--executor", "none"]);

@@ -41,7 +41,7 @@ fn wait_status(manager: &Swarmd, expected: &str, limit: Duration) {
 
 #[test]
 fn a_docker_engine_joins_runs_and_leaves() {
-    if !engine_available("a_docker_engine_joins_runs_and_leaves") {
+    if !engine_available() {
         return;
     }
     let manager = Swarmd::start(&["--executor", "none"]);
@@ -97,7 +97,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
 
 #[test]
 fn containers_survive_a_manager_crash() {
-    if !engine_available("containers_survive_the_death_of_the_manager") {
+    if !engine_available() {
         return;
     }
     let mut manager = Swarmd::start(&["--executor", "none"]);

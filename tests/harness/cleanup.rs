@@ -37,7 +37,7 @@ pub fn directory_on_disk() -> TempDir {
 
 fn directory_in(parent: &str) -> TempDir {
     static CLEANED: Once = Once::new();
-    CLEANED.call_once(|| remove_abandoned(parent));
+    CLEANED.call_once(|| [DISK, TMPFS].into_iter().for_each(remove_abandoned));
     let prefix = format!("{PREFIX}{}-", std::process::id());
     TempDir::with_prefix_in(prefix, parent).expect("a temporary directory")
 }

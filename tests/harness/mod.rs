@@ -132,7 +132,7 @@ pub fn wait_for_file(path: &std::path::Path) -> String {
 
 /// Returns true if Docker Engine tests can run. Missing prerequisites fail in CI and skip the test
 /// elsewhere. On success, the test continues in a private network namespace, so call this first.
-pub fn engine_available(test: &str) -> bool {
+pub fn engine_available() -> bool {
     let missing = if !rustix::process::geteuid().is_root() {
         Some("root")
     } else {
@@ -146,7 +146,7 @@ pub fn engine_available(test: &str) -> bool {
             true
         }
         Some(prerequisite) => {
-            mounts::skip(&format!("{test} needs {prerequisite}"));
+            mounts::skip(&format!("needs {prerequisite}"));
             false
         }
     }

@@ -16,8 +16,6 @@ pub fn skip(reason: &str) {
     if let Some(path) = std::env::var_os("SWARM_TEST_SKIP_LOG") {
         let thread = std::thread::current();
         let test = thread.name().unwrap_or_default();
-        let short_name = test.rsplit("::").next().unwrap_or_default();
-        let reason = reason.strip_prefix(short_name).unwrap_or(reason).trim();
         let mut log = std::fs::File::options()
             .append(true)
             .open(path)

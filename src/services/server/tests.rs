@@ -396,21 +396,16 @@ async fn silent_clients_do_not_delay_others() {
         silent.push(TcpStream::connect(&server.address).await.unwrap());
     }
     let node = server.cluster.node("peer", Role::Manager);
-    let mut quickest = Duration::MAX;
-    for _ in 0..5 {
-        let start = Instant::now();
+    let served_and_dropped = async {
         check(server.dial(&node).await).await.unwrap();
-        quickest = quickest.min(start.elapsed());
-    }
-    // The target is 100 ms; allow for a loaded machine.
-    assert!(quickest < Duration::from_secs(1), "{quickest:?}");
-    let started = Instant::now();
-    for stream in &mut silent {
-        let limit = accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5);
-        let read = tokio::time::timeout(limit, stream.read_u8()).await;
-        assert!(read.expect("dropped in time").is_err());
-    }
-    assert!(started.elapsed() < accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5));
+        for stream in &mut silent {
+            assert!(stream.read_u8().await.is_err());
+        }
+    };
+    // Handling one handshake at a time would take 100 timeouts.
+    tokio::time::timeout(accept::HANDSHAKE_TIMEOUT * 12, served_and_dropped)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    ContainerSpec, GlobalService, JobStatus, ReplicatedJob, RestartPolicy, Service, Task, TaskState,
+    ContainerSpec, GlobalService, JobStatus, ReplicatedJob, RestartPolicy, Service, Task,
 };
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::orchestrator::global::Global;
@@ -16,7 +16,7 @@ use crate::services::orchestrator::task::{self, COMPLETE, NEW};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{NEXT_TASK_ID, ReconcilerDriver, SimulatedService, World, scaled};
 use crate::storage::testutil::TestStore;
-use crate::storage::{By, StoreError, StoreObject, Tx};
+use crate::storage::{By, Interest, StoreError, StoreObject, Table, Tx};
 
 /// One orchestrator and a store.
 struct Fixture {
@@ -81,16 +81,6 @@ fn with_mode(id: String, mode: Mode) -> Service {
     service
 }
 
-/// Returns this process's CPU time.
-fn cpu_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/self/stat").expect("stat");
-    let (_, after_name) = stat.rsplit_once(')').expect("stat");
-    // User and system time, in hundredths of a second.
-    let times = after_name.split_whitespace().skip(11).take(2);
-    let ticks: u64 = times.filter_map(|text| text.parse::<u64>().ok()).sum();
-    Duration::from_millis(ticks * 10)
-}
-
 #[test]
 fn job_cost_per_task_is_constant() {
     let total = scaled(100_000).max(1_000);
@@ -104,12 +94,19 @@ fn job_cost_per_task_is_constant() {
     );
     job.job_status = Some(JobStatus::default());
     fixture.put(vec![job]);
-    let started = Instant::now();
     let mut rounds = Vec::new();
     loop {
-        let before = cpu_time();
+        let mut events = fixture.store.watch(&[Interest::Table(Table::Task)]);
+        let before = fixture.store.object_reads();
         fixture.settle();
-        let mut running = fixture.tasks(By::TaskState(TaskState::New));
+        let mut running = Vec::new();
+        while let Some(batch) = events.try_recv().unwrap() {
+            let tasks = batch
+                .changes
+                .iter()
+                .filter_map(|change| change.get::<Task>());
+            running.extend(tasks.map(|task| Task::clone(task)));
+        }
         if running.is_empty() {
             break;
         }
@@ -118,23 +115,17 @@ fn job_cost_per_task_is_constant() {
             task.status.get_or_insert_default().state = COMPLETE;
         }
         fixture.put(running);
-        rounds.push(cpu_time() - before);
+        rounds.push(fixture.store.object_reads() - before);
     }
     let complete = fixture
         .store
         .view(|view| view.task_counts_of_service("job").total());
     assert_eq!(complete, total as u64);
     assert_eq!(rounds.len(), total.div_ceil(100));
-    let tenth = (rounds.len() / 10).max(1);
-    let first: Duration = rounds[..tenth].iter().sum();
-    let last: Duration = rounds[rounds.len() - tenth..].iter().sum();
-    println!(
-        "{total} completions in {:?}; first tenth {first:?}, last {last:?}",
-        started.elapsed()
-    );
+    // The first round has no completions to process.
     assert!(
-        last < first * 4,
-        "first tenth {first:?}, last tenth {last:?}"
+        rounds.iter().all(|reads| *reads < rounds[1] * 2),
+        "objects read per round: {rounds:?}"
     );
 }
 

@@ -44,6 +44,8 @@ pub(crate) struct ObjectCache {
     /// First the shards of tasks, then those of everything else.
     shards: Vec<Mutex<Shard>>,
     shard_bytes_max: usize,
+    #[cfg(test)]
+    pub lookups: AtomicU64,
 }
 
 impl ObjectCache {
@@ -59,6 +61,8 @@ impl ObjectCache {
             hasher: RandomState::default(),
             shards: (0..2 * SHARDS).map(|_| shard()).collect(),
             shard_bytes_max: bytes_max / (2 * SHARDS),
+            #[cfg(test)]
+            lookups: AtomicU64::new(0),
         }
     }
 
@@ -73,6 +77,8 @@ impl ObjectCache {
 
     /// Returns the cached object if it is valid for a view at `applied`.
     pub fn get(&self, row: &[u8], applied: u64) -> Option<AnyObject> {
+        #[cfg(test)]
+        self.lookups.fetch_add(1, Ordering::Relaxed);
         let mut shard = self.shard(row).lock();
         let entry = shard.entries.get(row)?;
         (entry.index <= applied).then(|| entry.object.clone())

@@ -364,6 +364,16 @@ impl Store {
         self.inner.state.load().cache.usage()
     }
 
+    /// Returns the number of objects read so far, a cost that does not depend on the machine.
+    #[cfg(test)]
+    pub(crate) fn object_reads(&self) -> u64 {
+        let state = self.inner.state.load();
+        state
+            .cache
+            .lookups
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Returns the memory that RocksDB's block cache uses.
     pub(crate) fn block_cache_bytes(&self) -> usize {
         self.db().block_cache_bytes()

@@ -87,7 +87,7 @@ async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
 
 #[tokio::test]
 async fn control_api_matches_docker_engine() {
-    if !engine_available("control_api_matches_docker_engine") {
+    if !engine_available() {
         return;
     }
     let node = Swarmd::start(&["--executor", "none"]);

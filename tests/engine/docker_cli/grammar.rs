@@ -126,7 +126,7 @@ fn normalize(value: &mut Value) {
 
 #[test]
 fn swarmctl_and_docker_produce_equal_specs_and_columns() {
-    if !engine_available("swarmctl_and_docker_produce_equal_specs_and_columns") {
+    if !engine_available() {
         return;
     }
     let [ours, docker] = [env!("CARGO_BIN_EXE_swarmctl"), "docker"].map(Client::start);

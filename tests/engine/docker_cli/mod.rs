@@ -15,7 +15,7 @@ const STACK_IMAGE: &str = "busy:1";
 
 #[test]
 fn stack_is_deployed_updated_and_removed() {
-    if !engine_available("stack_is_deployed_updated_and_removed") {
+    if !engine_available() {
         return;
     }
     let pair = Pair::start(&Lan::new().host());

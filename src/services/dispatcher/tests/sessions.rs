@@ -150,7 +150,7 @@ async fn concurrent_registrations_share_writes() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn large_cluster_registers_after_leader_change() {
     let count = scaled(10_000);
     let ids: Vec<String> = (0..count).map(|number| format!("n{number}")).collect();
