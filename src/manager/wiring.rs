@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -24,12 +23,10 @@ use crate::services::admin::consistency::{self, ConsistencyCheck, Peers};
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
-use crate::services::bootstrap::default_cluster;
 use crate::services::ca::CaService;
 use crate::services::ca::rotation::RootRotation;
 use crate::services::control::{
     self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
-    has_overflow_revocation,
 };
 use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
@@ -55,7 +52,7 @@ use crate::services::server::proxy::{Group, LeaderLookup};
 use crate::services::watch::WatchService;
 use crate::storage::inspect::state_hash::StateHashes;
 use crate::storage::snapshot::Incoming;
-use crate::storage::{Interest, ProposeError, Store, Table};
+use crate::storage::{ProposeError, Store};
 
 /// The services of one manager.
 pub struct Services {
@@ -363,28 +360,6 @@ impl GroupControl for RaftMembers {
 const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while the manager list is empty. The first agent session waits for that list.
 const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Returns a predicate for nodes on the deny list. It runs for every request, so it caches the
-/// cluster object itself: with a long list, the object is too large for the store's cache.
-pub(super) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
-    let store = store.clone();
-    let load =
-        |store: &Store| store.view_and_watch(&[Interest::Table(Table::Cluster)], default_cluster);
-    let loaded = Mutex::new(load(&store));
-    move |node_id| {
-        if matches!(
-            store.view(|tx| has_overflow_revocation(tx, node_id)),
-            Ok(true)
-        ) {
-            return true;
-        }
-        let (cluster, changes) = &mut *loaded.lock();
-        if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
-            (*cluster, *changes) = load(&store);
-        }
-        matches!(cluster, Ok(Some(cluster)) if cluster.blacklisted_certificates.contains_key(node_id))
-    }
-}
 
 /// Returns a predicate for nodes that exist. A read error counts as existing.
 pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {

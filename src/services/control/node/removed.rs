@@ -7,6 +7,7 @@
 //! The cluster object must fit into one log entry. Once its list is full, a revocation *overflows*:
 //! it is stored only in the record. Docker Engine managers enforce only the list.
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
@@ -24,13 +25,14 @@ use crate::api::types::{
 };
 use crate::identity::{Caller, Clock};
 use crate::runtime::blocking;
+use crate::services::bootstrap;
 use crate::services::ca::history::certificate_not_after;
 use crate::services::ca::rotation::request_renewal;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::lookup::load_root_ca;
 use crate::services::control::{ControlService, required};
 use crate::services::records::{self, Record};
-use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use crate::storage::{By, Interest, ReadTx, Store, StoreError, Table, Tx};
 
 /// Maximum length of the cluster's revocation list. A full list takes about 400 kB.
 pub(crate) const LISTED_REVOCATIONS_MAX: usize = 10_000;
@@ -106,13 +108,31 @@ fn read_overflow(resource: &Resource) -> Option<RemovedNode> {
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
-/// Returns whether a node has a revocation that did not fit into the cluster's list.
-pub(crate) fn has_overflow_revocation(tx: &ReadTx, node_id: &str) -> Result<bool, StoreError> {
-    Ok(tx
-        .get::<Resource>(node_id)?
-        .as_deref()
-        .and_then(read_overflow)
-        .is_some())
+/// Returns a predicate for nodes whose certificate is revoked. It runs for every request, so it
+/// keeps the cluster object, which a long list makes too large for the store's cache.
+///
+/// A read error does not count as a revocation, because a node treats that response as final.
+pub(crate) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+    let store = store.clone();
+    let load = |store: &Store| {
+        store.view_and_watch(
+            &[Interest::Table(Table::Cluster)],
+            bootstrap::default_cluster,
+        )
+    };
+    let loaded = Mutex::new(load(&store));
+    move |node_id| {
+        if let Ok(Some(record)) = store.view(|tx| tx.get::<Resource>(node_id))
+            && read_overflow(&record).is_some()
+        {
+            return true;
+        }
+        let (cluster, changes) = &mut *loaded.lock();
+        if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
+            (*cluster, *changes) = load(&store);
+        }
+        matches!(cluster, Ok(Some(cluster)) if cluster.blacklisted_certificates.contains_key(node_id))
+    }
 }
 
 fn list_overflow(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {

@@ -10,7 +10,7 @@ use crate::api::admin::nodes_server::Nodes as _;
 use crate::api::admin::{ListRemovedNodesRequest, RestoreNodeRequest};
 use crate::api::time;
 use crate::services::control::node::gc::sweep;
-use crate::services::control::node::removed::{LISTED_REVOCATIONS_MAX, has_overflow_revocation};
+use crate::services::control::node::removed::LISTED_REVOCATIONS_MAX;
 use crate::services::testutil::scaled;
 
 const DAY: i64 = 86_400;
@@ -453,11 +453,8 @@ async fn revocations_overflow_instead_of_growing_the_cluster_object() {
         ..default_cluster()
     }])
     .await;
-    let is_revoked = |id| {
-        env.store
-            .view(|tx| has_overflow_revocation(tx, id))
-            .unwrap()
-    };
+    let is_revoked = is_node_removed(&env.store);
+    assert!(is_revoked("old0"));
     for id in ["n1", "n2"] {
         env.put([node(id, Worker, Down)]).await;
         assert!(!is_revoked(id));
@@ -469,6 +466,14 @@ async fn revocations_overflow_instead_of_growing_the_cluster_object() {
         cluster.blacklisted_certificates.len(),
         LISTED_REVOCATIONS_MAX
     );
+
+    // The resource API cannot lift a revocation.
+    let request = Request::new(RemoveResourceRequest {
+        resource_id: "n1".into(),
+    });
+    Control::remove_resource(&env.control, request)
+        .await
+        .unwrap_err();
 
     // The nodes are listed and restored like any others.
     let request = Request::new(ListRemovedNodesRequest::default());
