@@ -103,21 +103,25 @@ fn containers_survive_a_manager_crash() {
     let mut manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
     join(&manager, &engine);
-    manager.ctl(&[
+    // The configs exceed gRPC's default message limit. They arrive in several messages at first,
+    // and in one complete set after the crash.
+    let data = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&data, vec![b'x'; 900_000]).unwrap();
+    let mut create = vec![
         "service",
         "create",
-        "--name",
-        "web",
-        "--replicas",
-        "3",
-        "--restart-delay",
-        "1s",
+        "--name=web",
+        "--replicas=3",
+        "--restart-delay=1s",
         "--update-monitor=1ms",
         "--stop-grace-period=1ms",
-        IMAGE,
-        "sleep",
-        "100000",
-    ]);
+    ];
+    for name in ["c1", "c2", "c3", "c4", "c5", "c6"] {
+        manager.ctl(&["config", "create", name, data.path().to_str().unwrap()]);
+        create.extend(["--config", name]);
+    }
+    create.extend([IMAGE, "sleep", "100000"]);
+    manager.ctl(&create);
     let before = engine.wait_running(3, TIMEOUT);
     let cluster = manager.ctl_json(&["cluster", "ls"]);
     let tokens = manager.ctl_json(&["cluster", "tokens"]);

@@ -19,7 +19,7 @@ use twox_hash::XxHash3_64;
 use super::active::ActiveTerm;
 use super::batching::Batching;
 use super::counters::add;
-use super::driver_secrets::DriverSecrets;
+use super::driver_secrets::{DriverSecrets, item};
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::session::OpenStream;
@@ -29,7 +29,8 @@ use crate::api::types::assignment_change::AssignmentAction;
 use crate::api::types::assignments_message::Type as MessageType;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Assignment, AssignmentChange, AssignmentsMessage, Config, ResourceType, Secret, Task, TaskState,
+    Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
+    TaskState,
 };
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
@@ -68,6 +69,9 @@ pub type Fingerprint = u64;
 /// and logs only while the task is assigned, so recently stopped tasks are sent too. All stopped
 /// tasks together could exceed the 4 MiB that older Engines accept.
 const HISTORY_BYTES_MAX: usize = 1 << 20;
+
+/// Size at which a message is split. Engines before 20.10 may accept only 4 MiB.
+const MESSAGE_BYTES_MAX: usize = 3 << 20;
 
 /// A task that has been sent to the agent.
 struct SentTask {
@@ -465,13 +469,62 @@ impl AssignmentStream {
                 .resolve(&mut message.changes, in_use, drivers),
         )
         .await;
-        let counters = &self.active.counters;
-        add(&counters.assignment_messages, 1);
-        add(&counters.assignment_bytes, message.encoded_len());
-        add(&counters.assignment_changes, message.changes.len());
-        // `run` handles a closed receiver.
-        outbox.send(message).await;
+        let mut deferred = if message.r#type() == MessageType::Complete {
+            self.shrink_complete_set(&mut message)
+        } else {
+            split_off_excess(&mut message.changes)
+        };
+        loop {
+            let counters = &self.active.counters;
+            add(&counters.assignment_messages, 1);
+            add(&counters.assignment_bytes, message.encoded_len());
+            add(&counters.assignment_changes, message.changes.len());
+            // `run` handles a closed receiver.
+            if !outbox.send(message).await || deferred.is_empty() {
+                return;
+            }
+            message = self.set.take_message();
+            message.changes = deferred;
+            deferred = split_off_excess(&mut message.changes);
+        }
     }
+
+    /// Reduces a complete set that an old Engine would reject to the tasks that the node has
+    /// accepted, and returns the other changes.
+    ///
+    /// An agent drops everything that a complete set lacks, which can fail a task that is just
+    /// starting. All other agents accept 2 GiB, so their set is never split.
+    fn shrink_complete_set(&self, message: &mut AssignmentsMessage) -> Vec<AssignmentChange> {
+        let bytes = message.encoded_len();
+        if bytes > MESSAGE_BYTES_MAX
+            && let Ok(Some(node)) = self.active.store.view(|tx| tx.get::<Node>(&self.node_id))
+            && let Some(("17" | "18" | "19", _)) =
+                node.description().engine().engine_version.split_once('.')
+        {
+            tracing::warn!(
+                node = node.id,
+                bytes,
+                "splitting assignments for an old Engine"
+            );
+            let can_wait = |change: &mut AssignmentChange| match item(change) {
+                Some(Item::Task(task)) => observed_state(task) == TaskState::Assigned as i32,
+                _ => true,
+            };
+            return message.changes.extract_if(.., can_wait).collect();
+        }
+        Vec::new()
+    }
+}
+
+/// Removes and returns the changes beyond [`MESSAGE_BYTES_MAX`], leaving at least one. Secrets and
+/// configs come first, so no task arrives before its dependencies.
+fn split_off_excess(changes: &mut Vec<AssignmentChange>) -> Vec<AssignmentChange> {
+    let mut bytes = 0;
+    let excess = changes.iter().position(|change| {
+        bytes += change.encoded_len();
+        bytes > MESSAGE_BYTES_MAX
+    });
+    excess.map_or_else(Vec::new, |index| changes.split_off(index.max(1)))
 }
 
 /// Calls `work` with a node's tasks, and subscribes to subsequent changes.

@@ -111,7 +111,7 @@ impl DriverSecret {
     }
 }
 
-fn item(change: &AssignmentChange) -> Option<&Item> {
+pub(super) fn item(change: &AssignmentChange) -> Option<&Item> {
     change.assignment.as_ref()?.item.as_ref()
 }
 

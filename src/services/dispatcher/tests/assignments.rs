@@ -1,5 +1,7 @@
 //! Tests of the `Assignments` and `Tasks` streams.
 
+use prost::Message as _;
+
 use super::*;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
@@ -132,6 +134,50 @@ async fn node_with_long_history_receives_its_live_task() {
     harness.create(task("live", "n1", TaskState::Running)).await;
     let (first, ..) = harness.open_assignments().await;
     assert!(changes(&first).contains(&"+live".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_set_reaches_an_old_engine_in_small_messages() {
+    let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    harness
+        .change::<Node>("n1", |node| {
+            let description = node.description.get_or_insert_default();
+            description.engine.get_or_insert_default().engine_version = "18.06.1-ce".into();
+        })
+        .await;
+    let mut container = ContainerSpec::default();
+    let mut expected = Vec::new();
+    for config_id in (0..12).map(|number| format!("c{number:02}")) {
+        let mut large = config(&config_id);
+        large.spec.get_or_insert_default().data = vec![0; 900_000];
+        harness.create(large).await;
+        expected.push(format!("+{config_id}"));
+        container.configs.push(ConfigReference {
+            config_id,
+            ..Default::default()
+        });
+    }
+    for (id, state) in [
+        ("running", TaskState::Running),
+        ("new", TaskState::Assigned),
+    ] {
+        let mut task = task(id, "n1", state);
+        task.spec.get_or_insert_default().runtime = Some(Runtime::Container(container.clone()));
+        harness.create(task).await;
+    }
+    expected.push("+new".into());
+
+    let (mut previous, mut feed, _) = harness.open_assignments().await;
+    assert_eq!(changes(&previous), ["+running"]);
+    let mut received = Vec::new();
+    while received.len() < expected.len() {
+        let message = next(&mut feed).await;
+        assert!(message.encoded_len() < 4 << 20);
+        assert_eq!(message.applies_to, previous.results_in);
+        received.extend(changes(&message));
+        previous = message;
+    }
+    assert_eq!(received, expected);
 }
 
 #[tokio::test(start_paused = true)]
