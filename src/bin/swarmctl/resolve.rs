@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use anyhow::bail;
+use futures::TryStreamExt as _;
 
 use crate::Context;
 use swarm_manager::api::network;
@@ -235,8 +236,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
             service_ids: vec![service.id],
             ..Default::default()
         };
-        let mut tasks = tasks(context, filters).await?;
-        tasks.retain(|task| task.slot == slot);
+        let tasks = tasks_where(context, filters, |task| task.slot == slot).await?;
         let created = |task: &Task| {
             let stamp = task.meta().created_at;
             stamp.map(|stamp| (stamp.seconds, stamp.nanos))
@@ -258,10 +258,21 @@ pub async fn tasks(
     context: &mut Context,
     filters: list_tasks_request::Filters,
 ) -> anyhow::Result<Vec<Task>> {
+    tasks_where(context, filters, |_| true).await
+}
+
+/// Returns the tasks that match `filters` and `keep`, without holding the others in memory.
+pub async fn tasks_where(
+    context: &mut Context,
+    filters: list_tasks_request::Filters,
+    mut keep: impl FnMut(&Task) -> bool,
+) -> anyhow::Result<Vec<Task>> {
     let request = ListTasksRequest {
         filters: Some(filters),
     };
-    Ok(context.list(request).await?)
+    let pages = context.pages(tonic::Request::new(request)).await?;
+    let pages = pages.map_ok(|page| Vec::from_iter(page.into_iter().filter(&mut keep)));
+    Ok(pages.try_concat().await?)
 }
 
 /// Finds a secret by ID, name or ID prefix, in that order.

@@ -4,13 +4,14 @@
 use std::collections::HashSet;
 
 use axum::response::Response;
+use futures::TryStreamExt as _;
 use http::StatusCode;
 use regex::Regex;
 use serde_json::json;
 use tonic::{Code, Status};
 
 use super::needs_engine;
-use super::response::{created, json, no_content};
+use super::response::{array, created, json, no_content, retain};
 use crate::api::network::{is_ingress, is_predefined};
 use crate::api::time;
 use crate::api::types::*;
@@ -49,35 +50,37 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
         return Ok(json(&json!([])));
     };
     let (id_matches, name_matches) = (matcher(filters.get("id")), matcher(filters.get("name")));
-    let mut networks = client.list_networks(Default::default()).await?;
-    networks.retain(|network| {
-        let Annotations { name, labels, .. } = annotations(network);
+    let mut used = HashSet::new();
+    if dangling.is_some() {
+        let mut pages = client.pages(ListServicesRequest::default()).await?;
+        while let Some(services) = pages.try_next().await? {
+            for spec in services.iter().map(Service::spec) {
+                let attachments = spec.task().networks.iter().chain(&spec.networks);
+                used.extend(attachments.map(|attachment| attachment.target.clone()));
+            }
+        }
+    }
+    let pages = client.pages(ListNetworksRequest::default()).await?;
+    let pages = retain(pages, move |network| {
+        let Annotations { name, labels, .. } = network.spec().annotations();
         !is_predefined(network)
             && id_matches(&network.id)
-            && name_matches(&name)
-            && filters.labels_match("label", Some(&labels))
+            && name_matches(name)
+            && filters.labels_match("label", Some(labels))
             && filters.allows("driver", &network_driver(network).name)
             && filters.allows("scope", "swarm")
             && filters.allows("type", "custom")
+            && dangling != Some(is_ingress(network) || used.contains(&network.id))
     });
-    if let Some(dangling) = dangling {
-        let services = client.list_services(Default::default()).await?;
-        let used: HashSet<_> = services
-            .into_iter()
-            .filter_map(|service| service.spec)
-            .flat_map(|spec| [spec.task.unwrap_or_default().networks, spec.networks])
-            .flatten()
-            .map(|n| n.target)
-            .collect();
-        networks.retain(|network| dangling != (is_ingress(network) || used.contains(&network.id)));
-    }
-    let resource = |network| NetworkResource(network, call.version);
-    Ok(json(&Vec::from_iter(networks.into_iter().map(resource))))
+    let version = call.version;
+    let resource = move |network| NetworkResource(network, version);
+    array(pages.map_ok(move |page| page.into_iter().map(resource).collect())).await
 }
 
 /// Returns a predicate that accepts text equal to a pattern, or matching it as an unanchored
 /// regular expression. Without patterns, it accepts any text.
-fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
+fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool + use<> {
+    let patterns = patterns.to_vec();
     let valid: Vec<Regex> = patterns
         .iter()
         .filter_map(|pattern| Regex::new(pattern).ok())
@@ -178,8 +181,9 @@ pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
     };
     let mut deleted = Vec::new();
     if let Some(client) = client {
-        for network in client.list_networks(Default::default()).await? {
-            let Annotations { name, labels, .. } = annotations(&network);
+        let pages = client.pages(ListNetworksRequest::default()).await?;
+        for network in pages.try_concat().await? {
+            let Annotations { name, labels, .. } = network.spec().annotations().clone();
             let created = network
                 .meta
                 .and_then(|meta| meta.created_at)
@@ -219,10 +223,6 @@ async fn remove_by_id(client: &Client, network_id: String) -> std::result::Resul
         ..Default::default()
     };
     client.control().remove_network(request).await.map(drop)
-}
-
-fn annotations(network: &Network) -> Annotations {
-    network.spec().annotations.clone().unwrap_or_default()
 }
 
 fn not_found(reference: &str) -> Error {

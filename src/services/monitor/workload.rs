@@ -154,11 +154,9 @@ impl Workload {
     }
 
     fn read_pending(&mut self, view: &ReadTx, now: i64) -> Result<(), StoreError> {
-        let states = [TaskState::New, TaskState::Pending].map(By::TaskState);
-        view.each::<Task>(By::Or(states.into()), |task| {
-            if task.desired_state <= COMPLETE
-                && let Some(service) = self.services.get_mut(&task.service_id)
-            {
+        let is_pending = |desired, observed| desired <= COMPLETE && observed < task::ASSIGNED;
+        view.each_task_in_states(is_pending, |task| {
+            if let Some(service) = self.services.get_mut(&task.service_id) {
                 let pending = service.pending.entry(pending_reason(task)).or_default();
                 pending.count += 1;
                 if pending.count == 1 || age(task, now) > pending.age {

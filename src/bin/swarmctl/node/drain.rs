@@ -166,8 +166,11 @@ async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow:
             service_ids: services.iter().map(|service| service.id.clone()).collect(),
             ..Default::default()
         };
-        let mut tasks = resolve::tasks(context, filters).await?;
-        tasks.retain(|task| task.desired_state < TaskState::Remove as i32);
+        let mut tasks = resolve::tasks_where(context, filters, |task| {
+            task.desired_state < TaskState::Remove as i32
+                && moved.iter().any(|old| old.slot == task.slot)
+        })
+        .await?;
         tasks.sort_by_key(slot_order_key);
         for old in &moved {
             if let Some(cause) = replacement_failure(old, &tasks, &mut watched) {
@@ -220,9 +223,8 @@ async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<V
         node_ids: vec![node_id.to_string()],
         ..Default::default()
     };
-    let mut tasks = resolve::tasks(context, filters).await?;
-    tasks.retain(|task| !task.service_id.is_empty() && !is_inactive(task));
-    Ok(tasks)
+    let is_active = |task: &Task| !task.service_id.is_empty() && !is_inactive(task);
+    resolve::tasks_where(context, filters, is_active).await
 }
 
 /// Returns the runnable tasks of `services` on other nodes that are not running yet.
@@ -238,14 +240,13 @@ async fn pending_replacements(
         service_ids: services.iter().cloned().collect(),
         ..Default::default()
     };
-    let mut tasks = resolve::tasks(context, filters).await?;
-    tasks.retain(|task| {
+    resolve::tasks_where(context, filters, |task| {
         is_runnable(task)
             && !is_completed_job_task(task)
             && observed(task) != TaskState::Running
             && task.node_id != node_id
-    });
-    Ok(tasks)
+    })
+    .await
 }
 
 /// Describes the tasks that block the drain, grouped by reason, most frequent first.

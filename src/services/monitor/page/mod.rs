@@ -11,9 +11,8 @@ use super::checks::{self, format_duration};
 use super::facts::{Facts, Manager};
 use super::workload::ServiceFacts;
 use crate::api::admin::MemberStatus;
-use crate::api::types::Node;
+use crate::api::types::{Node, Task};
 use crate::services::orchestrator::task::{ASSIGNED, COMPLETE, FAILED, REJECTED, RUNNING};
-use crate::storage::tables::digest::TaskDigest;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// The path, content type and content of each asset.
@@ -40,10 +39,11 @@ const GROUPS_MAX: usize = 50_000;
 /// The tasks of each node, by node ID.
 pub(super) type Grid = HashMap<String, NodeTasks>;
 
+#[derive(Default)]
 pub(super) struct NodeTasks {
     total: u64,
     /// Task counts, sorted by phase and service ID and truncated to the limit per node.
-    groups: Vec<((Phase, String), u64)>,
+    groups: BTreeMap<(Phase, String), u64>,
 }
 
 /// The state of a task, which the page shows as a colour. Unusual phases come first, so that
@@ -59,8 +59,8 @@ pub(super) enum Phase {
 
 impl Phase {
     /// Returns `None` for tasks that have not been assigned, or have ended without failing.
-    fn of(task: &TaskDigest) -> Option<Phase> {
-        match task.state {
+    fn of(task: &Task) -> Option<Phase> {
+        match task.status().state {
             FAILED | REJECTED => Some(Phase::Failed),
             ASSIGNED..=RUNNING if task.desired_state > COMPLETE => Some(Phase::Stopping),
             RUNNING => Some(Phase::Running),
@@ -70,22 +70,20 @@ impl Phase {
     }
 }
 
-/// Counts the tasks of every node.
+/// Counts the tasks of every node in one scan, which does not evict cached objects.
 pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
     let mut grid = Grid::new();
-    let nodes = view.find::<Node>(By::All)?;
-    let groups_max = (GROUPS_MAX / nodes.len().max(1)).clamp(1, GROUPS_PER_NODE_MAX);
-    for node in nodes {
-        let mut groups: BTreeMap<_, u64> = BTreeMap::new();
-        for (_, task) in view.task_digests(By::NodeId(node.id.clone()))? {
-            if let Some(phase) = Phase::of(&task) {
-                *groups.entry((phase, task.service_id)).or_default() += 1;
-            }
+    let nodes = view.count::<Node>(By::All)?;
+    let groups_max = (GROUPS_MAX / nodes.max(1)).clamp(1, GROUPS_PER_NODE_MAX);
+    view.each::<Task>(By::All, |task| {
+        let Some(phase) = Phase::of(task) else { return };
+        let NodeTasks { total, groups } = grid.entry(task.node_id.clone()).or_default();
+        *total += 1;
+        *groups.entry((phase, task.service_id.clone())).or_default() += 1;
+        if groups.len() > groups_max {
+            groups.pop_last();
         }
-        let total = groups.values().sum();
-        let groups = groups.into_iter().take(groups_max).collect();
-        grid.insert(node.id.clone(), NodeTasks { total, groups });
-    }
+    })?;
     Ok(grid)
 }
 
