@@ -314,3 +314,36 @@ fn demotion_overrides_a_promotion_in_progress() {
     run_ok(&node, &format!("node demote --wait {id}"));
     assert!(worker.is_running());
 }
+
+#[test]
+fn task_prune_removes_only_replaced_tasks() {
+    let node = Swarmd::start(&["--executor", "sim"]);
+    let task_ids = |service| run_ok(&node, &format!("service ps -q --no-trunc {service}"));
+    let [web, db, _] = [
+        ("web", ""),
+        ("db", ""),
+        ("limited", "--restart-max-attempts 3"),
+    ]
+    .map(|(name, flags)| {
+        run_ok(
+            &node,
+            &format!("service create --name {name} --update-monitor 1ms {flags} app"),
+        );
+        let replaced = task_ids(name);
+        run_ok(&node, &format!("service update --force {name}"));
+        replaced
+    });
+    // Without its failed task, this service would run again.
+    run_ok(
+        &node,
+        "service create -d --name once --restart-condition none \
+         --container-label sim.run=1ms --container-label sim.exit=1 app",
+    );
+    wait_for("the task has failed", TIMEOUT, || {
+        let tasks = run_ok(&node, "service ps -f desired-state=shutdown once");
+        tasks.contains("Failed").then_some(()).ok_or(tasks)
+    });
+    assert_eq!(run_ok(&node, "task prune --service web"), web);
+    assert_eq!(run_ok(&node, "task prune --node self"), db);
+    assert_eq!(run_ok(&node, "task prune"), "");
+}

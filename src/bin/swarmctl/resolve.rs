@@ -25,7 +25,9 @@ fn single_match<T>(kind: &str, reference: &str, mut found: Vec<T>) -> anyhow::Re
 }
 
 /// Maps `NOT_FOUND` to `None`.
-fn if_found<T>(response: Result<tonic::Response<T>, tonic::Status>) -> anyhow::Result<Option<T>> {
+pub fn if_found<T>(
+    response: Result<tonic::Response<T>, tonic::Status>,
+) -> anyhow::Result<Option<T>> {
     match response {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),

@@ -1,7 +1,7 @@
-//! `swarmctl task`: list, inspect, explain, remove.
+//! `swarmctl task`: list, inspect, explain, remove, prune.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use clap::Subcommand;
 use futures::TryStreamExt as _;
@@ -17,7 +17,9 @@ use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, print_text};
 use swarm_manager::cli::units::age;
 use swarm_manager::docker_api::container_of;
-use swarm_manager::services::orchestrator::task::slot_order_key;
+use swarm_manager::services::orchestrator::task::{
+    is_completed_job_task, is_terminal, slot_order_key,
+};
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -44,6 +46,18 @@ pub enum Command {
     Rm {
         #[arg(required = true)]
         tasks: Vec<String>,
+    },
+    /// Remove stopped tasks from the history, with their containers and logs
+    ///
+    /// Keeps the newest task of each slot, completed job tasks, and tasks that count towards
+    /// --restart-max-attempts.
+    Prune {
+        /// Only tasks on this node
+        #[arg(long)]
+        node: Option<String>,
+        /// Only tasks of this service
+        #[arg(long)]
+        service: Option<String>,
     },
 }
 
@@ -138,6 +152,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             args.print(context, &documents)
         }
         Command::Explain { task } => crate::explain::task(context, &task).await,
+        Command::Prune { node, service } => prune(context, node, service).await,
         Command::Rm { tasks } => {
             for reference in tasks {
                 let task = resolve::task(context, &reference).await?;
@@ -150,6 +165,51 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             Ok(())
         }
     }
+}
+
+/// Removes stopped tasks that have been replaced, and prints their IDs.
+async fn prune(
+    context: &mut Context,
+    mut node: Option<String>,
+    service: Option<String>,
+) -> anyhow::Result<()> {
+    if let Some(node) = &mut node {
+        *node = resolve::node(context, node).await?.id;
+    }
+    // The list is not filtered by node, because a replacement can be on any node.
+    let mut filters = list_tasks_request::Filters::default();
+    if let Some(service) = service {
+        filters.service_ids = vec![resolve::service(context, &service).await?.id];
+    }
+    let slot = |task: &Task| {
+        let global_node = (task.slot == 0).then(|| task.node_id.clone());
+        (task.service_id.clone(), task.slot, global_node)
+    };
+    let mut newest = HashMap::new();
+    let stopped = resolve::tasks_where(context, filters, |task| {
+        let key = newest.entry(slot(task)).or_default();
+        *key = slot_order_key(task).max(*key);
+        is_prunable(task) && node.as_ref().is_none_or(|node| *node == task.node_id)
+    })
+    .await?;
+    for task in stopped {
+        if slot_order_key(&task) < newest[&slot(&task)] {
+            let request = RemoveTaskRequest {
+                task_id: task.id.clone(),
+            };
+            resolve::if_found(context.control.remove_task(request).await)?;
+            print_text(&format!("{}\n", task.id))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a task has stopped and counts towards neither a job nor a restart limit.
+fn is_prunable(task: &Task) -> bool {
+    task.desired_state() >= TaskState::Shutdown
+        && is_terminal(task)
+        && !is_completed_job_task(task)
+        && task.spec().restart().max_attempts == 0
 }
 
 /// Prints tasks by service and slot, the newest of a slot first.
