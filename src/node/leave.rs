@@ -71,7 +71,7 @@ impl NodeSocket {
         let serving = tokio::spawn(server::serve(
             Listener::Control(socket),
             security.clone(),
-            Arc::new(Authorizer::new(security.clone(), |_| false)),
+            Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
             None,
             Routes::new(NodeServer::new(NodeService(lifecycle))),
             stop.clone(),

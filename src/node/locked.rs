@@ -150,7 +150,7 @@ impl LockedServer {
         let control = tokio::spawn(server::serve(
             Listener::Control(socket),
             security.clone(),
-            Arc::new(Authorizer::new(security, |_| false)),
+            Arc::new(Authorizer::new(security, |_| Ok(false))),
             None,
             routes(LockedAdmin {
                 dir: dir.path().to_owned(),

@@ -27,9 +27,8 @@ use crate::api::types::NodeRole;
 use crate::identity::tls::SecurityConfig;
 use crate::identity::tls::connect::Connection;
 
-/// A predicate that checks a node ID against the cluster object's blacklist. It returns false while
-/// there is no cluster object.
-pub type RemovedNodes = dyn Fn(&str) -> bool + Send + Sync;
+/// A check of whether a node's certificate is revoked. An error fails the request.
+pub type RemovedNodes = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
 
 /// The authorization policy of a manager.
 pub struct Authorizer {
@@ -44,7 +43,7 @@ impl Authorizer {
     /// Creates an authorizer for the cluster that `security` belongs to.
     pub fn new(
         security: Arc<SecurityConfig>,
-        is_removed: impl Fn(&str) -> bool + Send + Sync + 'static,
+        is_removed: impl Fn(&str) -> Result<bool, Status> + Send + Sync + 'static,
     ) -> Authorizer {
         Authorizer {
             security,
@@ -114,12 +113,9 @@ impl Authorizer {
         let roles = if method.insecure { ANY } else { method.roles };
         match forwarded::read(headers) {
             Some(origin) => self.check_forwarded(origin, roles, connection),
-            None => self.check_direct(roles, connection).map_err(|inner| {
-                denied(format!(
-                    "unauthorized peer role: {}",
-                    format_like_grpc_go(&inner)
-                ))
-            }),
+            None => self
+                .check_direct(roles, connection)
+                .map_err(|inner| unauthorized("peer", inner)),
         }
     }
 
@@ -131,12 +127,7 @@ impl Authorizer {
     ) -> Result<Caller, Status> {
         let forwarder = self
             .check_direct(&[Role::Manager], connection)
-            .map_err(|inner| {
-                denied(format!(
-                    "unauthorized forwarder role: {}",
-                    format_like_grpc_go(&inner)
-                ))
-            })?;
+            .map_err(|inner| unauthorized("forwarder", inner))?;
         if origin.node_id.is_empty() || origin.organization.is_empty() || origin.units.is_empty() {
             return Err(denied("missing information in forwarded request"));
         }
@@ -152,7 +143,7 @@ impl Authorizer {
                 "organization mismatch, expecting: {cluster_id}"
             )));
         }
-        if (self.is_removed)(&origin.node_id) {
+        if (self.is_removed)(&origin.node_id)? {
             return Err(removed_error(&origin.node_id));
         }
         Ok(Caller {
@@ -182,7 +173,7 @@ impl Authorizer {
                 role_list(roles)
             )));
         };
-        if (self.is_removed)(&subject.node_id) {
+        if (self.is_removed)(&subject.node_id)? {
             return Err(removed_error(&subject.node_id));
         }
         let cluster_id = self.security.current().cluster_id().to_owned();
@@ -247,6 +238,17 @@ fn highest_role(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
 
 fn denied(text: impl AsRef<str>) -> Status {
     Status::permission_denied(format!("Permission denied: {}", text.as_ref()))
+}
+
+/// Wraps the denial of a peer or forwarder in SwarmKit's text. Other errors are unchanged.
+fn unauthorized(party: &str, inner: Status) -> Status {
+    if inner.code() != Code::PermissionDenied {
+        return inner;
+    }
+    denied(format!(
+        "unauthorized {party} role: {}",
+        format_like_grpc_go(&inner)
+    ))
 }
 
 fn removed_error(node_id: &str) -> Status {
@@ -402,7 +404,10 @@ mod tests {
         fn new() -> Fixture {
             let cluster = TestCluster::new();
             let node = cluster.node("this", Role::Manager);
-            let is_removed = |node_id: &str| node_id == "removed";
+            let is_removed = |node_id: &str| match node_id {
+                "unreadable" => Err(Status::unavailable("read error")),
+                _ => Ok(node_id == "removed"),
+            };
             let authorizer = Authorizer::new(node.security.clone(), is_removed);
             Fixture {
                 cluster,
@@ -471,6 +476,17 @@ mod tests {
         }
         headers.insert("remote_addr", value("198.51.100.1:7"));
         headers
+    }
+
+    #[test]
+    fn failed_revocation_check_fails_the_request() {
+        let fixture = Fixture::new();
+        let connection = fixture.connection("unreadable", "swarm-worker", &fixture.cluster.id);
+        let path = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
+        let result = fixture
+            .authorizer
+            .authorize(path, &connection, &HeaderMap::new());
+        assert_eq!(result.unwrap_err().code(), Code::Unavailable);
     }
 
     #[test]

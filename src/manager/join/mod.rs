@@ -200,7 +200,7 @@ pub async fn join(
     let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
         security.clone(),
-        Arc::new(Authorizer::new(security.clone(), |_| false)),
+        Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
         None,
         stub_routes(capabilities, stop_stub.clone()),
         stop_stub.clone(),

@@ -42,7 +42,7 @@ impl FakePeer {
         let serving = tokio::spawn(server::serve(
             listener,
             security.clone(),
-            Arc::new(Authorizer::new(security, |_| false)),
+            Arc::new(Authorizer::new(security, |_| Ok(false))),
             None,
             Routes::new(raft).add_service(health.server()),
             stop.clone(),

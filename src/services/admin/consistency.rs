@@ -562,7 +562,7 @@ mod tests {
         let remote = bind_remote("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let addr = remote.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
-        let authorizer = Arc::new(Authorizer::new(node.security.clone(), |_: &str| false));
+        let authorizer = Arc::new(Authorizer::new(node.security.clone(), |_: &str| Ok(false)));
         let routes = Routes::new(check.server());
         let serving = serve(
             remote,

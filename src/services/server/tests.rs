@@ -99,7 +99,7 @@ fn serve_on(listener: Listener, address: String) -> TestServer {
     let routes =
         Routes::new(HealthServer::new(recorder.clone())).add_service(CaServer::new(recorder));
     let stop = CancellationToken::new();
-    let removed = |node_id: &str| node_id == "removed";
+    let removed = |node_id: &str| Ok(node_id == "removed");
     let authorizer = Arc::new(Authorizer::new(manager.security.clone(), removed));
     let security = manager.security.clone();
     let serving = tokio::spawn(serve(

@@ -92,12 +92,7 @@ impl CaFixture {
         let routes =
             Routes::new(self.service.ca_server()).add_service(self.service.node_ca_server());
         let security = security.clone();
-        let (store, cluster_id) = (self.store.store(), self.cluster.id.clone());
-        let removed = move |node_id: &str| {
-            let cluster = store.view(|view| view.get::<Cluster>(&cluster_id));
-            let cluster = cluster.unwrap().unwrap();
-            cluster.blacklisted_certificates.contains_key(node_id)
-        };
+        let removed = crate::services::control::is_node_removed(&self.store);
         let authorizer = Arc::new(Authorizer::new(security.clone(), removed));
         tokio::spawn(serve(listener, security, authorizer, None, routes, stop));
     }

@@ -111,8 +111,10 @@ fn read_overflow(resource: &Resource) -> Option<RemovedNode> {
 /// Returns a predicate for nodes whose certificate is revoked. It runs for every request, so it
 /// keeps the cluster object, which a long list makes too large for the store's cache.
 ///
-/// A read error does not count as a revocation, because a node treats that response as final.
-pub(crate) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+/// A read error is reported as `UNAVAILABLE`, because a node treats a revocation as final.
+pub(crate) fn is_node_removed(
+    store: &Store,
+) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
     let store = store.clone();
     let load = |store: &Store| {
         store.view_and_watch(
@@ -121,17 +123,22 @@ pub(crate) fn is_node_removed(store: &Store) -> impl Fn(&str) -> bool + Send + S
         )
     };
     let loaded = Mutex::new(load(&store));
+    let unavailable = |error: &StoreError| {
+        Status::unavailable(format!("cannot check certificate revocation: {error}"))
+    };
     move |node_id| {
-        if let Ok(Some(record)) = store.view(|tx| tx.get::<Resource>(node_id))
-            && read_overflow(&record).is_some()
+        let record = store.view(|tx| tx.get::<Resource>(node_id));
+        if let Some(record) = record.as_ref().map_err(unavailable)?
+            && read_overflow(record).is_some()
         {
-            return true;
+            return Ok(true);
         }
         let (cluster, changes) = &mut *loaded.lock();
         if cluster.is_err() || !matches!(changes.try_recv(), Ok(None)) {
             (*cluster, *changes) = load(&store);
         }
-        matches!(cluster, Ok(Some(cluster)) if cluster.blacklisted_certificates.contains_key(node_id))
+        let cluster = cluster.as_ref().map_err(unavailable)?.as_ref();
+        Ok(cluster.is_some_and(|cluster| cluster.blacklisted_certificates.contains_key(node_id)))
     }
 }
 

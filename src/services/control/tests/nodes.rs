@@ -453,7 +453,8 @@ async fn revocations_overflow_instead_of_growing_the_cluster_object() {
         ..default_cluster()
     }])
     .await;
-    let is_revoked = is_node_removed(&env.store);
+    let is_removed = is_node_removed(&env.store);
+    let is_revoked = |id| is_removed(id).unwrap();
     assert!(is_revoked("old0"));
     for id in ["n1", "n2"] {
         env.put([node(id, Worker, Down)]).await;

@@ -232,7 +232,7 @@ impl Manager {
             .add_service(MembershipRecorder(recorder.clone()))
             .add_service(ControlRecorder(recorder));
         let stop = CancellationToken::new();
-        let removed = |node_id: &str| node_id == "removed";
+        let removed = |node_id: &str| Ok(node_id == "removed");
         let authorizer = Arc::new(Authorizer::new(node.security.clone(), removed));
         let tick = Duration::from_millis(100);
         let lookup = LeaderLookup::new(group.clone(), tick, str::to_owned);

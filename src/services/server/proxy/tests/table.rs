@@ -127,7 +127,7 @@ fn layered_service(
     }
     let lookup = LeaderLookup::new(group, Duration::from_millis(100), str::to_owned);
     let proxy = Proxy::new(lookup, security.clone());
-    let removed = |node_id: &str| node_id == "removed";
+    let removed = |node_id: &str| Ok(node_id == "removed");
     let authorizer = Arc::new(Authorizer::new(security, removed));
     let services = AuthorizeLayer::new(authorizer).layer(service_fn(accept));
     ProxyLayer::new(Some(proxy)).layer(services)
