@@ -112,7 +112,7 @@ impl ControlService {
                 By::All if !filters.kind.is_empty() => By::Kind(filters.kind.clone()),
                 by => by,
             };
-            for resource in tx.find::<Resource>(by)? {
+            tx.try_each(by, |resource: Arc<Resource>| -> ControlResult<()> {
                 let labels = resource.annotations.as_ref().map(|a| &a.labels);
                 // Reserved kinds are listed only when requested explicitly.
                 let kind_matches = match filters.kind.as_str() {
@@ -122,7 +122,8 @@ impl ControlService {
                 if kind_matches && labels_match(&filters.labels, labels) {
                     found.push(Arc::unwrap_or_clone(resource))?;
                 }
-            }
+                Ok(())
+            })?;
             Ok(ListResourcesResponse {
                 resources: found.objects,
             })

@@ -21,7 +21,8 @@ use crate::api::list::{ListRequest, METADATA_PAGED, Pages};
 use crate::services::server::streaming;
 use crate::storage::{ReadTx, StoreError};
 
-/// Maximum number of open paged lists, each of which holds a thread. Further requests wait.
+/// Maximum number of open paged lists, each of which holds a thread. Further requests wait,
+/// unless their result fits into one page.
 pub(super) const PAGED_LISTS_MAX: usize = 64;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
@@ -80,8 +81,19 @@ pub(super) async fn paged<R: Scan>(
     control: ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<Pages<R::Object>>> {
+    if control.paged_lists.available_permits() == 0 {
+        let mut one_page = control.clone();
+        one_page.options.list_bytes_max = PAGE_BYTES;
+        let mut copy = Request::new(request.get_ref().clone());
+        copy.metadata_mut().clone_from(request.metadata());
+        if let Ok(response) = unpaged(&one_page, copy).await {
+            return Ok(response.map(|page| stream::iter([Ok(R::objects(page))]).boxed()));
+        }
+    }
+    let open = tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_lists)).await;
+    let open =
+        open.map_err(|_| ControlError::ResourceExhausted("too many large lists are open".into()))??;
     let from = control.members.read_authority().await?;
-    let open = acquire(&control.paged_lists).await?;
     let mut scanning = Some(acquire(&control.lists).await?);
     let tx = control.store.view(ReadTx::clone);
     let applied = tx.applied();
@@ -123,15 +135,21 @@ async fn send<T>(
     // This watch gets no events, but ends when the database is closed or replaced. The scan must
     // then stop, because its view keeps the database open.
     let mut store_events = control.store.watch(&[]);
+    let resume = async {
+        sender
+            .send_timeout(page, STALL_TIMEOUT)
+            .await
+            .map_err(|_| {
+                ControlError::ResourceExhausted(format!(
+                    "cannot finish the list: the client read nothing for {STALL_TIMEOUT:?}"
+                ))
+            })?;
+        acquire(&control.lists).await
+    };
     tokio::select! {
         biased;
         _ = store_events.recv() => Err(StoreError::Closed.into()),
-        sent = sender.send_timeout(page, STALL_TIMEOUT) => match sent {
-            Ok(()) => acquire(&control.lists).await,
-            Err(_) => Err(ControlError::ResourceExhausted(format!(
-                "cannot finish the list: the client read nothing for {STALL_TIMEOUT:?}"
-            ))),
-        },
+        permit = resume => permit,
     }
 }
 

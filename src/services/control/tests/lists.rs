@@ -495,3 +495,36 @@ async fn interrupted_list_ends_with_an_error() {
         tonic::Code::Unavailable
     );
 }
+
+#[tokio::test]
+async fn small_list_does_not_wait_for_large_ones() {
+    let env = Fixture::new();
+    env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
+    env.control
+        .paged_lists
+        .forget_permits(list::PAGED_LISTS_MAX);
+    let request = Request::new(ListTasksRequest::default());
+    let pages = list::paged(env.control.clone(), request).await.unwrap();
+    assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), 1);
+}
+
+/// At full scale, the list has 100 MB.
+#[tokio::test]
+async fn large_services_are_listed_with_and_without_pages() {
+    let env = Fixture::new();
+    let count = crate::services::testutil::scaled(5_000);
+    for number in 0..count {
+        let mut spec = replicated_spec(&format!("s{number}"));
+        container_mut(&mut spec).args = vec!["x".repeat(20_000)];
+        env.create(spec).await;
+    }
+    let request = || Request::new(ListServicesRequest::default());
+    assert_eq!(
+        ok(env.control.list_services(request()).await)
+            .services
+            .len(),
+        count
+    );
+    let pages = list::paged(env.control.clone(), request()).await.unwrap();
+    assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), count);
+}
