@@ -114,9 +114,12 @@ async fn run(
         .is_some()
     {
         delay = POLL_INTERVAL;
+        let Ok(Some(cluster)) = store.view(default_cluster) else {
+            continue;
+        };
         let has_space = require_reserve(&state_dir, 0).is_ok();
         let next = next_step(
-            policy(&store),
+            cluster.spec().raft().into(),
             store.applied(),
             checkpoints.newest_and_count(),
             has_space,
@@ -142,15 +145,6 @@ fn perform(step: Step, checkpoints: &Checkpoints, store: &Store) -> Result<(), B
         Step::KeepNewest(count) => checkpoints.keep_newest(count)?,
     }
     Ok(())
-}
-
-/// Reads the settings. Without exactly one cluster object, no checkpoints are kept.
-fn policy(store: &Store) -> Policy {
-    let Ok(Some(cluster)) = store.view(default_cluster) else {
-        return Policy::default();
-    };
-    let raft = cluster.spec().raft.as_ref();
-    raft.map(Policy::from).unwrap_or_default()
 }
 
 #[cfg(test)]

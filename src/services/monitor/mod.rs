@@ -161,13 +161,9 @@ impl Collector {
         };
         self.grid
             .get(move || {
-                Arc::new(
-                    sources
-                        .admin
-                        .store
-                        .view(page::read_grid)
-                        .unwrap_or_default(),
-                )
+                let grid = sources.admin.store.view(page::read_grid);
+                let grid = grid.inspect_err(|error| tracing::warn!(%error, "cannot count tasks"));
+                Arc::new(grid.unwrap_or_default())
             })
             .await
     }
