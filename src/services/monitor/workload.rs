@@ -129,28 +129,14 @@ impl Workload {
                 .services
                 .insert(service.id.clone(), service_facts(view, service, now)?);
         }
-        workload.discount_down_nodes(view)?;
+        for ((service_id, _), lost) in view.lost_tasks()? {
+            if let Some(service) = workload.services.get_mut(service_id) {
+                service.running = service.running.saturating_sub(*lost);
+            }
+        }
         workload.read_pending(view, now)?;
         workload.read_cluster(view)?;
         Ok(workload)
-    }
-
-    /// Subtracts the tasks on down nodes from the running counts, since their state is out of date.
-    fn discount_down_nodes(&mut self, view: &ReadTx) -> Result<(), StoreError> {
-        for (id, _) in self
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.state == State::Down)
-        {
-            for (_, task) in view.task_digests(By::NodeId(id.clone()))? {
-                if task.state == RUNNING
-                    && let Some(service) = self.services.get_mut(&task.service_id)
-                {
-                    service.running = service.running.saturating_sub(1);
-                }
-            }
-        }
-        Ok(())
     }
 
     fn read_pending(&mut self, view: &ReadTx, now: i64) -> Result<(), StoreError> {

@@ -31,7 +31,7 @@ use super::db::{ColumnFamily, Db, DbError, meta};
 use super::tables::keys::Id;
 use super::tables::upgrade::upgrade;
 use super::tables::{By, rows};
-use crate::api::types::Task;
+use crate::api::types::{Task, TaskState};
 
 use super::membership::Membership;
 use super::tables::digest::{TaskCounts, TaskDigest};
@@ -185,9 +185,26 @@ impl ReadTx {
         result
     }
 
-    /// Returns the IDs of the nodes that are down. The result is cached until a node goes down or a
-    /// down node changes.
-    pub(crate) fn down_node_ids(&self) -> Result<&[String], StoreError> {
+    /// Counts the tasks last reported running on a node that is down. The result is cached.
+    pub(crate) fn lost_tasks(&self) -> Result<&summary::LostTasks, StoreError> {
+        let cached = &self.state.summary.lost_tasks;
+        if let Some(lost) = cached.get() {
+            return Ok(lost);
+        }
+        let mut lost = summary::LostTasks::new();
+        for node_id in self.down_node_ids()? {
+            for (_, task) in self.task_digests(By::NodeId(node_id.clone()))? {
+                let count = lost
+                    .entry((task.service_id, task.job_iteration))
+                    .or_default();
+                *count += u64::from(task.state == TaskState::Running as i32);
+            }
+        }
+        Ok(cached.get_or_init(|| lost))
+    }
+
+    /// Returns the sorted IDs of the nodes that are down. The result is cached.
+    fn down_node_ids(&self) -> Result<&[String], StoreError> {
         self.state.summary.down_node_ids(|| {
             let mut ids = Vec::new();
             self.reader().each(Table::Node, &By::All, |node| {

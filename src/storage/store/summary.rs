@@ -19,7 +19,7 @@ use prost_types::Timestamp;
 use super::cache::IdBloomFilter;
 use super::overlay::{TxChange, range};
 use crate::api::naming::lower;
-use crate::api::types::{Task, node_status};
+use crate::api::types::{Task, TaskState, node_status};
 use crate::storage::StoreError;
 use crate::storage::db::{Changes, Db, View};
 use crate::storage::tables::digest::{
@@ -28,6 +28,9 @@ use crate::storage::tables::digest::{
 use crate::storage::tables::keys::{self, Id, Index, Key, prefix_range};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::tables::{self, NameRule, records};
+
+/// Numbers of tasks last reported running on a down node, by service ID and job iteration.
+pub(crate) type LostTasks = BTreeMap<(String, Option<u64>), u64>;
 
 /// The names and counts at one applied index.
 #[derive(Clone, Default)]
@@ -46,6 +49,8 @@ pub(crate) struct Summary {
     /// Filled on first use, and shared by later states until a node goes down or a down node
     /// changes.
     down_node_ids: Arc<OnceLock<Vec<String>>>,
+    /// Like `down_node_ids`, and also reset when a task on a down node changes.
+    pub(super) lost_tasks: Arc<OnceLock<LostTasks>>,
     /// Shared by all states, since it only grows.
     id_filter: Arc<IdBloomFilter>,
 }
@@ -125,11 +130,31 @@ impl Summary {
             || change.change.old.as_ref().is_some_and(is_down_node)
         {
             self.down_node_ids = Arc::default();
+            self.lost_tasks = Arc::default();
+        }
+        if self.may_be_lost(&change.change.object)
+            || change
+                .change
+                .old
+                .as_ref()
+                .is_some_and(|old| self.may_be_lost(old))
+        {
+            self.lost_tasks = Arc::default();
         }
         self.apply_names(change, dirty);
         if change.table() == Table::Task {
             self.apply_task(change, dirty);
         }
+    }
+
+    /// Returns whether `object` is a running task on a node that is not known to be up.
+    fn may_be_lost(&self, object: &AnyObject) -> bool {
+        let AnyObject::Task(task) = object else {
+            return false;
+        };
+        let down = self.down_node_ids.get();
+        task.status().state() == TaskState::Running
+            && down.is_none_or(|ids| ids.binary_search(&task.node_id).is_ok())
     }
 
     fn apply_names(&mut self, change: &TxChange, dirty: &mut Dirty) {

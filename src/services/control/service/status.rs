@@ -21,14 +21,13 @@ impl ControlService {
         request: ListServiceStatusesRequest,
     ) -> ControlResult<Response<ListServiceStatusesResponse>> {
         self.list(move |tx| {
-            let lost = lost_tasks(tx)?;
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
                 let status = match cache.get(id.as_str()) {
                     Some(status) => status.clone(),
                     None => {
-                        let status = status_of(tx, id, &lost)?;
+                        let status = status_of(tx, id)?;
                         cache.insert(id, status.clone());
                         status
                     }
@@ -41,24 +40,10 @@ impl ControlService {
     }
 }
 
-/// Numbers of tasks last reported running on a down node, by service ID and job iteration.
-type LostTasks = HashMap<(String, Option<u64>), u64>;
-
-fn lost_tasks(tx: &ReadTx) -> ControlResult<LostTasks> {
-    let mut lost = LostTasks::new();
-    for node_id in tx.down_node_ids()? {
-        for (_, task) in tx.task_digests(By::NodeId(node_id.clone()))? {
-            *lost
-                .entry((task.service_id, task.job_iteration))
-                .or_default() += u64::from(task.state == RUNNING);
-        }
-    }
-    Ok(lost)
-}
-
 /// Counts a service's tasks without decoding them, using the store's task summaries (digests) for
 /// jobs and its per-state counters otherwise.
-fn status_of(tx: &ReadTx, id: &str, lost: &LostTasks) -> ControlResult<ServiceStatus> {
+fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
+    let lost = tx.lost_tasks()?;
     let lost = |iteration| lost.get(&(id.to_owned(), iteration)).copied().unwrap_or(0);
     let service = tx.get::<Service>(id)?;
     let spec = service.as_ref().and_then(|service| service.spec.as_ref());

@@ -214,3 +214,23 @@ async fn running_count_follows_the_node_state() {
         assert_eq!(response.statuses[0].running_tasks, running, "{state:?}");
     }
 }
+
+#[tokio::test]
+async fn cached_count_of_lost_tasks_follows_tasks_and_nodes() {
+    let env = Fixture::new();
+    let lost = || -> u64 { env.store.view(|tx| tx.lost_tasks().unwrap().values().sum()) };
+    env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
+    assert_eq!(lost(), 0);
+    env.put([node("n1", NodeRole::Worker, node_status::State::Down)])
+        .await;
+    assert_eq!(lost(), 1);
+    let orphan = |tx: &mut Tx| {
+        let mut task = Task::clone(&tx.get::<Task>("t1")?.unwrap());
+        task.status
+            .get_or_insert_default()
+            .set_state(TaskState::Orphaned);
+        tx.update(task)
+    };
+    env.store.update(orphan).await.unwrap();
+    assert_eq!(lost(), 0);
+}
