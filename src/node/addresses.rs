@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 /// The port that `docker swarm join HOST` dials by default.
-pub const DEFAULT_REMOTE_PORT: u16 = 2377;
+pub const DEFAULT_REMOTE_PORT: u16 = crate::identity::tls::connect::DEFAULT_PORT;
 
 /// The suffix of errors about choosing an address.
 pub(super) const FLAG_HINT: &str = " - specify one with --advertise-addr";
