@@ -17,7 +17,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::identity::files::FileError;
 use crate::identity::keys::dek;
-use crate::identity::keys::key_file::{Kek, KekFollower};
+use crate::identity::keys::key_file::{Kek, KekListener};
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
 use crate::storage::files;
 
@@ -111,8 +111,8 @@ impl WorkerKey {
         parse(path, &bytes)?.open(path, kek).map(drop)
     }
 
-    /// Returns a [`KekFollower`] that rewraps the key at `path` when the node's KEK changes.
-    pub fn follower(&self, path: &Path) -> Arc<dyn KekFollower> {
+    /// Returns a [`KekListener`] that rewraps the key at `path` when the node's KEK changes.
+    pub fn kek_listener(&self, path: &Path) -> Arc<dyn KekListener> {
         Arc::new(Rewrapper {
             path: path.to_owned(),
             key: self.clone(),
@@ -158,7 +158,7 @@ struct Rewrapper {
     key: WorkerKey,
 }
 
-impl KekFollower for Rewrapper {
+impl KekListener for Rewrapper {
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         self.key.write(&self.path, keks).map_err(|error| FileError {
             action: "rewrap",
@@ -282,7 +282,7 @@ mod tests {
         let path = dir.path().join("key");
         let (unlocked, old, new) = (Kek::default(), Kek::new(b"old", 1), Kek::new(b"new", 2));
         let key = WorkerKey::open_or_create(&path, &unlocked).unwrap();
-        let follower = key.follower(&path);
+        let kek_listener = key.kek_listener(&path);
         let opens = |kek: &Kek| {
             // Opening rewrites the file, so restore it afterwards.
             let content = std::fs::read(&path).unwrap();
@@ -291,9 +291,9 @@ mod tests {
             opened.is_ok_and(|opened| opened.0.expose() == key.0.expose())
         };
         for (from, to) in [(&unlocked, &old), (&old, &new), (&new, &unlocked)] {
-            follower.wrap_for(&[from, to]).unwrap();
+            kek_listener.wrap_for(&[from, to]).unwrap();
             assert!(opens(from) && opens(to));
-            follower.wrap_for(&[to]).unwrap();
+            kek_listener.wrap_for(&[to]).unwrap();
             assert!(opens(to));
             assert_eq!(opens(from), to.key().is_none());
             let text = std::fs::read_to_string(&path).unwrap();
@@ -301,7 +301,7 @@ mod tests {
             assert_eq!(is_plaintext, to.key().is_none());
         }
         // The next start completes an interrupted change.
-        follower.wrap_for(&[&old, &new]).unwrap();
+        kek_listener.wrap_for(&[&old, &new]).unwrap();
         WorkerKey::open_or_create(&path, &new).unwrap();
         assert!(opens(&new) && !opens(&old));
         assert!(matches!(

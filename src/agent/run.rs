@@ -26,7 +26,7 @@ use crate::storage::files;
 /// Timeout for removing all tasks when the node leaves.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A session that fails sooner than this does not reset the backoff.
+/// After a session fails sooner than this, the next registration does not reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
@@ -288,7 +288,6 @@ impl SessionLoop {
             Err(end) => return Ok(end),
         };
         self.session_id.clone_from(&session.id);
-        // Registration alone does not reset the backoff if the last session failed quickly.
         if !self.failed_quickly {
             self.backoff = Duration::ZERO;
         }
@@ -515,7 +514,7 @@ mod tests {
         }
     }
 
-    fn as_listen(call: &Call) -> Option<()> {
+    fn as_log_listen(call: &Call) -> Option<()> {
         (*call == Call::Listen).then_some(())
     }
 
@@ -680,7 +679,7 @@ mod tests {
             .set_logs(Some(Behavior::Fail(Status::unavailable("no"))));
         fixture.manager.close_session();
         fixture.next_session().await;
-        fixture.next(as_listen).await;
+        fixture.next(as_log_listen).await;
         fixture.next_session().await;
         fixture.manager.set_logs(Some(Behavior::Succeed));
     }
@@ -714,9 +713,10 @@ mod tests {
         fixture.manager.close_session();
         let last = Instant::now();
         fixture.next_session().await;
+        // The first backoff step, plus 50 ms of slack.
         assert!(last.elapsed() <= Duration::from_millis(150));
 
-        // Registration times out after 5 s.
+        // Registration times out after 5 s, followed by up to 300 ms of backoff.
         tokio::time::sleep(2 * STABLE_AFTER).await;
         fixture.manager.set_session(Behavior::Hang);
         fixture.manager.close_session();
@@ -742,6 +742,7 @@ mod tests {
             fixture.next_session().await;
         }
         let elapsed = started_at.elapsed();
+        // A backoff that reset on each registration would total under 2 s.
         assert!(elapsed > Duration::from_secs(15), "{elapsed:?}");
     }
 
@@ -854,6 +855,7 @@ mod tests {
                 _ => {}
             }
         }
+        // The first request, and one more for each of the `GAPS_MAX` tolerated gaps.
         assert_eq!(requests, 4);
     }
 

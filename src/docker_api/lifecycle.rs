@@ -6,7 +6,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::error::{Error, Result};
 use crate::api::types::node_spec::Availability;
 
-/// The status of a command that started the node but could not pair it with the host's Docker
+/// The HTTP status of a command that started the node but could not pair it with the host's Docker
 /// Engine (see `api::pair`).
 pub(crate) const PAIRING_FAILED: http::StatusCode = http::StatusCode::BAD_GATEWAY;
 

@@ -24,7 +24,7 @@ use crate::runtime::blocking;
 
 /// Shorter than the request deadline, so that a service is still created if its registry hangs.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The limit of any response: the largest manifest size that registries are expected to support.
+/// Maximum size of any response: the largest manifest that registries are expected to support.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MEDIA_TYPES: [&str; 4] = [
     manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,

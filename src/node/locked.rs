@@ -385,7 +385,7 @@ mod tests {
                 worker_key.log_key("task").unwrap().expose(),
                 self.worker_key.log_key("task").unwrap().expose()
             );
-            key_file.add_follower(worker_key.follower(&self.worker_path()));
+            key_file.add_kek_listener(worker_key.kek_listener(&self.worker_path()));
             key_file
         }
 

@@ -65,7 +65,7 @@ impl Node {
             .await
             .ok_or(NodeError::Interrupted)??;
         let worker_key = open_worker_key(&state_dir, &security)?;
-        QuarantinedKeys::follow(&state_dir, security.key_file());
+        QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new)?;
 
         // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
@@ -89,9 +89,9 @@ impl Node {
             running,
             cancel: cancel.clone(),
         };
-        supervisor.release_raft_data().await?;
+        supervisor.quarantine_raft_data_if_worker().await?;
         let manager = match security.current().role() {
-            Role::Manager => supervisor.start_first().await?,
+            Role::Manager => supervisor.start_initial_manager().await?,
             Role::Worker => None,
         };
         fail::fail_point!("node::agent");
@@ -253,13 +253,13 @@ async fn checked_identity(
     quarantine::resume(state_dir)?;
     let pending = preflight::pending_flag(state_dir, config.one_shot_flags())?;
     if !has_certificate(state_dir.path()) {
-        // A recovery flag, even a used one, means that the operator expects existing state. Do not
-        // create a new cluster in its place.
-        let given = config
+        // A one-shot flag means that the operator expects existing state, so fail without it. An
+        // already used flag is ignored with `--join-addr`, which cannot create a new cluster.
+        let given_flag = config
             .one_shot_flags()
             .into_iter()
-            .find_map(|(flag, given)| given.then_some(flag));
-        if let Some(flag) = pending.or(given.filter(|_| config.join_addr.is_none()))
+            .find_map(|(flag, is_set)| is_set.then_some(flag));
+        if let Some(flag) = pending.or(given_flag.filter(|_| config.join_addr.is_none()))
             && !state_dir.has_raft_data()
         {
             let dir = config.state_dir.clone();
@@ -342,7 +342,7 @@ fn open_worker_key(
     let path = worker_dir.join("key");
     let key_file = security.key_file();
     let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
-    key_file.add_follower(key.follower(&path));
+    key_file.add_kek_listener(key.kek_listener(&path));
     Ok(key)
 }
 

@@ -111,7 +111,8 @@ impl Fleet {
     /// Makes all nodes reopen their sessions at once.
     pub fn reconnect(&self) {
         for node in &self.nodes {
-            node.executor.next_round();
+            node.executor.change_description();
+            // Wakes the agent, which would otherwise notice the change only at its next poll.
             node.tls_info.send_modify(|_| {});
         }
     }

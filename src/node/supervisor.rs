@@ -102,11 +102,10 @@ enum StopReason {
 }
 
 impl Supervisor {
-    /// Clears a worker's directory of raft data and drops its data key. Does nothing on a manager.
-    ///
-    /// If the data is still in place, the group never confirmed the removal and may lack some of
-    /// it, so the data is quarantined.
-    pub async fn release_raft_data(&self) -> Result<(), NodeError> {
+    /// On a worker, quarantines leftover raft data and erases the data key, the epoch history and
+    /// superseded quarantines. Data is left over if the group never confirmed this member's
+    /// removal; it is kept because the group may lack some of it.
+    pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
             return Ok(());
         }
@@ -125,7 +124,7 @@ impl Supervisor {
     }
 
     /// Starts the manager when the node starts, unless the node turns out to be demoted.
-    pub async fn start_first(&self) -> Result<Option<Manager>, NodeError> {
+    pub async fn start_initial_manager(&self) -> Result<Option<Manager>, NodeError> {
         match self.start_or_rejoin(true, None).await {
             Err(NodeError::Demoted) => Ok(None),
             result => result.map(Some),
@@ -263,7 +262,7 @@ impl Supervisor {
                     Err(_) if self.cancel.is_cancelled() => return Ok(()),
                     Err(NodeError::Demoted) => {
                         if self.wait_for_demotion().await {
-                            self.release_raft_data().await?;
+                            self.quarantine_raft_data_if_worker().await?;
                         }
                         continue;
                     }
@@ -300,13 +299,13 @@ impl Supervisor {
                 StopReason::Restart => {}
                 StopReason::Demoted => {
                     tracing::info!("demoted to worker");
-                    self.release_raft_data().await?;
+                    self.quarantine_raft_data_if_worker().await?;
                 }
                 StopReason::Removed => {
                     tracing::warn!("removed from the raft group");
                     self.quarantine_raft_data().await?;
                     if self.wait_for_demotion().await {
-                        self.release_raft_data().await?;
+                        self.quarantine_raft_data_if_worker().await?;
                     }
                 }
             }

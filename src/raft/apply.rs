@@ -44,7 +44,7 @@ const DEFAULT_CLUSTER: &str = "default";
 pub trait StateMachine: Send + 'static {
     /// Applies the next entries atomically. On error, none of them is applied.
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError>;
-    /// Starts accepting transactions. Every entry from before `term` is applied.
+    /// Starts accepting transactions. Called only after all entries of earlier terms are applied.
     fn begin_term(&mut self, term: u64);
     /// Fails the term's transactions. Those already in the log may still be applied.
     fn end_term(&mut self, error: ProposeError);
@@ -55,7 +55,7 @@ pub trait StateMachine: Send + 'static {
     /// Returns whether [`StateMachine::install`] is supported.
     fn accepts_snapshots(&self) -> bool;
     /// Installs the received snapshot with this index and term. Fails with [`DiskError::Full`] as
-    /// soon as `should_continue` returns false.
+    /// soon as `should_continue` returns false, which signals shutdown, not a lack of space.
     fn install(
         &mut self,
         index: u64,
@@ -286,7 +286,8 @@ pub struct Applier<M> {
     applied: u64,
     /// The task that found the disk full.
     retry: Option<Task>,
-    /// The member is stopping with a full disk. The next start applies the remaining entries.
+    /// Whether all tasks but `EndTerm` are skipped, because the store must be reopened or the
+    /// member is stopping with a full disk. The next start applies the remaining entries.
     abandoned: bool,
 }
 

@@ -4,8 +4,8 @@ use crate::harness::pair::{api_socket, shell, spawn, wait_for_init, wait_output}
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, free_port, wait_for};
 
-const STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
-const MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep -c .";
+const PRINT_STATE: &str = "docker info -f {{.Swarm.LocalNodeState}}";
+const COUNT_MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep -c .";
 
 fn inactive_node() -> Swarmd {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
@@ -60,7 +60,7 @@ fn init_and_leave_repeat_in_one_process() {
         ("join --token x 127.0.0.1:1", "invalid join token"),
     ] {
         assert_fails(&node, &format!("docker swarm {command}"), error);
-        assert_eq!(sh(&node, STATE), "inactive");
+        assert_eq!(sh(&node, PRINT_STATE), "inactive");
         assert!(!node.state_dir().join("certificates").exists(), "{command}");
     }
     for limit in ["1", "2", "3"] {
@@ -101,7 +101,7 @@ fn locked_manager_unlocks_with_its_saved_address() {
     sh(&node, "docker swarm init --force-new-cluster");
     node.kill();
     spawn(&mut node);
-    wait_output(&node, STATE, "locked");
+    wait_output(&node, PRINT_STATE, "locked");
     assert_fails(&node, "docker node ls", "needs to be unlocked");
     assert_fails(&node, "docker swarm leave", "encrypted and locked");
     assert_fails(&node, "echo x | docker swarm unlock", "invalid key string");
@@ -132,14 +132,14 @@ fn force_new_cluster_is_checked_and_repeatable() {
 
     join(&second, &first, "manager");
     join(&third, &first, "manager");
-    wait_output(&first, MANAGERS, "3");
+    wait_output(&first, COUNT_MANAGERS, "3");
     assert_fails(&third, FORCE, "leader");
-    wait_output(&third, MANAGERS, "3");
+    wait_output(&third, COUNT_MANAGERS, "3");
     sh(&third, "docker swarm leave --force");
     for _ in 0..2 {
         sh(&second, "docker swarm leave --force");
         sh(&first, FORCE);
-        wait_output(&first, MANAGERS, "1");
+        wait_output(&first, COUNT_MANAGERS, "1");
         join(&second, &first, "manager");
         wait_output(&second, "docker secret ls --format {{.Name}}", "kept");
     }

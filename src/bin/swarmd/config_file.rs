@@ -24,6 +24,7 @@ struct Setting {
 }
 
 /// Appends to `args` the file's settings that neither a flag nor an environment variable overrides.
+/// `leave` takes only `state-dir` from the file, and other subcommands take nothing.
 pub fn extend_args(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     // Errors are left to the final parse, because a flag may require a setting from the file.
     let Ok(matches) = Cli::command()
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn requirements_span_both_sources() {
+    fn required_flag_may_come_from_the_file_or_the_command_line() {
         assert!(parse("--backup-keep 3", "backup-dir = '/b'").is_ok());
         assert!(parse("--backup-dir /b", "backup-keep = 3").is_ok());
         assert!(parse("", "backup-keep = 3").is_err());

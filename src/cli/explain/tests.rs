@@ -96,7 +96,7 @@ impl Fixture {
         }
     }
 
-    async fn task(&self, task_id: &str) -> String {
+    async fn explain_task(&self, task_id: &str) -> String {
         let request = ExplainTaskRequest {
             task_id: task_id.to_owned(),
         };
@@ -104,7 +104,7 @@ impl Fixture {
         super::task(&output.explanation.unwrap(), &NOW)
     }
 
-    async fn service(&self, service_id: &str) -> String {
+    async fn explain_service(&self, service_id: &str) -> String {
         let request = ExplainServiceRequest {
             service_id: service_id.to_owned(),
         };
@@ -160,7 +160,7 @@ Suggestions:
   a node with 1.5 GiB of memory free, or smaller reservations
   swarmctl node activate worker-4
 ";
-    assert_eq!(fixture.task("db1").await, explained);
+    assert_eq!(fixture.explain_task("db1").await, explained);
     let summary = "\
 Service:  db (db)
 Running:  0 of 3
@@ -168,10 +168,13 @@ Reason:   0 of 3 tasks are running; 3 tasks: no suitable node: 3 with less than 
 
 3 tasks are waiting for the same reason, for example:
 ";
-    assert_eq!(fixture.service("db").await, format!("{summary}{explained}"));
+    assert_eq!(
+        fixture.explain_service("db").await,
+        format!("{summary}{explained}")
+    );
     assert!(
         fixture
-            .service("old")
+            .explain_service("old")
             .await
             .contains("all 3 tasks are running")
     );
@@ -242,7 +245,7 @@ async fn failed_job_task_in_slot_zero_names_its_replacement() {
     let neighbour = task(&job, 1, TaskState::Running, "worker-1");
     let nodes = vec![node("worker-1", 0), node("worker-2", 0)];
     let fixture = Fixture::new(nodes, vec![job], vec![failed, successor, neighbour]).await;
-    let output = fixture.task("job0").await;
+    let output = fixture.explain_task("job0").await;
     assert!(output.contains("replaced by task successor"), "{output}");
 }
 
@@ -307,11 +310,11 @@ async fn each_stage_is_explained() {
         ("web5", "ended", "non-zero exit (1); not replaced"),
         ("web6", "start delay", "restart delay of 5s"),
     ] {
-        let output = fixture.task(id).await;
+        let output = fixture.explain_task(id).await;
         assert!(output.contains(&format!("Stage:   {stage}\n")), "{output}");
         assert!(output.contains(reason), "{reason}: {output}");
     }
-    let output = fixture.service("web").await;
+    let output = fixture.explain_service("web").await;
     assert!(output.contains("Running:  1 of 9\n"), "{output}");
     assert!(
         output.contains("4 replicas: their tasks have ended"),

@@ -16,7 +16,7 @@ pub struct Backends {
 
 impl Backends {
     /// Sends a request without a body to the swarm API.
-    pub async fn swarm(&self, method: Method, uri: &str) -> Result<Response> {
+    pub async fn swarm_request(&self, method: Method, uri: &str) -> Result<Response> {
         Ok(self
             .api
             .handle(engine::request(method, uri, Body::empty())?)
@@ -25,7 +25,7 @@ impl Backends {
 
     /// Sends a GET request to the swarm API and decodes the response.
     pub async fn swarm_get(&self, uri: &str) -> Result<Value> {
-        engine::decode(self.swarm(Method::GET, uri).await?).await
+        engine::decode(self.swarm_request(Method::GET, uri).await?).await
     }
 }
 

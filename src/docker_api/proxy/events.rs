@@ -34,7 +34,7 @@ type Events = BoxStream<'static, String>;
 pub async fn stream(backends: &Backends, request: Request) -> Result<Response> {
     let uri = request.uri().to_string();
     let call = Call::read(request).await?;
-    let cluster = backends.swarm(Method::GET, &uri).await?;
+    let cluster = backends.swarm_request(Method::GET, &uri).await?;
     if !cluster.status().is_success() || is_swarm_only(call.param("filters")) {
         return Ok(cluster);
     }

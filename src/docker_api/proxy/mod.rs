@@ -26,7 +26,7 @@ pub fn router(api: Api, engine: Engine) -> Router {
     let backends = Arc::new(Backends { api, engine });
     Router::new().fallback(move |request: Request| async move {
         let mut response = route(&backends, request).await.into_response();
-        system::cap_version_header(response.headers_mut());
+        system::clamp_version_header(response.headers_mut());
         response
     })
 }

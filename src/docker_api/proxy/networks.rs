@@ -142,7 +142,7 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
 async fn prune(backends: &Backends, uri: &str) -> Result<Value> {
     const KEY: &str = "NetworksDeleted";
     let engine = backends.engine.post(uri, None).await?;
-    let cluster = decode(backends.swarm(Method::POST, uri).await?).await?;
+    let cluster = decode(backends.swarm_request(Method::POST, uri).await?).await?;
     let deleted: Vec<Value> = elements(&cluster[KEY])
         .chain(elements(&engine[KEY]))
         .collect();

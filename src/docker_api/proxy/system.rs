@@ -22,7 +22,7 @@ pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     let method = request.method().clone();
     let forwarded = tokio::time::timeout(PING_TIMEOUT, backends.engine.forward(request));
     let Ok(Ok(mut response)) = forwarded.await else {
-        return backends.swarm(method, "/_ping").await;
+        return backends.swarm_request(method, "/_ping").await;
     };
     let state = HeaderValue::from_static(backends.api.state().header());
     response.headers_mut().insert("swarm", state);
@@ -67,8 +67,8 @@ pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     Ok(json(&info))
 }
 
-/// Lowers the `Api-Version` header of a newer Engine to our maximum.
-pub fn cap_version_header(headers: &mut HeaderMap) {
+/// Clamps the Engine's `Api-Version` header to the range that `swarmd` supports.
+pub fn clamp_version_header(headers: &mut HeaderMap) {
     if let Some(header) = headers.get_mut("api-version")
         && let Some(Ok(supported)) = header
             .to_str()

@@ -9,7 +9,7 @@
 //! pair completes the rename.
 //!
 //! KEK rotation is a single write of the key file, and an older version never replaces a newer one
-//! ([`KeyFile::follow_kek`]). Another file that depends on the KEK ([`KekFollower`]) is wrapped for
+//! ([`KeyFile::follow_kek`]). Another file that depends on the KEK ([`KekListener`]) is wrapped for
 //! both keys during the change, so a crash cannot make it unreadable.
 
 use std::path::{Path, PathBuf};
@@ -93,7 +93,7 @@ impl std::fmt::Debug for Kek {
 }
 
 /// Another local file whose key is wrapped by the KEK.
-pub trait KekFollower: Send + Sync {
+pub trait KekListener: Send + Sync {
     /// Durably rewraps the file for these KEKs: the old and the new one during a change, and
     /// only the new one after it.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError>;
@@ -124,7 +124,7 @@ pub struct CertAndKey {
 pub struct KeyFile {
     dir: PathBuf,
     state: Mutex<State>,
-    followers: Mutex<Vec<Arc<dyn KekFollower>>>,
+    kek_listeners: Mutex<Vec<Arc<dyn KekListener>>>,
 }
 
 impl std::fmt::Debug for KeyFile {
@@ -153,7 +153,7 @@ impl KeyFile {
         KeyFile {
             dir: dir.to_owned(),
             state: Mutex::new(state),
-            followers: Mutex::default(),
+            kek_listeners: Mutex::default(),
         }
     }
 
@@ -166,8 +166,8 @@ impl KeyFile {
     }
 
     /// Registers a file to rewrap on KEK changes.
-    pub(crate) fn add_follower(&self, follower: Arc<dyn KekFollower>) {
-        self.followers.lock().push(follower);
+    pub(crate) fn add_kek_listener(&self, kek_listener: Arc<dyn KekListener>) {
+        self.kek_listeners.lock().push(kek_listener);
     }
 
     /// Returns the KEK that encrypts the file.
@@ -309,20 +309,20 @@ impl KeyFile {
         deks.needs_rotation |= state.kek.key().is_none() && kek_changed && deks.current.is_some();
         let mut block = self.key_block(key, &kek)?;
         block.headers.extend(headers(&deks, &kek)?);
-        let followers = if kek_changed {
-            self.followers.lock().clone()
+        let kek_listeners = if kek_changed {
+            self.kek_listeners.lock().clone()
         } else {
             Vec::new()
         };
-        for follower in &followers {
-            follower.wrap_for(&[&state.kek, &kek])?;
+        for kek_listener in &kek_listeners {
+            kek_listener.wrap_for(&[&state.kek, &kek])?;
             fail::fail_point!("kek::before_key");
         }
         self.write_key(&block)?;
         fail::fail_point!("kek::after_key");
         (state.kek, state.deks) = (kek, deks);
-        for follower in &followers {
-            if let Err(error) = follower.wrap_for(&[&state.kek]) {
+        for kek_listener in &kek_listeners {
+            if let Err(error) = kek_listener.wrap_for(&[&state.kek]) {
                 tracing::warn!(%error, "failed to revoke the previous unlock key; will retry at next start");
             }
         }

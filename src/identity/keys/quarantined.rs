@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::key_file::{Kek, KekFollower, KeyFile, KeyFileError};
+use super::key_file::{Kek, KekListener, KeyFile, KeyFileError};
 use crate::identity::files::FileError;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
@@ -19,12 +19,12 @@ pub(crate) struct QuarantinedKeys {
 
 impl QuarantinedKeys {
     /// Keeps the quarantined keys in `dir` encrypted with the KEK of `key_file`.
-    pub(crate) fn follow(dir: &StateDir, key_file: &KeyFile) {
+    pub(crate) fn keep_encrypted(dir: &StateDir, key_file: &KeyFile) {
         let keys = QuarantinedKeys {
             root: dir.quarantine(),
         };
         keys.rewrap_all(&Kek::default(), &key_file.kek());
-        key_file.add_follower(Arc::new(keys));
+        key_file.add_kek_listener(Arc::new(keys));
     }
 
     /// Rewraps each copy. Failures are only logged, so that a copy cannot block a KEK rotation.
@@ -43,7 +43,7 @@ impl QuarantinedKeys {
     }
 }
 
-impl KekFollower for QuarantinedKeys {
+impl KekListener for QuarantinedKeys {
     /// Re-encrypts the copies in the first of the two calls, the only one that has the old KEK.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         if let [old, new] = keks {
@@ -78,7 +78,7 @@ mod tests {
         let opens = |kek| KeyFile::new(&copy.join("certificates"), kek).read().is_ok();
 
         let kek = Kek::new(b"one", 1);
-        QuarantinedKeys::follow(&dir, &KeyFile::new(&dir.certificates(), kek.clone()));
+        QuarantinedKeys::keep_encrypted(&dir, &KeyFile::new(&dir.certificates(), kek.clone()));
         assert!(!opens(Kek::default()) && opens(kek));
     }
 
@@ -97,7 +97,7 @@ mod tests {
         };
 
         live.follow_kek(Kek::new(b"one", 1)).unwrap();
-        QuarantinedKeys::follow(&dir, &live);
+        QuarantinedKeys::keep_encrypted(&dir, &live);
         assert!(opens("one") && !opens(""));
         live.follow_kek(Kek::new(b"two", 2)).unwrap();
         assert!(opens("two") && !opens("one"));

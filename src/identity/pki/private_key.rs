@@ -102,7 +102,6 @@ pub struct PrivateKey {
 }
 
 impl fmt::Debug for PrivateKey {
-    /// Omits the key material.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PrivateKey({:?})", self.form)
     }
@@ -188,7 +187,7 @@ impl PrivateKey {
         })
     }
 
-    /// Converts the key to SEC1, or PKCS#1 for RSA.
+    /// Converts the key to OpenSSL's "traditional" format: SEC1 for EC, PKCS#1 for RSA.
     pub(crate) fn to_traditional(&self) -> Result<PrivateKey, KeyError> {
         if self.form != KeyForm::Pkcs8 {
             return Ok(self.clone());
@@ -451,6 +450,7 @@ mod tests {
                 .encode()
                 .starts_with("-----BEGIN EC PRIVATE KEY-----\n")
         );
+        // A comma would mean that `Debug` prints the list of key bytes.
         assert!(!format!("{key:?}").contains(','));
     }
 

@@ -100,7 +100,8 @@ fn queued_entries_are_applied_in_batches() {
         .0
         .with(|recording| recording.batch_sizes.clone());
     assert_eq!(batch_sizes.iter().sum::<usize>(), 300);
-    // The first batch may be short.
+    // 300 entries fill 5 batches of 64, and the first may be short. The bound allows about twice
+    // that; without batching there would be 300.
     assert!(batch_sizes.len() <= 11, "{batch_sizes:?}");
     node.stop();
 }
@@ -347,7 +348,7 @@ impl Outbox for MemberCountOutbox {
 
 // As a follower, the member may have learned outdated addresses.
 #[test]
-fn new_leader_refreshes_peer_addresses() {
+fn new_leader_passes_the_member_list_to_the_transport_again() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let (log, machine) = (
         MemLog::new(hard_state, entries),

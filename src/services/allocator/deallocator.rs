@@ -106,7 +106,7 @@ impl Deallocator {
         self.dirty && !self.marked.is_empty()
     }
 
-    /// Returns the objects to try to delete.
+    /// Returns the objects to try to delete; none if nothing has changed since the last call.
     pub fn plan(&mut self) -> Vec<PendingDelete> {
         if !std::mem::take(&mut self.dirty) {
             return Vec::new();

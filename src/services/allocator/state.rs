@@ -440,7 +440,7 @@ impl State {
                 return None;
             }
         }
-        Some(Update::Start { id })
+        Some(Update::StartTask { id })
     }
 
     /// Runs an allocation that takes either all of its resources or none.

@@ -103,7 +103,7 @@ impl Attachment {
     }
 }
 
-/// A write to the fields of one object that the allocator owns.
+/// A write to the allocator-owned fields of one object.
 #[derive(Debug)]
 pub(super) enum Update {
     Network(Box<Network>),
@@ -126,7 +126,7 @@ pub(super) enum Update {
         id: String,
         error: String,
     },
-    Start {
+    StartTask {
         id: String,
     },
 }
@@ -148,7 +148,7 @@ impl AsRef<str> for Update {
             | Update::Service { id, .. }
             | Update::Task { id, .. }
             | Update::TaskError { id, .. }
-            | Update::Start { id } => id,
+            | Update::StartTask { id } => id,
         }
     }
 }
@@ -215,7 +215,7 @@ impl Update {
                 });
                 tx.update(task)?;
             }
-            Update::Start { id } => {
+            Update::StartTask { id } => {
                 if let Some(stored) = tx.get::<Task>(id)?.filter(|task| awaits_start(task)) {
                     tx.update(Task {
                         desired_state: RUNNING,

@@ -11,7 +11,7 @@
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::{ControlError, ControlResult, ControlService, fetch_mut, present, required};
+use super::{ControlError, ControlResult, ControlService, fetch_for_update, present, required};
 use crate::api::types::resource_allocator_server::ResourceAllocator;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::*;
@@ -122,7 +122,7 @@ fn check_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
 }
 
 fn detach(tx: &mut Tx, node_id: &str, id: &str) -> ControlResult<()> {
-    let task = fetch_mut::<Task>(tx, "attachment", required(id)?)?;
+    let task = fetch_for_update::<Task>(tx, "attachment", required(id)?)?;
     // A worker must not be able to delete service tasks through this RPC.
     if !task.service_id.is_empty() {
         return Err(ControlError::not_found("attachment", id));

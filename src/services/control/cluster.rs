@@ -14,7 +14,7 @@ use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::purge_expired_revocations;
 use super::validate::cluster::check_spec;
 use super::{
-    ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_mut, present, required,
+    ControlService, METADATA_ABORT_ROTATION, METADATA_FORCE, fetch_for_update, present, required,
     set_version,
 };
 use crate::api::network::{DEFAULT_ADDRESS_POOL, DEFAULT_SUBNET_SIZE, DEFAULT_VXLAN_PORT};
@@ -96,7 +96,8 @@ impl ControlService {
         let cluster = self
             .write(async move {
                 // Read in a write transaction, which also sees proposed but unapplied changes.
-                let fetch = |tx: &mut Tx| fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id);
+                let fetch =
+                    |tx: &mut Tx| fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id);
                 let current = store.update(fetch).await?;
                 load_root_ca(&current)?;
                 let new_root = if current.version() == version.index && !abort {
@@ -109,7 +110,8 @@ impl ControlService {
                     if needs_engine_check {
                         check_engines(tx)?;
                     }
-                    let mut cluster = fetch_mut::<Cluster>(tx, "cluster", &request.cluster_id)?;
+                    let mut cluster =
+                        fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id)?;
                     set_version(&mut cluster, version);
                     if let Some(root) = &new_root {
                         check_key_encryption(tx, root.clone())?;

@@ -9,7 +9,7 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
 use super::secret::{reject_changes, reject_in_use};
-use super::{ControlService, fetch, fetch_mut, present, required, set_version};
+use super::{ControlService, fetch, fetch_for_update, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::storage::{By, ReadTx, Tx};
@@ -56,7 +56,7 @@ impl ControlService {
         let spec = present(request.spec)?;
 
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Config>> {
-            let mut config = fetch_mut::<Config>(tx, "config", &request.config_id)?;
+            let mut config = fetch_for_update::<Config>(tx, "config", &request.config_id)?;
             let stored = config.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || stored.data == spec.data;
@@ -78,7 +78,7 @@ impl ControlService {
         required(&request.config_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.config_id.as_str();
-            let config = fetch_mut::<Config>(tx, "config", id)?;
+            let config = fetch_for_update::<Config>(tx, "config", id)?;
             let services = super::lookup::services_using(tx, By::ReferencedConfig, id)?;
             reject_in_use("config", &config.spec().annotations().name, &services)?;
             Ok(tx.delete::<Config>(id)?)

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 
 use super::error::{ControlError, ControlResult};
 use super::lookup::load_root_ca;
-use super::{ControlService, fetch_mut, required};
+use super::{ControlService, fetch_for_update, required};
 use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;
 use crate::api::types::{Cluster, NodeRole, Resource};
@@ -89,7 +89,6 @@ impl JoinTokens for ControlService {
 }
 
 impl ControlService {
-    /// Returns the `JoinTokens` gRPC service.
     pub fn join_tokens_server(&self) -> JoinTokensServer<ControlService> {
         JoinTokensServer::new(self.clone())
     }
@@ -133,7 +132,7 @@ fn create(
              finish the migration first"
         )));
     }
-    let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
+    let cluster = fetch_for_update::<Cluster>(tx, "cluster", cluster_id)?;
     let internal = |error: &dyn std::fmt::Display| ControlError::Internal(error.to_string());
     let root_ca = load_root_ca(&cluster)?;
     let text =
@@ -207,7 +206,7 @@ fn unusable_since(stored: &StoredJoinToken) -> i64 {
 }
 
 fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<JoinToken> {
-    let cluster = fetch_mut::<Cluster>(tx, "cluster", cluster_id)?;
+    let cluster = fetch_for_update::<Cluster>(tx, "cluster", cluster_id)?;
     let not_found = || ControlError::not_found("join token", id);
     let resource = tx.get::<Resource>(id)?.ok_or_else(not_found)?;
     let mut stored = tokens::read(&resource).ok_or_else(not_found)?;

@@ -62,13 +62,13 @@ pub use validate::limits::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: the log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
-/// Request metadata, with any value, that skips a safety check: the quorum check of a demotion in
+/// Request metadata whose presence skips a safety check: the quorum check of a demotion in
 /// `UpdateNode`, or the Engine version check of a root rotation in `UpdateCluster`.
 pub const METADATA_FORCE: &str = "swarm-force";
-/// Request metadata of `ListConfigs`, with any value, that leaves the data out of the response.
+/// Request metadata of `ListConfigs` whose presence leaves the data out of the response.
 pub const METADATA_OMIT_DATA: &str = "swarm-omit-data";
 
-/// Request metadata of `UpdateCluster`, with any value, that cancels a root rotation. SwarmKit's
+/// Request metadata of `UpdateCluster` whose presence cancels a root rotation. SwarmKit's
 /// API can express this only with the current root key, which clients do not have.
 pub const METADATA_ABORT_ROTATION: &str = "swarm-abort-root-rotation";
 
@@ -271,7 +271,7 @@ pub(in crate::services) fn fetch<T: StoreObject>(
 }
 
 /// Returns a copy of an object from a write transaction, or `NotFound`.
-fn fetch_mut<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlResult<T> {
+fn fetch_for_update<T: StoreObject>(tx: &Tx, kind: &'static str, id: &str) -> ControlResult<T> {
     let object = tx.get::<T>(id)?;
     let object = object.ok_or_else(|| ControlError::not_found(kind, id))?;
     Ok(Arc::unwrap_or_clone(object))

@@ -10,7 +10,9 @@ use tonic::{Request, Response};
 
 use super::list::filter::{NameFilters, first_of, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required};
+use super::{
+    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
+};
 use crate::api::admin::SubnetStatus;
 use crate::api::network::{
     self, INGRESS_NAME, OVERLAY_DRIVER, PREDEFINED_LABEL, STATUS_REQUEST_TYPE, STATUS_TYPE,
@@ -66,7 +68,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveNetworkResponse>> {
         required(&request.network_id)?;
         self.update(move |tx| {
-            let network = fetch_mut::<Network>(tx, "network", &request.network_id)?;
+            let network = fetch_for_update::<Network>(tx, "network", &request.network_id)?;
             check_removable(tx, &network)?;
             Ok(tx.delete::<Network>(&network.id)?)
         })

@@ -9,7 +9,8 @@ use tonic::Response;
 
 use super::list::filter::{NameFilters, labels_match};
 use super::{
-    ControlError, ControlResult, ControlService, fetch, fetch_mut, present, required, set_version,
+    ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
+    set_version,
 };
 use crate::api::types::*;
 use crate::api::{ids, naming};
@@ -52,7 +53,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveExtensionResponse>> {
         required(&request.extension_id)?;
         self.update(move |tx| {
-            let extension = fetch_mut::<Extension>(tx, "extension", &request.extension_id)?;
+            let extension = fetch_for_update::<Extension>(tx, "extension", &request.extension_id)?;
             let kind = name_of(&extension);
             reject_reserved(&kind)?;
             let resources = tx.find::<Resource>(By::Kind(kind.clone()))?;
@@ -138,7 +139,7 @@ impl ControlService {
         required(&request.resource_id)?;
         let version = present(request.resource_version)?;
         let resource = self.update(move |tx| {
-            let mut resource = fetch_mut::<Resource>(tx, "resource", &request.resource_id)?;
+            let mut resource = fetch_for_update::<Resource>(tx, "resource", &request.resource_id)?;
             reject_reserved(&resource.kind)?;
             if let Some(annotations) = request.annotations {
                 if annotations.name != name_of(&resource) {
@@ -164,7 +165,7 @@ impl ControlService {
     ) -> ControlResult<Response<RemoveResourceResponse>> {
         required(&request.resource_id)?;
         self.update(move |tx| {
-            let resource = fetch_mut::<Resource>(tx, "resource", &request.resource_id)?;
+            let resource = fetch_for_update::<Resource>(tx, "resource", &request.resource_id)?;
             reject_reserved(&resource.kind)?;
             Ok(tx.delete::<Resource>(&resource.id)?)
         })

@@ -11,7 +11,7 @@ use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch_mut, present, required, set_version};
+use super::{ControlService, fetch_for_update, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
 use crate::services::secret_driver::{SECRET_BYTES_LIMIT, SecretDrivers};
@@ -65,7 +65,7 @@ impl ControlService {
         let mut spec = present(request.spec)?;
 
         let update = move |tx: &mut Tx| -> ControlResult<Arc<Secret>> {
-            let mut secret = fetch_mut::<Secret>(tx, "secret", &request.secret_id)?;
+            let mut secret = fetch_for_update::<Secret>(tx, "secret", &request.secret_id)?;
             let stored = secret.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
@@ -89,7 +89,7 @@ impl ControlService {
         required(&request.secret_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.secret_id.as_str();
-            let secret = fetch_mut::<Secret>(tx, "secret", id)?;
+            let secret = fetch_for_update::<Secret>(tx, "secret", id)?;
             let name = &secret.spec().annotations().name;
             let services = super::lookup::services_using(tx, By::ReferencedSecret, id)?;
             reject_in_use("secret", name, &services)?;

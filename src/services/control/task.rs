@@ -8,7 +8,7 @@ use tonic::{Request, Response};
 use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_of, labels_match};
 use super::list::{Emit, Scan};
-use super::{ControlService, fetch, fetch_mut, required};
+use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::naming::task_name;
 use crate::api::types::*;
 use crate::services::orchestrator::updater::is_dirty;
@@ -39,7 +39,7 @@ impl ControlService {
         self.write(async move {
             let id = request.task_id.as_str();
             let remove = |tx: &mut Tx| -> ControlResult<(Task, bool)> {
-                let task = fetch_mut::<Task>(tx, "task", id)?;
+                let task = fetch_for_update::<Task>(tx, "task", id)?;
                 let has_service = tx.get::<Service>(&task.service_id)?.is_some();
                 tx.delete::<Task>(id)?;
                 Ok((task, has_service))

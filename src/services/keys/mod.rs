@@ -1,4 +1,4 @@
-//! Rotation of the unlock key, data key, root CA key encryption key and network keys.
+//! Rotation of the unlock key, the data key, the root CA key's passphrase and the network keys.
 
 pub mod dek_rotation;
 pub mod kek_rotation;

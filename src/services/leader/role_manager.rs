@@ -234,7 +234,7 @@ async fn reconcile(
     }
 }
 
-/// Sets the observed role if it is still desired. Returns true, since no retry is needed.
+/// Sets the observed role if it is still desired. Returns true ("do not retry") either way.
 async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, StoreError> {
     let written = store
         .update(|tx: &mut Tx| -> Result<bool, StoreError> {
@@ -566,9 +566,9 @@ mod tests {
         fixture.wait_for_operations(&["remove 3", "remove 2"]).await;
     }
 
-    // A node stopped right after demotion has a manager certificate but no raft data, so it
-    // rejoins. Unless it is removed again, it would turn into a worker and remain an unreachable
-    // member forever.
+    // If a node is stopped just after its demotion, it still has a manager certificate but no raft
+    // data, so it joins the group again when it restarts. It then becomes a worker, and would
+    // remain an unreachable member forever unless the leader removed it again.
     #[tokio::test]
     async fn worker_in_raft_group_is_removed() {
         let nodes = [

@@ -69,7 +69,7 @@ pub(super) struct NodeFacts {
     pub availability: Availability,
     /// True for a `swarmd` node that leaves its tasks to the host's Docker Engine
     /// (`--pair-engine`).
-    pub is_paired: bool,
+    pub has_paired_engine: bool,
 }
 
 #[derive(Default)]
@@ -185,7 +185,7 @@ fn node_facts(node: &Node) -> NodeFacts {
         name: truncate(if name.is_empty() { &node.id } else { &name }),
         state: node.status().state(),
         availability: node.spec().availability(),
-        is_paired: pair::engine_id(node).is_some(),
+        has_paired_engine: pair::engine_id(node).is_some(),
     }
 }
 

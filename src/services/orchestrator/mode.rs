@@ -17,7 +17,7 @@ use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Short name for logs.
     const NAME: &'static str;
-    /// Whether this mode removes the tasks of all deleted services. Exactly one mode sets this.
+    /// Whether this mode removes the tasks of deleted services of any mode. Exactly one does.
     const REMOVES_OWNERLESS_TASKS: bool = false;
     /// Whether tasks are bound to nodes, so that a change to a healthy node may require new tasks.
     const NODE_BOUND: bool = false;

@@ -17,7 +17,7 @@ use crate::storage::{StoreError, Tx};
 /// Service label that enables exponential restart backoff up to the given duration, such as `5m`.
 pub const DELAY_MAX_LABEL: &str = "swarmmanager.restart-delay-max";
 
-/// Base of the backoff for a policy without a delay.
+/// Shorter delays are raised to this before doubling, so that a zero delay also grows.
 const BACKOFF_BASE: Duration = Duration::from_millis(500);
 
 /// A task that ran this long before failing resets the count of consecutive failures.
@@ -30,10 +30,8 @@ pub struct RestartContext<'a> {
 }
 
 /// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
-/// after the commit, or `None` if the restart policy forbids a replacement or the slot already has
-/// a successor.
-///
-/// The task's own restart delay must have elapsed.
+/// after the commit, or `None` if the task was already told to stop, the restart policy forbids a
+/// replacement, or the slot has a successor. Call only after `task`'s own restart delay has ended.
 pub fn restart(
     tx: &mut Tx,
     task: &Task,

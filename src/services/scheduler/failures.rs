@@ -51,7 +51,7 @@ impl Failures {
     }
 
     /// Returns the nodes at or above the threshold, with their failure counts.
-    pub(crate) fn faulty(
+    pub(crate) fn faulty_nodes(
         &self,
         version: &ServiceVersion,
         now: Instant,
@@ -102,14 +102,14 @@ mod tests {
         let version = |number| (Arc::from("service"), number);
         let mut failures = Failures::default();
         for seconds in 0..5 {
-            assert!(failures.faulty(&version(1), start).is_empty());
+            assert!(failures.faulty_nodes(&version(1), start).is_empty());
             failures.record(version(1), &node, start + Duration::from_secs(seconds));
         }
         let now = start + Duration::from_secs(10);
-        assert_eq!(failures.faulty(&version(1), now).get(&node), Some(&5));
-        assert!(failures.faulty(&version(2), now).is_empty());
+        assert_eq!(failures.faulty_nodes(&version(1), now).get(&node), Some(&5));
+        assert!(failures.faulty_nodes(&version(2), now).is_empty());
         let later = start + WINDOW;
-        assert!(failures.faulty(&version(1), later).is_empty());
+        assert!(failures.faulty_nodes(&version(1), later).is_empty());
         failures.record(version(2), &node, start + 3 * WINDOW);
         assert_eq!(failures.versions.len(), 1);
     }

@@ -19,6 +19,7 @@ use crate::services::orchestrator::task::RUNNING;
 /// Limits that keep a pass to a fraction of a second, since the next pass waits for its commit.
 /// The placement limit is at least the node count, to amortize sorting the nodes.
 const PLACEMENTS_MAX: usize = 10_000;
+/// Maximum number of queued tasks whose "no suitable node" message is written in one pass.
 const EXPLANATIONS_MAX: usize = 2_000;
 
 /// The remaining budget of a pass.
@@ -46,7 +47,7 @@ impl State {
             next_pass_at: None,
         };
         self.shut_down_outdated(&mut decisions);
-        self.confirm(now, &mut budget, &mut decisions);
+        self.confirm_preassigned(now, &mut budget, &mut decisions);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
                 self.schedule_group(&mut group, &changed_nodes, now, &mut budget, &mut decisions);
@@ -74,8 +75,13 @@ impl State {
         }
     }
 
-    /// Confirms preassigned tasks.
-    fn confirm(&mut self, now: Instant, budget: &mut Budget, decisions: &mut Vec<Decision>) {
+    /// Checks that tasks created with a node, such as those of global services, fit on it.
+    fn confirm_preassigned(
+        &mut self,
+        now: Instant,
+        budget: &mut Budget,
+        decisions: &mut Vec<Decision>,
+    ) {
         while let Some(task_id) = self.unconfirmed.due.pop_first() {
             if budget.placements == 0 {
                 self.unconfirmed.due.insert(task_id);
@@ -117,7 +123,8 @@ impl State {
         })
     }
 
-    /// Places as many tasks of a group as possible and records why the rest stay pending.
+    /// Places as many tasks of a group as possible and records why the rest stay pending. If the
+    /// service was removed, the rest leave the queue instead.
     fn schedule_group(
         &mut self,
         group: &mut Group,
@@ -197,7 +204,7 @@ impl State {
     /// Returns the node ranking for a service version.
     pub(crate) fn ranking(&self, service: &Arc<str>, version: u64, now: Instant) -> Ranking {
         let version = (Arc::clone(service), version);
-        let faulty = self.failures.faulty(&version, now).into_iter();
+        let faulty = self.failures.faulty_nodes(&version, now).into_iter();
         let faulty = faulty.filter_map(|(node_id, count)| {
             let index = self.nodes.find(&node_id)?;
             self.nodes.node_and_info(index).map(|_| (index, count))

@@ -1,8 +1,8 @@
 //! Planning of task moves that improve the spread.
 //!
-//! On a copy of the model, a task is removed from the service's most loaded node and placed again
-//! by the normal rules. The move is kept only if the new node has a strictly lower `SpreadScore`,
-//! which guarantees termination.
+//! On a copy of the scheduler's state, a task is removed from the service's most loaded node and
+//! placed again by the normal rules. The move is kept only if the new node has a strictly lower
+//! `SpreadScore`, which guarantees termination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub struct Move {
 type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
-    /// Plans up to `moves_max` moves, service by service. Returns `None` if no model is loaded.
+    /// Plans up to `moves_max` moves, service by service. Returns `None` if no state is loaded.
     pub fn rebalance(&self, services: Vec<Movable>, moves_max: usize) -> Option<Vec<Move>> {
         let live = self.state();
         let live = live.lock();

@@ -62,7 +62,7 @@ const BACKLOG: u32 = 4096;
 /// HTTP/2 ping interval. A connection is closed if a ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum streams per connection. A follower forwards thousands of agents over one.
+/// Maximum streams per connection. A follower forwards all its agents over one connection.
 const STREAMS_MAX: u32 = 65_536;
 /// Maximum requests that were cancelled before being accepted, above which the connection is closed.
 /// Many agents behind one follower may time out together.

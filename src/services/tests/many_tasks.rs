@@ -131,7 +131,7 @@ fn job_cost_per_task_is_constant() {
 
 /// Few services on many nodes, and many services on few nodes.
 #[test]
-fn global_services_scale_with_nodes_and_services() {
+fn global_services_get_one_task_per_node_at_scale() {
     for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
         let mut fixture = Fixture::new(Global::default());
         fixture.put(
@@ -188,6 +188,7 @@ fn peak_tasks_in_crash_loop(restart_delay: Duration, restarts: usize) -> usize {
 #[test]
 fn crash_loop_history_is_bounded() {
     let peak = peak_tasks_in_crash_loop(Duration::from_secs(1), scaled(3_600));
+    // The margin is for tasks created since the last pass of the reaper.
     assert!(peak <= HISTORY_LIMIT + 2, "{peak} tasks");
 }
 

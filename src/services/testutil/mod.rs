@@ -34,7 +34,7 @@ use crate::storage::{
 };
 
 /// Number of calls to `World::turn` after which a scenario is considered not to converge.
-const STEPS_MAX: usize = 10_000;
+const TURNS_MAX: usize = 10_000;
 
 /// A scenario ends when nothing is due for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -135,7 +135,7 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
 /// The behaviour of the simulated agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Agents {
-    /// Reach the desired state immediately.
+    /// Start and stop tasks immediately; see `task_outcome`.
     Obedient,
     /// Start tasks but never stop them.
     Stubborn,
@@ -149,6 +149,7 @@ pub enum TaskOutcome {
     /// Runs briefly, then fails.
     Crashes,
     Completes,
+    /// Fails without ever running.
     Fails,
 }
 
@@ -215,12 +216,12 @@ impl World {
     }
 
     /// Creates a cluster with these nodes and task history limit, and starts all services.
-    pub fn with_nodes(ids: &[impl AsRef<str>], history: i64) -> World {
+    pub fn with_nodes(ids: &[impl AsRef<str>], history_limit: i64) -> World {
         let mut world = World::new();
         for id in ids {
             world.put(objects::node(id.as_ref()));
         }
-        world.put_cluster(history);
+        world.put_cluster(history_limit);
         world.start(&super::tests::script::ALL_SERVICES);
         world
     }
@@ -286,7 +287,7 @@ impl World {
 
     /// Runs services and agents until all are idle.
     pub fn settle(&mut self) {
-        for _ in 0..STEPS_MAX {
+        for _ in 0..TURNS_MAX {
             if !self.turn() {
                 return;
             }
@@ -421,7 +422,7 @@ impl World {
 
     pub fn record_trace(&mut self) {
         let mut trace = std::mem::take(&mut self.trace);
-        while let Some(batch) = self.trace_events.try_recv().expect("log") {
+        while let Some(batch) = self.trace_events.try_recv().expect("trace events") {
             self.trace_batch(&batch, &mut trace);
         }
         self.trace = trace;

@@ -31,7 +31,6 @@ pub fn parse_duration(text: &str) -> ScriptResult<Duration> {
     Ok(humantime::parse_duration(text)?)
 }
 
-/// Parses a task state.
 pub fn parse_state(text: &str) -> ScriptResult<i32> {
     let state = TaskState::from_str_name(&text.to_uppercase());
     Ok(state.ok_or_else(|| format!("unknown task state: {text}"))? as i32)
@@ -79,7 +78,7 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
                 _ => NodeRole::Worker,
             } as i32;
         }
-        "platform" => description.platform = Some(platform(value)?),
+        "platform" => description.platform = Some(parse_platform(value)?),
         "plugin" => {
             let (kind, name) = value.split_once('/').ok_or("plugin=TYPE/NAME")?;
             engine.plugins.push(PluginDescription {
@@ -91,8 +90,8 @@ fn set_node_key(node: &mut Node, argument: &Argument) -> ScriptResult<()> {
             let label = key
                 .strip_prefix("label.")
                 .ok_or_else(|| format!("unknown key: {key}"))?;
-            let annotations = node.spec.get_or_insert_default();
-            let annotations = annotations.annotations.get_or_insert_default();
+            let spec = node.spec.get_or_insert_default();
+            let annotations = spec.annotations.get_or_insert_default();
             annotations
                 .labels
                 .insert(label.to_owned(), value.to_owned());
@@ -167,7 +166,7 @@ fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<(
     let task = spec.task.get_or_insert_default();
     match argument.key.as_deref().unwrap_or_default() {
         "mode" => {
-            spec.mode = Some(mode(value)?);
+            spec.mode = Some(parse_mode(value)?);
             if task::is_job(service) {
                 service.job_status.get_or_insert_default();
             }
@@ -190,15 +189,15 @@ fn set_service_key(service: &mut Service, argument: &Argument) -> ScriptResult<(
             }));
         }
         "condition" => {
-            restart(task).condition = match value {
+            restart_policy_mut(task).condition = match value {
                 "none" => RestartCondition::None,
                 "on-failure" => RestartCondition::OnFailure,
                 _ => RestartCondition::Any,
             } as i32;
         }
-        "delay" => restart(task).delay = Some(time::from_std(parse_duration(value)?)),
-        "attempts" => restart(task).max_attempts = value.parse()?,
-        "window" => restart(task).window = Some(time::from_std(parse_duration(value)?)),
+        "delay" => restart_policy_mut(task).delay = Some(time::from_std(parse_duration(value)?)),
+        "attempts" => restart_policy_mut(task).max_attempts = value.parse()?,
+        "window" => restart_policy_mut(task).window = Some(time::from_std(parse_duration(value)?)),
         "label" => {
             let annotations = spec.annotations.get_or_insert_default();
             annotations.labels.insert(value.to_owned(), String::new());
@@ -270,7 +269,7 @@ fn set_update_key(config: &mut UpdateConfig, key: &str, value: &str) -> ScriptRe
 }
 
 /// Parses `global`, `global-job`, or `10/30` for a job of 30 completions, 10 at a time.
-fn mode(text: &str) -> ScriptResult<Mode> {
+fn parse_mode(text: &str) -> ScriptResult<Mode> {
     Ok(match text {
         "global" => Mode::Global(GlobalService {}),
         "global-job" => Mode::GlobalJob(GlobalJob {}),
@@ -284,7 +283,7 @@ fn mode(text: &str) -> ScriptResult<Mode> {
     })
 }
 
-fn restart(task: &mut TaskSpec) -> &mut RestartPolicy {
+fn restart_policy_mut(task: &mut TaskSpec) -> &mut RestartPolicy {
     task.restart.get_or_insert_with(|| RestartPolicy {
         condition: RestartCondition::Any as i32,
         ..RestartPolicy::default()
@@ -310,11 +309,11 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
         }
         "mount" => {
             let (kind, driver) = value.split_once('/').ok_or("mount=TYPE/DRIVER")?;
-            mount(task, kind, driver)?;
+            add_mount(task, kind, driver)?;
         }
         "constraint" if value == "none" => placement.constraints.clear(),
         "constraint" => placement.constraints.push(value.to_owned()),
-        "platform" => placement.platforms.push(platform(value)?),
+        "platform" => placement.platforms.push(parse_platform(value)?),
         "max-replicas" => placement.max_replicas = value.parse()?,
         "spread" => {
             let spread_descriptor = value.to_owned();
@@ -330,7 +329,7 @@ fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptRes
 }
 
 /// Adds a mount of the given kind and volume driver.
-fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> ScriptResult<()> {
+fn add_mount(task: &mut TaskSpec, kind: &str, driver: &str) -> ScriptResult<()> {
     let Some(Runtime::Container(container)) = &mut task.runtime else {
         return Err("a mount without a container".into());
     };
@@ -354,7 +353,7 @@ fn mount(task: &mut TaskSpec, kind: &str, driver: &str) -> ScriptResult<()> {
 }
 
 /// Parses a platform such as `linux/amd64`.
-fn platform(text: &str) -> ScriptResult<Platform> {
+fn parse_platform(text: &str) -> ScriptResult<Platform> {
     let (os, architecture) = text.split_once('/').ok_or("platform=OS/ARCHITECTURE")?;
     Ok(Platform {
         architecture: architecture.to_owned(),

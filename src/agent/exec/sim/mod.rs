@@ -76,7 +76,7 @@ impl SimExecutor {
     }
 
     /// Changes the description of the node, which makes its agent open a new session.
-    pub(crate) fn next_round(&self) {
+    pub(crate) fn change_description(&self) {
         self.round.fetch_add(1, Ordering::Relaxed);
     }
 

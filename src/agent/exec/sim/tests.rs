@@ -52,7 +52,7 @@ fn exit_error(code: i32) -> TaskError {
 }
 
 #[tokio::test]
-async fn description_accepts_any_service_and_changes_per_round() {
+async fn description_accepts_any_service_and_changes_only_on_request() {
     let executor = SimExecutor::new(Plan::default(), Capacity::default());
     let before = executor.describe().await.unwrap();
     let plugins = before.engine.clone().unwrap().plugins;
@@ -60,6 +60,6 @@ async fn description_accepts_any_service_and_changes_per_round() {
     // Advertising an executor plugin would restrict the tasks that the node gets.
     assert!(plugins.iter().all(|plugin| plugin.r#type != "Executor"));
     assert_eq!(executor.describe().await.unwrap(), before);
-    executor.next_round();
+    executor.change_description();
     assert_ne!(executor.describe().await.unwrap(), before);
 }

@@ -139,7 +139,9 @@ async fn measure(workload: Workload, args: &OrchestrateArgs) -> anyhow::Result<V
     let testbed = Testbed::start(&args.cluster, managers, args.timeout).await?;
     let mut run = Run::new(testbed, tasks, nodes);
     match workload {
-        Workload::Create | Workload::Dense | Workload::Wide => run.create(None).await.map(drop)?,
+        Workload::Create | Workload::Dense | Workload::Wide => {
+            run.create_one_service(None).await.map(drop)?
+        }
         Workload::Lifecycle => run.lifecycle().await?,
         Workload::Step => run.serial_update().await?,
         Workload::NodeFailure => run.node_failure().await?,

@@ -49,7 +49,7 @@ impl Run {
     }
 
     /// Measures the start of one service and returns its ID.
-    pub async fn create(&mut self, network_id: Option<&str>) -> Result<String> {
+    pub async fn create_one_service(&mut self, network_id: Option<&str>) -> Result<String> {
         self.testbed.add_nodes(self.nodes).await?;
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         let service_id = self.start_service(network_id).await?;
@@ -61,12 +61,12 @@ impl Run {
 
     pub async fn create_on_overlay(&mut self) -> Result<()> {
         let network_id = self.create_large_overlay().await?;
-        self.create(Some(&network_id)).await.map(drop)
+        self.create_one_service(Some(&network_id)).await.map(drop)
     }
 
     /// Measures the start, the update and the removal of one service.
     pub async fn lifecycle(&mut self) -> Result<()> {
-        let service_id = self.create(None).await?;
+        let service_id = self.create_one_service(None).await?;
 
         let stopwatch = Stopwatch::start(&self.testbed).await?;
         self.replace_tasks(&service_id, UNLIMITED_PARALLELISM)

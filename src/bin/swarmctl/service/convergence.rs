@@ -27,7 +27,7 @@ pub enum Phase {
     /// All tasks are running, but some for less than the given monitor period.
     Monitoring(Duration),
     Converged,
-    /// The missing tasks cannot be scheduled or allocated.
+    /// Nothing is starting or stopping, yet tasks are surplus or missing (e.g. unschedulable).
     Blocked,
     /// The missing tasks have exited without a replacement, or a job has no eligible node.
     Abandoned,
@@ -43,7 +43,7 @@ pub struct Assessment {
     pub done: u64,
     pub total: u64,
     /// Number of tasks seen during the wait; a restart increases it.
-    pub started: usize,
+    pub tasks_seen: usize,
     /// A description of the main obstacle, usually one task's state and error; may be empty.
     pub reason: String,
 }
@@ -100,9 +100,9 @@ impl View {
             };
             let is_current = !task::is_stale_iteration(task, service)
                 && !is_dirty(service, task, self.nodes.get(&task.node_id));
-            let counts =
+            let has_slot =
                 !is_global || slots.contains_key(&slot) || (is_job && task::is_runnable(task));
-            if is_current && counts && task.desired_state() != TaskState::Remove {
+            if is_current && has_slot && task.desired_state() != TaskState::Remove {
                 slots.entry(slot).or_default().push(task);
             }
         }
@@ -173,7 +173,7 @@ pub struct Tracker {
     /// Tasks that had ended before the wait; their errors are not reported as new.
     ended_before_wait: Option<HashSet<String>>,
     /// The IDs of the other tasks seen in each slot.
-    started: HashMap<Slot, HashSet<String>>,
+    seen: HashMap<Slot, HashSet<String>>,
 }
 
 impl Tracker {
@@ -227,7 +227,7 @@ impl Tracker {
             phase,
             done,
             total,
-            started: self.started.values().map(HashSet::len).sum(),
+            tasks_seen: self.seen.values().map(HashSet::len).sum(),
             reason: match causes.into_iter().flatten().next() {
                 Some(task) => view.describe(task),
                 None if has_no_node => "no node is eligible".to_owned(),
@@ -258,8 +258,8 @@ impl Tracker {
             let mut recent = tasks
                 .clone()
                 .filter(|task| !ended_before_wait.contains(&task.id));
-            let started = self.started.entry(slot).or_default();
-            started.extend(recent.clone().map(|task| task.id.clone()));
+            let seen = self.seen.entry(slot).or_default();
+            seen.extend(recent.clone().map(|task| task.id.clone()));
             let is_current =
                 |task: &&Task| task::is_runnable(task) || task::is_completed_job_task(task);
             let Some(task) = tasks.clone().rfind(is_current) else {
@@ -278,7 +278,7 @@ impl Tracker {
             }
             // With limited restart attempts, keep waiting until they are used up.
             let is_unlimited = task::restart_attempts_max(task.spec.as_ref()) == 0;
-            if started.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
+            if seen.len() > CRASH_LOOP_RESTARTS && is_unlimited && !is_stable(task) {
                 summary.looping.get_or_insert(exited.unwrap_or(task));
             }
         }
@@ -286,7 +286,7 @@ impl Tracker {
     }
 }
 
-/// Returns the time for which a new task must run to count as started.
+/// Returns the time for which a new task must run to count as stable.
 pub fn monitor_period(service: &Service) -> Duration {
     let config = service
         .spec
@@ -365,6 +365,7 @@ mod tests {
         }
     }
 
+    /// Assesses `view` at time `seconds`. The default monitor period ends at 5.
     fn assess(view: &View, seconds: i64) -> Assessment {
         Tracker::default().assess(view, prost_types::Timestamp { seconds, nanos: 0 })
     }

@@ -27,7 +27,7 @@ pub struct Args {
     /// Number of lines to show from the end of each task's log
     #[arg(short = 'n', long, default_value = "all", value_parser = parse_tail)]
     tail: i64,
-    /// Show lines since a time (2026-01-02T13:23:37Z) or for a duration (42m)
+    /// Show lines newer than a time (2026-01-02T13:23:37Z) or an age (42m)
     #[arg(long, value_parser = parse_since)]
     since: Option<Timestamp>,
     /// Show timestamps

@@ -125,7 +125,7 @@ impl WaitOptions {
             let view = load(context, &requested.id).await?;
             check_update(context, requested, &view.service).await?;
             let assessment = tracker.assess(&view, time::now());
-            let state = Some((assessment.phase, assessment.done, assessment.started));
+            let state = Some((assessment.phase, assessment.done, assessment.tasks_seen));
             if last != state {
                 (last, changed_at) = (state, Instant::now());
             }

@@ -1,9 +1,9 @@
 //! Online backups, on demand and on a schedule.
 //!
 //! Each manager backs up its own state, one backup at a time, on a low-priority thread while writes
-//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) while the key file is
-//! locked, copies it to the destination, verifies the copy, and only then gives it its final name.
-//! Scheduled backups then prune this node's oldest ones.
+//! continue. It takes a RocksDB checkpoint (hard links under `raft/backup`) while holding the key
+//! file's mutex, copies it to the destination, verifies the copy, and only then gives it its final
+//! name. Scheduled backups then prune this node's oldest ones.
 //!
 //! A failure does not affect the manager. It is logged, shown in the status and retried.
 
@@ -40,7 +40,7 @@ const STAGING_DIR: &str = "backup";
 /// Interval for rereading the wall clock, in case it has been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Poll interval while the manager has no state yet.
-const STATE_WAIT: Duration = Duration::from_secs(1);
+const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
 /// The backup schedule of a manager.
@@ -87,7 +87,7 @@ pub enum BackupFailure {
 #[derive(Debug, Clone, Default)]
 pub struct BackupState {
     pub running: bool,
-    /// Start time of the latest complete backup, in Unix seconds.
+    /// Start time of the latest complete backup in the default directory, in Unix seconds.
     pub newest_unix_s: Option<i64>,
     /// Size of the latest complete backup.
     pub newest_bytes: u64,
@@ -129,7 +129,7 @@ struct Shared {
 /// The encryption keys, and the files such as certificates, captured together with a checkpoint.
 struct CapturedKeys {
     ring: DekRing,
-    locked: bool,
+    autolocked: bool,
     small_files: Vec<SmallFile>,
 }
 
@@ -211,7 +211,6 @@ impl Backups {
             .unwrap_or(Err(BackupFailure::Backup(BackupError::Cancelled)))
     }
 
-    /// Lists the backups in `directory`.
     pub async fn list(&self, directory: PathBuf) -> Result<Vec<ListedBackup>, BackupFailure> {
         Ok(blocking(move || backup::list(&directory)).await?)
     }
@@ -238,7 +237,7 @@ impl Backups {
             let newest = shared.state.lock().newest_unix_s;
             let now = unix_now();
             let due = match parts.store.len(Table::Cluster) {
-                0 => STATE_WAIT,
+                0 => STATE_POLL_INTERVAL,
                 _ => schedule::due_in(newest, now, interval, failures),
             };
             let next = now.saturating_add(due.as_secs().try_into().unwrap_or(i64::MAX));
@@ -358,7 +357,7 @@ impl Shared {
             return Err(BackupFailure::NoState);
         }
         let staging = self.staging();
-        let written = self.write_from(&staging, directory, passphrase, observe);
+        let written = self.write_via_staging(&staging, directory, passphrase, observe);
         let removed = files::remove_directory(&staging);
         if let Err(error) = removed {
             tracing::warn!(%error, path = %staging.display(), "failed to remove backup staging directory");
@@ -366,7 +365,7 @@ impl Shared {
         Ok(written?)
     }
 
-    fn write_from(
+    fn write_via_staging(
         &self,
         staging: &Path,
         directory: &Path,
@@ -402,7 +401,7 @@ impl Shared {
             epoch: parts.epoch,
             address: parts.address.clone(),
             term: parts.member.status().term,
-            locked: captured.locked,
+            locked: captured.autolocked,
             unlock_key_fingerprint: unlock_key.map(|key| key.fingerprint()),
             log_left_out: false,
         };
@@ -425,7 +424,7 @@ impl Shared {
     /// rotation could otherwise leave data that the saved keys cannot decrypt.
     fn capture(&self, checkpoint: &Path) -> Result<CapturedKeys, BackupError> {
         let parts = &self.parts;
-        parts.keys.with_lock(|deks, locked| {
+        parts.keys.with_lock(|deks, autolocked| {
             let ring = deks
                 .ring()
                 .map_err(|error| BackupError::Keys(error.to_string()))?;
@@ -433,7 +432,7 @@ impl Shared {
             fail::fail_point!("backup::after_checkpoint");
             Ok(CapturedKeys {
                 ring,
-                locked,
+                autolocked,
                 small_files: backup::read_small_files(parts.state_dir.path())?,
             })
         })

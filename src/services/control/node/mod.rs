@@ -17,7 +17,8 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
 use super::list::{Emit, Scan};
 use super::{
-    ControlService, METADATA_FORCE, fetch, fetch_mut, known_enum, present, required, set_version,
+    ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
+    set_version,
 };
 use crate::api::naming::{is_desired_manager, is_docker_engine, node_name};
 use crate::api::types::*;
@@ -82,7 +83,7 @@ impl ControlService {
         let result = self
             .write(async move {
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Node>> {
-                    let mut node = fetch_mut::<Node>(tx, "node", &request.node_id)?;
+                    let mut node = fetch_for_update::<Node>(tx, "node", &request.node_id)?;
                     let check_role = |tx: &Tx, node: &Node| -> ControlResult<()> {
                         if is_desired_manager(node) && desired_role == NodeRole::Worker {
                             check_demotion(tx, node, members.as_deref(), force)?;
@@ -94,7 +95,7 @@ impl ControlService {
                     };
                     if let Some(id) = pairs::hidden_swarmd(&node).filter(|_| merged) {
                         // The role belongs to the swarmd node; the Engine stays a worker.
-                        let mut swarmd = fetch_mut::<Node>(tx, "node", id)?;
+                        let mut swarmd = fetch_for_update::<Node>(tx, "node", id)?;
                         check_role(tx, &swarmd)?;
                         swarmd
                             .spec
@@ -272,7 +273,7 @@ pub(super) fn remove(
     members: Option<&[Member]>,
     removal: &Removal,
 ) -> ControlResult<OrphanOutcome> {
-    let mut node = fetch_mut::<Node>(tx, "node", id)?;
+    let mut node = fetch_for_update::<Node>(tx, "node", id)?;
     if is_desired_manager(&node) {
         let members = members.ok_or_else(membership_unknown)?;
         if members::of_node(members, id).is_some() {

@@ -8,7 +8,7 @@ use crate::api::naming::is_docker_engine;
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::services::control::error::{ControlError, ControlResult};
-use crate::services::control::{fetch, fetch_mut};
+use crate::services::control::{fetch, fetch_for_update};
 use crate::services::members::{self, Member};
 use crate::storage::{ReadTx, Tx};
 
@@ -18,8 +18,8 @@ pub(super) fn create(
     manager_id: &str,
     request: &PairEngineRequest,
 ) -> ControlResult<()> {
-    let mut swarmd = fetch_mut::<Node>(tx, "node", manager_id)?;
-    let mut engine = fetch_mut::<Node>(tx, "node", &request.engine_id)?;
+    let mut swarmd = fetch_for_update::<Node>(tx, "node", manager_id)?;
+    let mut engine = fetch_for_update::<Node>(tx, "node", &request.engine_id)?;
     let join_addr = Some(request.join_addr.as_str()).filter(|addr| !addr.is_empty());
     // Already paired. Both links are checked, because a Docker Engine that leads the cluster erases
     // a node's link when it updates that node.
@@ -90,7 +90,7 @@ pub(super) fn remove_swarmd<T>(
     engine_id: &str,
     remove: impl FnOnce(&mut Tx, &str) -> ControlResult<T>,
 ) -> ControlResult<()> {
-    let engine = fetch_mut::<Node>(tx, "node", engine_id)?;
+    let engine = fetch_for_update::<Node>(tx, "node", engine_id)?;
     let Some(id) = pair::swarmd_id(&engine) else {
         return Ok(());
     };

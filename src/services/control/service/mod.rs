@@ -14,7 +14,7 @@ use super::list::{Emit, Scan};
 use super::network::has_ingress;
 use super::task::runtime_name;
 use super::validate::{limits, service};
-use super::{ControlService, fetch, fetch_mut, present, required};
+use super::{ControlService, fetch, fetch_for_update, present, required};
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
@@ -76,7 +76,7 @@ impl ControlService {
         required(&request.service_id)?;
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.service_id.as_str();
-            fetch_mut::<Service>(tx, "service", id)?;
+            fetch_for_update::<Service>(tx, "service", id)?;
             records::forget(tx, id)?;
             Ok(tx.delete::<Service>(id)?)
         };

@@ -17,7 +17,7 @@ use crate::api::types::*;
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::services::control::validate::{limits, service};
 use crate::services::control::{
-    ControlService, fetch_mut, known_enum, present, required, set_version,
+    ControlService, fetch_for_update, known_enum, present, required, set_version,
 };
 use crate::storage::Tx;
 
@@ -66,7 +66,7 @@ impl ControlService {
 
 fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     check_networks(tx, &change.spec)?;
-    let mut service = fetch_mut::<Service>(tx, "service", &change.id)?;
+    let mut service = fetch_for_update::<Service>(tx, "service", &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
     let new = if change.rollback {
         service.previous_spec()

@@ -163,7 +163,10 @@ fn service_json(service: &ServiceFacts) -> Value {
 
 fn nodes_json(facts: &Facts, grid: &Grid) -> Value {
     let workload = &facts.workload;
-    let nodes = workload.nodes.iter().filter(|(_, node)| !node.is_paired);
+    let nodes = workload
+        .nodes
+        .iter()
+        .filter(|(_, node)| !node.has_paired_engine);
     Value::from_iter(nodes.map(|(id, node)| {
         let groups = grid.get(id).into_iter().flat_map(|tasks| &tasks.groups);
         let tasks = groups.map(|((phase, service), count)| {

@@ -197,7 +197,7 @@ async fn fill_slots(
         "creating tasks of a job"
     );
     let mut batch = store.batch();
-    let free = progress.free_slots(vacancies.min(CREATIONS_MAX));
+    let free = progress.lowest_free_slots(vacancies.min(CREATIONS_MAX));
     let vacant = free.into_iter().map(|slot| VacantSlot {
         service_id: &service.id,
         slot,

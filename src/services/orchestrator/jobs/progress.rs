@@ -7,7 +7,7 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
 
-/// The state of an occupied slot.
+/// The state of an occupied slot. If the slot's tasks differ, the greatest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotState {
     /// A task that may still complete.
@@ -98,8 +98,7 @@ impl JobProgress {
         Ok(remaining.min(job.max_concurrent.saturating_sub(self.active)))
     }
 
-    /// Returns the `count` lowest free slots.
-    pub fn free_slots(&mut self, count: u64) -> Vec<u64> {
+    pub fn lowest_free_slots(&mut self, count: u64) -> Vec<u64> {
         while self.occupied.contains_key(&self.occupied_below) {
             self.occupied_below += 1;
         }

@@ -32,7 +32,7 @@ fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
 /// Returns the slots that get a task now.
 fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
     let count = progress.vacancies(job).expect("a possible state");
-    progress.free_slots(count)
+    progress.lowest_free_slots(count)
 }
 
 #[test]
@@ -78,12 +78,12 @@ fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
 #[test]
 fn progress_tracks_slot_changes() {
     let mut progress = progress((0..4).map(|slot| (slot, COMPLETE, RUNNING)));
-    assert_eq!(progress.free_slots(2), [4, 5]);
+    assert_eq!(progress.lowest_free_slots(2), [4, 5]);
     progress.set(1, Some(SlotState::Complete));
     progress.set(2, None);
     progress.set(3, Some(SlotState::Failed));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(2));
-    assert_eq!(progress.free_slots(3), [2, 4, 5]);
+    assert_eq!(progress.lowest_free_slots(3), [2, 4, 5]);
     progress.set(2, Some(SlotState::Active));
     progress.set(2, Some(SlotState::Active));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(1));

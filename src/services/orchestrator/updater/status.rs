@@ -1,4 +1,4 @@
-//! Transitions of a service's `update_status`. Messages that SwarmKit also has start with its text.
+//! Transitions of a service's `update_status`. Messages keep SwarmKit's wording as a prefix.
 //!
 //! Updating a service clears its status. If the status is missing when an update ends, a newer
 //! update has superseded it and no outcome is written.
@@ -21,7 +21,7 @@ pub enum StatusChange {
     Pause {
         task_id: String,
     },
-    /// Go back to the previous spec, because this task failed.
+    /// Go back to the previous spec, because this task failed. Pause if there is none.
     RollBack {
         task_id: String,
     },

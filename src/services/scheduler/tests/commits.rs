@@ -52,7 +52,7 @@ fn stored(store: &TestStore, id: &str) -> Arc<Task> {
         .expect("task")
 }
 
-/// Creates one node and one pending task, in both the store and the model.
+/// Creates one node and one pending task, in both the store and the scheduler's `State`.
 async fn one_node_and_task() -> (TestStore, State) {
     let store = TestStore::new();
     write(&store, node("n1", 4, &[])).await;
@@ -102,7 +102,8 @@ async fn decision_for_drained_node_is_rejected() {
         "it is tried again without another event"
     );
 
-    // After the drain is observed the task is explained, and it is placed when the node returns.
+    // Once the scheduler sees the drain, it writes the reason to the task's status. It places the
+    // task when the node is active again.
     state.observe_node(&Arc::new(drained), false);
     let written = pass_and_commit(&store, &mut state).await;
     settle(&mut state, written);

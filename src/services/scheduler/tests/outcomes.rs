@@ -110,7 +110,7 @@ fn reasons_are_counted_and_ordered() {
     let immediate = summarize(&decisions).1;
     assert_eq!(immediate.keys().collect::<Vec<_>>(), ["u"]);
     assert_eq!(immediate["u"], all);
-    let later = next_pass_at.expect("a delayed rewrite");
+    let later = next_pass_at.expect("a later pass should update the reason");
     assert!(later > now && later < now + Duration::from_secs(2));
     let delayed = reasons(&mut state, later);
     assert_eq!(delayed["t"], all);
@@ -130,12 +130,12 @@ fn transient_reason_is_corrected_on_new_tasks() {
     assert_ne!(reasons(&mut state, now)["u"], original);
     state.observe_node(&Arc::new(small), false);
     let (_, next_pass_at) = state.pass(now);
-    let later = next_pass_at.expect("a delayed rewrite");
+    let later = next_pass_at.expect("a later pass should update the reason");
     assert_eq!(reasons(&mut state, later)["u"], original);
 }
 
 #[test]
-fn every_filter_has_its_text() {
+fn reason_texts_for_constraints_platforms_and_empty_cluster() {
     let reason = |change: &dyn Fn(&mut Task)| {
         let mut task = task("t", "web", 1, &[]);
         change(&mut task);
@@ -212,7 +212,7 @@ fn withdrawn_task_of_old_version_is_shut_down() {
     assert!(matches!(decisions[0].kind, DecisionKind::ShutDown));
 }
 
-/// Places and fails `count` tasks in a row, and returns the numbers of their nodes.
+/// Places and fails `count` tasks in a row, and returns one digit per task: "21" is n2, then n1.
 fn place_and_fail(
     state: &mut State,
     now: Instant,

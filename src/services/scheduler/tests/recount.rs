@@ -41,7 +41,7 @@ enum Step {
         task: u8,
         state: i32,
     },
-    ClearNode(u8),
+    UnassignTask(u8),
     Delete(u8),
     /// Delivers the next changes to the scheduler.
     Deliver(u8),
@@ -60,14 +60,14 @@ fn step() -> impl Strategy<Value = Step> {
         ),
         4 => (any::<u8>(), states).prop_map(|(task, state)| Step::Report { task, state }),
         2 => (any::<u8>(), desired_states).prop_map(|(task, state)| Step::SetDesired { task, state }),
-        1 => any::<u8>().prop_map(Step::ClearNode),
+        1 => any::<u8>().prop_map(Step::UnassignTask),
         1 => any::<u8>().prop_map(Step::Delete),
         6 => (1u8..6).prop_map(Step::Deliver),
         4 => Just(Step::Pass),
     ]
 }
 
-/// A model of the store, with the changes not yet delivered to the scheduler.
+/// A fake store, with the changes not yet delivered to the scheduler.
 #[derive(Default)]
 struct FakeStore {
     nodes: BTreeMap<String, Arc<Node>>,
@@ -163,7 +163,7 @@ impl FakeStore {
                     self.put_task(task);
                 }
             }
-            Step::ClearNode(task) => {
+            Step::UnassignTask(task) => {
                 if let Some(mut task) = self.pick(*task)
                     && tasks::observed_state(&task) == ASSIGNED
                 {
