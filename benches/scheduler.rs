@@ -127,7 +127,7 @@ fn task(number: usize, constrained: bool) -> Task {
 /// Timings of one run.
 struct Run {
     loading: Duration,
-    passes: Duration,
+    scheduling: Duration,
     /// Per-task cost of the last tenth relative to the first. `None` with too few passes.
     cost_growth: Option<f64>,
 }
@@ -155,11 +155,11 @@ fn run(case: &Case) -> Run {
     // Record the cumulative task count and time after each pass.
     let mut placed = 0;
     let mut samples = vec![(0, Duration::ZERO)];
-    let mut passes = Duration::ZERO;
+    let mut scheduling = Duration::ZERO;
     while placed < case.tasks {
         let start = Instant::now();
         let (decisions, _) = state.pass(now);
-        passes += start.elapsed();
+        scheduling += start.elapsed();
         let assigned = decisions
             .iter()
             .filter(|decision| matches!(decision.kind, DecisionKind::Assign(_)));
@@ -171,11 +171,11 @@ fn run(case: &Case) -> Run {
             case.tasks
         );
         placed += assigned;
-        samples.push((placed, passes));
+        samples.push((placed, scheduling));
     }
     Run {
         loading,
-        passes,
+        scheduling,
         cost_growth: cost_growth(&samples, case.tasks),
     }
 }
@@ -229,15 +229,15 @@ fn main() {
         let seconds = |phase: fn(&Run) -> Duration| {
             median(runs.iter().map(|run| phase(run).as_secs_f64())).unwrap_or_default()
         };
-        let passes = seconds(|run| run.passes);
+        let scheduling = seconds(|run| run.scheduling);
         let cost_growth = median(runs.iter().filter_map(|run| run.cost_growth));
         println!(
             "{:<30}{:>5}{:>12.4}{:>12.4}{:>14.0}{:>14}",
             case.name,
             runs.len(),
             seconds(|run| run.loading),
-            passes,
-            case.tasks as f64 / passes,
+            scheduling,
+            case.tasks as f64 / scheduling,
             cost_growth.map_or_else(|| "-".to_owned(), |cost_growth| format!("{cost_growth:.2}")),
         );
     }

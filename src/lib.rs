@@ -26,7 +26,7 @@ mod runtime;
 pub mod services;
 pub mod storage;
 
-/// The allocator. Writers, the raft thread and the apply thread free each other's allocations,
+/// The memory allocator. Writers, the raft thread and the apply thread free each other's memory,
 /// which causes lock contention in the system allocator. RocksDB allocates through jemalloc too.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]

@@ -17,7 +17,6 @@ use super::types::{Node, NodeRole, TaskSpec};
 /// A constraint parse error. The messages match SwarmKit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// Neither `==` nor `!=` occurs.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
     /// The key does not match `[A-Za-z_][A-Za-z0-9_.-]+`.
@@ -42,7 +41,7 @@ pub struct Constraint {
 enum Key {
     Id,
     Hostname,
-    Address(Addresses),
+    Address(IpPattern),
     Role,
     Os,
     Architecture,
@@ -54,7 +53,7 @@ enum Key {
 
 /// The value of a `node.ip` constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Addresses {
+enum IpPattern {
     One(IpAddr),
     Network(IpNet),
     /// Neither an address nor a network: never satisfied.
@@ -85,7 +84,6 @@ pub(crate) fn from_spec(spec: Option<&TaskSpec>) -> Vec<Constraint> {
     constraints.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Returns true if the node satisfies every constraint.
 pub(crate) fn matches_all(constraints: &[Constraint], node: &Node) -> bool {
     constraints
         .iter()
@@ -130,7 +128,7 @@ impl Constraint {
                 Some((key.trim(), value.trim(), *negated))
             })
             .ok_or(ConstraintError::Operator)?;
-        if !is_key(key) {
+        if !is_well_formed_key(key) {
             return Err(ConstraintError::Key(key.to_owned()));
         }
         if value.is_empty() || !value.bytes().all(is_value_byte) {
@@ -150,7 +148,7 @@ impl Constraint {
             self.equals(labels.get(key).map_or("", String::as_str))
         };
         let equal = match &self.key {
-            Key::Unknown | Key::Address(Addresses::Invalid) => return false,
+            Key::Unknown | Key::Address(IpPattern::Invalid) => return false,
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(&description.hostname),
             Key::Role => self.equals(role_name(super::pair::role(node))),
@@ -158,7 +156,7 @@ impl Constraint {
             Key::Architecture => self.equals(&description.platform().architecture),
             Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),
             Key::EngineLabel(key) => label_equals(&description.engine().labels, key),
-            Key::Address(addresses) => addresses.match_node(node),
+            Key::Address(pattern) => pattern.matches_node(node),
         };
         equal != self.negated
     }
@@ -184,38 +182,38 @@ impl Key {
             return parsed;
         }
         if key.eq_ignore_ascii_case("node.ip") {
-            return Key::Address(Addresses::parse(value));
+            return Key::Address(IpPattern::parse(value));
         }
-        if let Some(label) = after_prefix(key, NODE_LABEL_PREFIX) {
+        if let Some(label) = label_after_prefix(key, NODE_LABEL_PREFIX) {
             return Key::NodeLabel(label.to_owned());
         }
-        if let Some(label) = after_prefix(key, ENGINE_LABEL_PREFIX) {
+        if let Some(label) = label_after_prefix(key, ENGINE_LABEL_PREFIX) {
             return Key::EngineLabel(label.to_owned());
         }
         Key::Unknown
     }
 }
 
-impl Addresses {
-    fn parse(value: &str) -> Addresses {
+impl IpPattern {
+    fn parse(value: &str) -> IpPattern {
         if let Ok(address) = value.parse::<IpAddr>() {
-            Addresses::One(address.to_canonical())
+            IpPattern::One(address.to_canonical())
         } else if let Ok(network) = value.parse::<IpNet>() {
-            Addresses::Network(canonical_network(network))
+            IpPattern::Network(canonical_network(network))
         } else {
-            Addresses::Invalid
+            IpPattern::Invalid
         }
     }
 
     /// Returns true if the node's observed address is known and matches.
-    fn match_node(self, node: &Node) -> bool {
+    fn matches_node(self, node: &Node) -> bool {
         let Ok(actual) = node.status().addr.parse::<IpAddr>() else {
             return false;
         };
         match self {
-            Addresses::One(address) => address == actual.to_canonical(),
-            Addresses::Network(network) => network.contains(&actual.to_canonical()),
-            Addresses::Invalid => false,
+            IpPattern::One(address) => address == actual.to_canonical(),
+            IpPattern::Network(network) => network.contains(&actual.to_canonical()),
+            IpPattern::Invalid => false,
         }
     }
 }
@@ -242,13 +240,13 @@ fn role_name(role: i32) -> &'static str {
     }
 }
 
-/// Strips a prefix case-insensitively. Returns `None` if the remainder is empty.
-pub(crate) fn after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a str> {
+/// Strips a prefix case-insensitively. Returns `None` if it is absent or nothing follows it.
+pub(crate) fn label_after_prefix<'a>(key: &'a str, prefix: &str) -> Option<&'a str> {
     let (head, tail) = key.split_at_checked(prefix.len())?;
     (head.eq_ignore_ascii_case(prefix) && !tail.is_empty()).then_some(tail)
 }
 
-fn is_key(key: &str) -> bool {
+fn is_well_formed_key(key: &str) -> bool {
     let mut bytes = key.bytes();
     bytes
         .next()

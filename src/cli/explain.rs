@@ -110,7 +110,7 @@ pub fn simulation(response: &SimulateServiceResponse) -> String {
         );
     }
     for note in &response.notes {
-        let _ = writeln!(text, "Note: {}.", output::clean(note));
+        let _ = writeln!(text, "Note: {}.", output::sanitize(note));
     }
     if !response.nodes.is_empty() {
         let cells = |node: &NodeShare| {
@@ -177,7 +177,7 @@ fn suggestions(help: &[String]) -> String {
     }
     let lines: String = help
         .iter()
-        .map(|line| format!("  {}\n", output::clean(line)))
+        .map(|line| format!("  {}\n", output::sanitize(line)))
         .collect();
     format!("\nSuggestions:\n{lines}")
 }

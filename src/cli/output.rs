@@ -43,7 +43,7 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(columns);
     for row in rows {
-        table.add_row(row.iter().map(|cell| clean(cell)).collect::<Vec<_>>());
+        table.add_row(row.iter().map(|cell| sanitize(cell)).collect::<Vec<_>>());
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -57,8 +57,8 @@ pub fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Strin
 }
 
 /// Replaces control characters, which could inject terminal escapes or break a table row.
-pub fn clean(cell: &str) -> String {
-    cell.chars()
+pub fn sanitize(text: &str) -> String {
+    text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
 }
@@ -108,7 +108,8 @@ pub fn print_completion<C: CommandFactory>(shell: Shell, program: &str) -> io::R
 }
 
 /// Converts a protobuf message such as `docker.swarmkit.v1.Service` to canonical JSON: camel-case
-/// fields, enum names, base64 bytes and RFC 3339 times.
+/// fields, enum names, base64 bytes and RFC 3339 times. As an exception, 64-bit integers are
+/// numbers rather than strings.
 pub fn message_json<M: Message>(full_name: &str, message: &M) -> anyhow::Result<serde_json::Value> {
     // Cached because listings convert many messages.
     static POOL: OnceLock<Result<DescriptorPool, DescriptorError>> = OnceLock::new();

@@ -275,7 +275,7 @@ fn metadata_of_forwarded_calls() {
         let mut headers = decode_headers(bytes);
         let _ = forwarded::read(&headers);
         // A worker cannot influence the identity that the leader sees.
-        forwarded::prepare(&mut headers, &worker).unwrap();
+        forwarded::set_origin(&mut headers, &worker).unwrap();
         let origin = forwarded::read(&headers).unwrap();
         assert_eq!(
             (&*origin.node_id, &*origin.organization),

@@ -72,6 +72,7 @@ impl NodeMonitor {
         }
     }
 
+    /// Returns every state that a monitored node has entered, in order.
     pub fn states(&self) -> Vec<String> {
         let transitions = self.transitions.lock().expect("not poisoned");
         transitions.iter().map(|(_, state)| state.clone()).collect()
@@ -101,6 +102,7 @@ pub fn containers(engine: &Engine) -> Vec<String> {
     found
 }
 
+/// Joins the Engine through `manager`, waits until it is ready and returns its node ID.
 pub fn join(engine: &Engine, token: &str, manager: &Swarmd) -> String {
     engine.docker(&["swarm", "join", "--token", token, &manager.remote()]);
     let format = "{{.Swarm.NodeID}}";
@@ -135,7 +137,8 @@ pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     text.parse().map_err(|_| node.to_string())
 }
 
-/// Waits until a new leader has marked the node unknown and then ready.
+/// Waits until a new leader has marked the node unknown, which raises its version above `before`,
+/// and then ready.
 pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
     wait_for(
         "the Engine has registered again",
@@ -148,6 +151,7 @@ pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
     wait_ready(manager, id);
 }
 
+/// Scales the service `web`.
 pub fn scale(manager: &Swarmd, replicas: usize) {
     manager.ctl(&["service", "scale", &format!("web={replicas}")]);
 }
@@ -179,7 +183,7 @@ fn engine_survives_manager_failover() {
     {
         let leader = leader_of(&managers);
         let other = (leader + 1) % 3;
-        let version = node_version(&managers[other], &id).expect("a version");
+        let version = node_version(&managers[other], &id).expect("the node can be inspected");
         let lost_at = Instant::now();
         if is_kill {
             managers[leader].kill()

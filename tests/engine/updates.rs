@@ -31,12 +31,12 @@ fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
         done.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        watcher.join().expect("the watcher")
+        watcher.join().expect("the watcher does not panic")
     })
 }
 
-/// Waits until the replaced containers have stopped.
-fn wait_two_running(engine: &Engine) {
+/// Waits until exactly two containers run, both from `IMAGE`.
+fn wait_two_on_original_image(engine: &Engine) {
     wait_for("the old containers stop", TIMEOUT, || {
         let images = images(engine);
         if images == [IMAGE, IMAGE] {
@@ -47,7 +47,7 @@ fn wait_two_running(engine: &Engine) {
     });
 }
 
-/// Runs an update that must fail and returns its output.
+/// Runs an update that must fail and returns its standard error.
 fn failing_update(manager: &Swarmd, flags: &[&str]) -> String {
     let mut args = vec!["service", "update", "web"];
     args.extend_from_slice(flags);
@@ -70,7 +70,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
         std::fs::write(&file, value).unwrap();
         crate::harness::stdout(manager.ctl_output(&["secret", verb, "pw", file.to_str().unwrap()]))
     };
-    let value = || {
+    let mounted_value = || {
         engine.docker(&[
             "exec",
             &engine.wait_running(1, TIMEOUT)[0],
@@ -88,7 +88,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     let create = shlex::split(&create).unwrap();
     manager.ctl(&create.iter().map(String::as_str).collect::<Vec<_>>());
     secret("rotate", "good-2").unwrap();
-    assert_eq!(value(), "good-2");
+    assert_eq!(mounted_value(), "good-2");
     let report = secret("rotate", "bad").unwrap_err();
     assert!(
         report.contains("stopped at service web") && report.contains("unhealthy"),
@@ -96,7 +96,7 @@ fn rotated_secret_reaches_containers_and_a_bad_one_is_rolled_back() {
     );
     secret("rotate", "bad-2").unwrap_err();
     manager.ctl(&["secret", "rotate", "--rollback", "pw"]);
-    assert_eq!(value(), "good-2");
+    assert_eq!(mounted_value(), "good-2");
 }
 
 /// Covers both update orders, a missing image, and a passing and a failing health check.
@@ -139,7 +139,7 @@ fn containers_are_updated_and_rolled_back() {
         update(&["--image", IMAGE, "--update-order=start-first"]);
     });
     assert!(fewest == 2 && most >= 3, "{fewest} to {most} ran");
-    wait_two_running(&engine);
+    wait_two_on_original_image(&engine);
 
     // An image that cannot be pulled triggers a rollback, and the reason is reported.
     let before = engine.running();
@@ -174,5 +174,5 @@ fn containers_are_updated_and_rolled_back() {
         "{reason}"
     );
     manager.ctl(&["service", "rollback", "web"]);
-    wait_two_running(&engine);
+    wait_two_on_original_image(&engine);
 }

@@ -56,7 +56,7 @@ pub fn assert_within(elapsed: Duration, target: Duration) {
 }
 
 /// Pauses a background writer, except in `make soak`. Unpaced writers starve the other tests, and
-/// the longer they run, the more state their own test has to check.
+/// create more state for their own test to check. Together, the `writers` get about 100 writes/s.
 pub async fn pace_writer(writers: usize) {
     if scale() < 1.0 {
         tokio::time::sleep(Duration::from_millis(10 * writers as u64)).await;
@@ -118,9 +118,9 @@ pub fn wait_for<T>(
     }
 }
 
-/// Waits for a task to write a file and returns its contents.
+/// Waits for a task to write a complete line to a file, and returns the file's contents.
 pub fn wait_for_file(path: &std::path::Path) -> String {
-    wait_for("a line of the task", TIMEOUT, || {
+    wait_for("the task writes a line", TIMEOUT, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         if text.ends_with('\n') {
             Ok(text)
@@ -170,11 +170,11 @@ pub fn free_port() -> u16 {
         let port = rand::random_range(PORTS);
         // An abstract socket acts as a cross-process lock on the port number.
         let name = SocketAddr::from_abstract_name(format!("swarmd-test-port-{port}"));
-        let claim = UnixListener::bind_addr(&name.expect("a short name"));
+        let claim = UnixListener::bind_addr(&name.expect("the name fits a socket address"));
         if let Ok(claim) = claim
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
         {
-            CLAIMS.lock().expect("claims").push(claim);
+            CLAIMS.lock().expect("not poisoned").push(claim);
             return port;
         }
     }

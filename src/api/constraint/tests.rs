@@ -176,7 +176,7 @@ fn ip_matches_addresses_and_networks() {
         ("2001:db8::2", "2001:db8:0::2", true, false),
         ("2001:db8::2", "2001:db8::/32", true, false),
         ("2001:db8::2", "10.0.0.0/8", false, true),
-        // A node without an address equals nothing.
+        // A node without a valid IP address satisfies only `!=`.
         ("", "186.17.9.41", false, true),
         ("localhost", "186.17.9.0/24", false, true),
         // Neither an address nor a network: never satisfied.

@@ -34,8 +34,8 @@ impl DiskSpeed {
         DiskSpeed::measure(dir, Duration::from_secs(1))
     }
 
-    /// Prints this baseline with a benchmark's result, given as `text` for tables and as the object
-    /// `json` for JSON output.
+    /// Prints this baseline with a benchmark's result, which is `text` or `json` depending on
+    /// `format`. `json` must be an object.
     pub fn print_with_result(
         &self,
         format: Format,

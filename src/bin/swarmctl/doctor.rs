@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::Context;
 use swarm_manager::api::admin::monitoring_client::MonitoringClient;
 use swarm_manager::api::admin::{DiagnoseRequest, Finding};
-use swarm_manager::cli::output::{Format, clean, print_json, print_text};
+use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
 
 pub const HELP: &str = "\
 Works on any manager, also without a quorum.
@@ -35,7 +35,7 @@ pub async fn run(context: &Context) -> anyhow::Result<()> {
     for name in &response.unchecked_managers {
         eprintln!(
             "Manager {} did not respond and was not checked.",
-            clean(name)
+            sanitize(name)
         );
     }
     // The manager lists critical findings first.
@@ -62,12 +62,12 @@ fn to_text(finding: &Finding) -> String {
     let mut text = format!(
         "{severity} {}: {}\n",
         finding.check,
-        clean(&finding.message)
+        sanitize(&finding.message)
     );
     if !finding.task_error.is_empty() {
-        text += &format!("  Error: {}\n", clean(&finding.task_error));
+        text += &format!("  Error: {}\n", sanitize(&finding.task_error));
     }
-    text + &format!("  Fix: {}\n", clean(&finding.fix))
+    text + &format!("  Fix: {}\n", sanitize(&finding.fix))
 }
 
 fn to_json(finding: &Finding) -> Value {

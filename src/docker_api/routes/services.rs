@@ -93,7 +93,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let service = client.service(reference).await?;
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
-    keep_grpc_fields(&mut spec, &current);
+    keep_grpc_only_fields(&mut spec, &current);
     set_default_name(&mut spec, current.annotations.unwrap_or_default().name);
     // Task templates that differ in protobuf can have the same JSON, for example when swarmctl or
     // an Engine created the service. Keep the stored template, or scaling would restart every task.
@@ -136,7 +136,7 @@ async fn read_spec(client: &Client, call: &Call) -> Result<ServiceSpec> {
 }
 
 /// Copies the fields that have no JSON representation from the stored spec.
-fn keep_grpc_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
+fn keep_grpc_only_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
     if let (Some(new), Some(old)) = (&mut spec.annotations, &stored.annotations) {
         new.indices.clone_from(&old.indices);
     }

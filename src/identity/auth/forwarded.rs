@@ -1,7 +1,7 @@
 //! SwarmKit's metadata for requests that a manager forwards to the leader.
 //!
 //! The receiver parses it with [`read`] and must check that the direct caller is a manager. The
-//! sender calls [`prepare`], which overwrites client-supplied values with the verified identity.
+//! sender calls [`set_origin`], which overwrites client-supplied values with the verified identity.
 //! Anonymous callers get blank values; with no metadata at all, their calls would appear to come
 //! from the forwarding manager.
 
@@ -13,14 +13,21 @@ use tonic::Status;
 use crate::api::roles::Role;
 use crate::identity::tls::connect::Connection;
 
-const CERT: HeaderName = HeaderName::from_static("forwarded_cert");
+const IS_FORWARDED: HeaderName = HeaderName::from_static("forwarded_cert");
 const CERT_CN: HeaderName = HeaderName::from_static("forwarded_cert_cn");
 const CERT_ORG: HeaderName = HeaderName::from_static("forwarded_cert_org");
 const CERT_OU: HeaderName = HeaderName::from_static("forwarded_cert_ou");
 const REMOTE_ADDR: HeaderName = HeaderName::from_static("remote_addr");
 const REDIRECT: HeaderName = HeaderName::from_static("redirect");
 
-const KEYS: [HeaderName; 6] = [CERT, CERT_CN, CERT_ORG, CERT_OU, REMOTE_ADDR, REDIRECT];
+const HEADERS: [HeaderName; 6] = [
+    IS_FORWARDED,
+    CERT_CN,
+    CERT_ORG,
+    CERT_OU,
+    REMOTE_ADDR,
+    REDIRECT,
+];
 
 /// Prefix of the error for a request that would be forwarded twice.
 pub const REDIRECT_ERROR_PREFIX: &str = "more than one redirect to leader from:";
@@ -37,7 +44,7 @@ pub struct Forwarded {
 
 /// Parses the forwarding metadata. Returns `None` if the request is not marked as forwarded.
 pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
-    let mut markers = headers.get_all(CERT).iter();
+    let mut markers = headers.get_all(IS_FORWARDED).iter();
     if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
         return None;
     }
@@ -60,7 +67,7 @@ pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
 
 /// Removes all forwarding metadata, so that the request runs under this manager's identity.
 pub fn strip(headers: &mut HeaderMap) {
-    for key in KEYS {
+    for key in HEADERS {
         headers.remove(key);
     }
 }
@@ -69,7 +76,7 @@ pub fn strip(headers: &mut HeaderMap) {
 ///
 /// Fails if another manager has already forwarded the request. Forwarding metadata from any other
 /// client is forged and is overwritten.
-pub fn prepare(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
+pub fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<(), Status> {
     let subject = connection.subject.as_deref();
     let from_manager = subject.is_some_and(|subject| subject.role == Some(Role::Manager));
     if from_manager && headers.contains_key(REDIRECT) {
@@ -94,7 +101,7 @@ pub fn prepare(headers: &mut HeaderMap, connection: &Connection) -> Result<(), S
             Status::invalid_argument("client certificate subject contains invalid characters")
         })
     };
-    headers.insert(CERT, HeaderValue::from_static("true"));
+    headers.insert(IS_FORWARDED, HeaderValue::from_static("true"));
     headers.insert(CERT_CN, value(subject.map_or("", |s| &s.node_id))?);
     headers.insert(CERT_ORG, value(subject.map_or("", |s| &s.organization))?);
     for unit in subject.map_or(&[][..], |subject| &subject.units) {
@@ -133,7 +140,7 @@ mod tests {
 
     fn forged_headers() -> HeaderMap {
         let mut headers = HeaderMap::new();
-        headers.insert(CERT, HeaderValue::from_static("true"));
+        headers.insert(IS_FORWARDED, HeaderValue::from_static("true"));
         headers.insert(CERT_CN, HeaderValue::from_static("victim"));
         headers.insert(CERT_ORG, HeaderValue::from_static("cluster"));
         headers.append(CERT_OU, HeaderValue::from_static("swarm-manager"));
@@ -146,7 +153,7 @@ mod tests {
     #[test]
     fn forged_metadata_is_overwritten() {
         let mut headers = forged_headers();
-        prepare(&mut headers, &connection(Some(Role::Worker))).unwrap();
+        set_origin(&mut headers, &connection(Some(Role::Worker))).unwrap();
         let read_back = read(&headers).unwrap();
         assert_eq!(read_back.node_id, "node");
         assert_eq!(read_back.units, ["swarm-worker"]);
@@ -154,21 +161,22 @@ mod tests {
         assert_eq!(headers.get(REDIRECT).unwrap(), "192.0.2.7:1234");
 
         let mut headers = forged_headers();
-        prepare(&mut headers, &connection(None)).unwrap();
+        set_origin(&mut headers, &connection(None)).unwrap();
         let blank = read(&headers).unwrap();
         assert_eq!((blank.node_id.as_str(), blank.units.len()), ("", 0));
     }
 
     #[test]
-    fn second_forward_is_rejected() {
-        let error = prepare(&mut forged_headers(), &connection(Some(Role::Manager))).unwrap_err();
+    fn already_forwarded_or_local_request_is_rejected() {
+        let error =
+            set_origin(&mut forged_headers(), &connection(Some(Role::Manager))).unwrap_err();
         assert_eq!(error.code(), tonic::Code::ResourceExhausted);
         assert_eq!(
             error.message(),
             "more than one redirect to leader from: 192.0.2.1:1"
         );
         let local = Connection::local(CancellationToken::new());
-        let error = prepare(&mut HeaderMap::new(), &local).unwrap_err();
+        let error = set_origin(&mut HeaderMap::new(), &local).unwrap_err();
         assert_eq!(error.message(), "remote addr is not found in context");
     }
 
@@ -176,9 +184,9 @@ mod tests {
     fn marker_must_be_exactly_one_true() {
         assert_eq!(read(&HeaderMap::new()), None);
         let mut headers = forged_headers();
-        headers.append(CERT, HeaderValue::from_static("true"));
+        headers.append(IS_FORWARDED, HeaderValue::from_static("true"));
         assert_eq!(read(&headers), None);
-        headers.insert(CERT, HeaderValue::from_static("TRUE"));
+        headers.insert(IS_FORWARDED, HeaderValue::from_static("TRUE"));
         assert_eq!(read(&headers), None);
     }
 }

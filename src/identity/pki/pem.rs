@@ -7,8 +7,7 @@
 use data_encoding::BASE64;
 use zeroize::Zeroizing;
 
-/// Characters of base64 per line.
-const LINE_LEN: usize = 64;
+const BASE64_LINE_LEN: usize = 64;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -27,7 +26,6 @@ pub struct Block {
     pub label: String,
     /// Header names and values, in the order they were read.
     pub headers: Vec<(String, String)>,
-    /// The decoded content.
     pub der: Zeroizing<Vec<u8>>,
 }
 
@@ -62,7 +60,7 @@ impl Block {
             text.push('\n');
         }
         let body = Zeroizing::new(BASE64.encode(&self.der));
-        for line in body.as_bytes().chunks(LINE_LEN) {
+        for line in body.as_bytes().chunks(BASE64_LINE_LEN) {
             text.extend(line.iter().copied().map(char::from));
             text.push('\n');
         }
@@ -81,8 +79,8 @@ pub fn first(text: &[u8]) -> Option<Block> {
     blocks(text).next()
 }
 
-/// Re-encodes every block without headers. Two CA bundles are equal if and only if their normalized
-/// forms are. Input without blocks yields an empty result.
+/// Re-encodes every block without headers. This lets CA bundles be compared regardless of their
+/// formatting. Input without blocks yields an empty result.
 pub fn normalize_bundle(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     for block in blocks(text) {
@@ -176,7 +174,6 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     Some((block, after))
 }
 
-/// Splits at the first line feed.
 fn split_line(text: &[u8]) -> (&[u8], &[u8]) {
     match text.iter().position(|byte| *byte == b'\n') {
         Some(at) => (&text[..at], &text[at + 1..]),

@@ -190,7 +190,7 @@ impl Rotation {
     }
 
     /// Returns the days until the root expires, if that is soon and no rotation is running.
-    pub(super) fn days_left(&self) -> Option<i64> {
+    pub(super) fn days_left_if_expiring(&self) -> Option<i64> {
         let remaining = self.root_expiry? - self.clock.unix_secs();
         (self.target.is_none() && remaining < EXPIRY_WARNING_SECS).then_some(remaining / DAY_SECS)
     }
@@ -200,7 +200,7 @@ impl Rotation {
             return;
         }
         self.next_warning = now.instant + EXPIRY_WARNING_INTERVAL;
-        if let Some(days) = self.days_left() {
+        if let Some(days) = self.days_left_if_expiring() {
             tracing::warn!(
                 days,
                 "root CA expires soon, invalidating all node certificates; run `swarmctl ca \

@@ -39,7 +39,7 @@ const EXTERNAL_BATCH_MAX: usize = 16;
 /// The signing reconciler. Its memory is proportional to the number of nodes.
 pub(super) struct SigningLoop {
     shared: Arc<Shared>,
-    running: Arc<SigningTerm>,
+    term: Arc<SigningTerm>,
     cluster_id: String,
     /// The configuration of `signer`.
     config: Option<SignerConfig>,
@@ -74,11 +74,11 @@ pub(super) struct Postponed {
 }
 
 impl SigningLoop {
-    pub(super) fn new(shared: Arc<Shared>, running: Arc<SigningTerm>) -> SigningLoop {
+    pub(super) fn new(shared: Arc<Shared>, term: Arc<SigningTerm>) -> SigningLoop {
         SigningLoop {
             cluster_id: shared.cluster_id(),
             shared,
-            running,
+            term,
             config: None,
             signer: None,
             failed_config: None,
@@ -91,7 +91,7 @@ impl SigningLoop {
     }
 
     /// Reloads the signer if its configuration has changed.
-    fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
+    fn observe_cluster(&mut self, cluster: &Cluster, now: Now) {
         let config = SignerConfig::of(cluster);
         self.failed_config = None;
         if self.config.as_ref() != Some(&config) {
@@ -104,7 +104,7 @@ impl SigningLoop {
         match Signer::load(&config, &self.shared.security) {
             Ok(signer) => {
                 let state = SignerState::Loaded;
-                self.running.signer.store(Some(Arc::new(state)));
+                self.term.signer.store(Some(Arc::new(state)));
                 self.signer = Some(Arc::new(signer));
                 self.config = Some(config);
                 self.waiting.append(&mut self.postponed);
@@ -113,7 +113,7 @@ impl SigningLoop {
                 tracing::error!(%error, "failed to load root CA from the cluster object");
                 if self.signer.is_none() {
                     let state = SignerState::Broken(error.to_string());
-                    self.running.signer.store(Some(Arc::new(state)));
+                    self.term.signer.store(Some(Arc::new(state)));
                 }
                 self.failed_config = Some(config);
                 self.retry_at.get_or_insert(now.instant + RETRY_INTERVAL);
@@ -136,7 +136,7 @@ impl SigningLoop {
         batch.into_iter().collect()
     }
 
-    fn update_node(&mut self, node: &Node) {
+    fn enqueue_if_requested(&mut self, node: &Node) {
         if needs_certificate(node) {
             self.postponed.remove(&node.id);
             self.waiting.insert(node.id.clone());
@@ -164,10 +164,10 @@ impl Reconciler for SigningLoop {
         self.waiting.clear();
         self.postponed.clear();
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
-            self.update_cluster(&cluster, now);
+            self.observe_cluster(&cluster, now);
         }
         for node in view.find::<Node>(By::All)? {
-            self.update_node(&node);
+            self.enqueue_if_requested(&node);
         }
         Ok(())
     }
@@ -176,13 +176,13 @@ impl Reconciler for SigningLoop {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
-                    self.update_cluster(cluster, now);
+                    self.observe_cluster(cluster, now);
                 }
                 (AnyObject::Node(node), Action::Remove) => {
                     self.waiting.remove(&node.id);
                     self.postponed.remove(&node.id);
                 }
-                (AnyObject::Node(node), _) => self.update_node(node),
+                (AnyObject::Node(node), _) => self.enqueue_if_requested(node),
                 _ => {}
             }
         }
@@ -234,11 +234,11 @@ impl Reconciler for SigningLoop {
             all_failed,
             signer,
         } = outcome;
-        let current = self
+        let is_current = self
             .signer
             .as_ref()
             .is_some_and(|current| Arc::ptr_eq(current, &signer));
-        if !current {
+        if !is_current {
             // The signer has been replaced, so retry immediately.
             self.waiting.extend(nodes);
         } else if !nodes.is_empty() {
@@ -261,10 +261,11 @@ fn needs_certificate(node: &Node) -> bool {
 
 /// The outcome of one request.
 enum SignOutcome {
+    /// Issued or permanently failed, as its status says.
     Done(Certificate),
     /// Transient failure.
     Postponed,
-    /// The request is invalid or no longer pending.
+    /// The request has an unknown role or is no longer pending.
     Skipped,
 }
 
@@ -285,9 +286,9 @@ async fn sign_all(store: Store, work: Work) -> Result<Postponed, StoreError> {
     let mut batch = store.batch();
     while let Some((node, outcome)) = signing.next().await {
         match (outcome, &node.certificate) {
-            (SignOutcome::Done(issued), Some(request)) => {
+            (SignOutcome::Done(result), Some(request)) => {
                 completed += 1;
-                let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, issued);
+                let change = |tx: &mut Tx| store_certificate(tx, &node.id, request, result);
                 update_item(&mut batch, "store the certificate", &node.id, change).await?;
             }
             (SignOutcome::Postponed, _) => {
@@ -355,7 +356,7 @@ fn store_certificate(
     tx: &mut Tx,
     node_id: &str,
     request: &Certificate,
-    issued: Certificate,
+    result: Certificate,
 ) -> Result<(), StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(());
@@ -364,7 +365,7 @@ fn store_certificate(
         return Ok(());
     }
     let mut node = Node::clone(&stored);
-    node.certificate = Some(issued);
+    node.certificate = Some(result);
     tx.update(node)?;
     Ok(())
 }

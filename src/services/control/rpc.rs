@@ -6,12 +6,12 @@ use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
 /// Implements each method by calling the handler of the same name. Handlers after `@with_metadata`
-/// receive the request with its metadata. Methods after `@scans` are served by [`super::list`].
+/// receive the request with its metadata. Methods after `@lists` are served by [`super::list`].
 macro_rules! control_service {
     (
         $($method:ident($request:ty) -> $response:ty;)+
-        @with_metadata $($raw:ident($raw_request:ty) -> $raw_response:ty;)+
-        @scans $($scan:ident($scan_request:ty) -> $scan_response:ty;)+
+        @with_metadata $($meta:ident($meta_request:ty) -> $meta_response:ty;)+
+        @lists $($list:ident($list_request:ty) -> $list_response:ty;)+
     ) => {
         #[tonic::async_trait]
         impl control_server::Control for ControlService {
@@ -23,18 +23,18 @@ macro_rules! control_service {
                     ControlService::$method(self, request.into_inner()).await;
                 result.map_err(Status::from)
             })+
-            $(async fn $scan(
+            $(async fn $list(
                 &self,
-                request: Request<$scan_request>,
-            ) -> Result<Response<$scan_response>, Status> {
+                request: Request<$list_request>,
+            ) -> Result<Response<$list_response>, Status> {
                 Ok(super::list::unpaged(self, request).await?)
             })+
-            $(async fn $raw(
+            $(async fn $meta(
                 &self,
-                request: Request<$raw_request>,
-            ) -> Result<Response<$raw_response>, Status> {
-                let result: ControlResult<Response<$raw_response>> =
-                    ControlService::$raw(self, request).await;
+                request: Request<$meta_request>,
+            ) -> Result<Response<$meta_response>, Status> {
+                let result: ControlResult<Response<$meta_response>> =
+                    ControlService::$meta(self, request).await;
                 result.map_err(Status::from)
             })+
         }
@@ -91,7 +91,7 @@ control_service! {
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
-    @scans
+    @lists
     list_configs(ListConfigsRequest) -> ListConfigsResponse;
     list_networks(ListNetworksRequest) -> ListNetworksResponse;
     list_nodes(ListNodesRequest) -> ListNodesResponse;

@@ -25,34 +25,31 @@ use crate::services::scheduler::rebalance::Movable;
 use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
 
-/// Maximum number of moves per plan.
-const MOVES_MAX: usize = 1_000;
+const MOVES_PER_PLAN_MAX: usize = 1_000;
 
-/// Maximum number of notes per plan.
-const NOTES_MAX: usize = 20;
+const NOTES_PER_PLAN_MAX: usize = 20;
 
 /// Minimum time between attempts to move a task off a node.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 
-/// The moves to start now.
 pub(super) struct ReadyMoves {
-    steps: Vec<Step>,
+    to_start: Vec<ReadyMove>,
     factory: TaskFactory,
 }
 
-struct Step {
+struct ReadyMove {
     task_id: String,
     stop_first: bool,
 }
 
-impl AsRef<str> for Step {
+impl AsRef<str> for ReadyMove {
     fn as_ref(&self) -> &str {
         &self.task_id
     }
 }
 
 /// A service whose tasks may be moved.
-struct Candidate {
+struct CandidateService {
     service: Arc<Service>,
     /// Number of runnable tasks that are not running.
     waiting: u64,
@@ -60,21 +57,21 @@ struct Candidate {
     moving: u64,
 }
 
-impl Candidate {
-    fn config(&self) -> Option<UpdateConfig> {
+impl CandidateService {
+    fn update_config(&self) -> Option<UpdateConfig> {
         self.service.spec().update
     }
 
     /// Returns the number of further moves that the service's update parallelism allows.
-    fn capacity(&self) -> u64 {
-        match self.config().map(|config| config.parallelism) {
+    fn spare_parallelism(&self) -> u64 {
+        match self.update_config().map(|config| config.parallelism) {
             None | Some(0) => u64::MAX,
             Some(parallelism) => parallelism.saturating_sub(self.waiting.max(self.moving)),
         }
     }
 
     fn stops_first(&self) -> bool {
-        self.config()
+        self.update_config()
             .is_some_and(|config| config.order() == UpdateOrder::StopFirst)
     }
 }
@@ -85,7 +82,7 @@ pub(super) fn plan(
     request: &RebalanceRequest,
 ) -> ControlResult<(RebalanceResponse, ReadyMoves)> {
     let mut response = RebalanceResponse::default();
-    let mut candidates: BTreeMap<String, Candidate> = BTreeMap::new();
+    let mut candidates: BTreeMap<String, CandidateService> = BTreeMap::new();
     let mut movable = Vec::new();
     for service in services(context, &request.service_ids)? {
         if let Some(reason) = skip_reason(&service) {
@@ -93,18 +90,18 @@ pub(super) fn plan(
             response.notes.push(format!("skipping {name}: {reason}"));
             continue;
         }
-        let (candidate, tasks) = survey(context, service)?;
+        let (candidate, tasks) = collect_movable(context, service)?;
         response.in_progress += candidate.moving;
         movable.extend(tasks);
         candidates.insert(candidate.service.id.clone(), candidate);
     }
-    let moves = context.scheduler.rebalance(movable, MOVES_MAX);
+    let moves = context.scheduler.rebalance(movable, MOVES_PER_PLAN_MAX);
     let moves = moves.ok_or_else(not_leader_error)?;
 
     let parallelism = u64::from(request.parallelism_max.max(1));
     let mut capacity = parallelism.saturating_sub(response.in_progress);
     let mut started: BTreeMap<String, u64> = BTreeMap::new();
-    let mut steps = Vec::new();
+    let mut to_start = Vec::new();
     for planned in moves {
         let Some(task) = context.view.get::<Task>(&planned.task_id)? else {
             continue;
@@ -112,24 +109,27 @@ pub(super) fn plan(
         let Some(candidate) = candidates.get(&task.service_id) else {
             continue;
         };
-        let delay = candidate.config().and_then(|config| config.delay);
+        let delay = candidate.update_config().and_then(|config| config.delay);
         let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
         let delay = u64::try_from(delay).unwrap_or(u64::MAX);
         response.delay_milliseconds = response.delay_milliseconds.max(delay);
         let service_moves = started.entry(task.service_id.clone()).or_default();
-        if candidate.waiting > candidate.moving && candidate.capacity() == 0 && *service_moves == 0
+        if candidate.waiting > candidate.moving
+            && candidate.spare_parallelism() == 0
+            && *service_moves == 0
         {
-            // Report each blocked service only once.
+            // No move starts. The nonzero count only keeps the note from being repeated.
             *service_moves = 1;
             let name = text::service_name(&candidate.service);
             let waiting = candidate.waiting;
             let note = format!("{name} is blocked: {waiting} of its tasks are not running");
             // Listed first, so that truncation keeps it.
             response.notes.insert(0, note);
-        } else if !request.dry_run && capacity > 0 && *service_moves < candidate.capacity() {
+        } else if !request.dry_run && capacity > 0 && *service_moves < candidate.spare_parallelism()
+        {
             capacity -= 1;
             *service_moves += 1;
-            steps.push(Step {
+            to_start.push(ReadyMove {
                 task_id: task.id.clone(),
                 stop_first: candidate.stops_first(),
             });
@@ -145,9 +145,9 @@ pub(super) fn plan(
             to_node: node_name(&planned.to)?,
         });
     }
-    response.notes.truncate(NOTES_MAX);
+    response.notes.truncate(NOTES_PER_PLAN_MAX);
     let factory = context.factory()?;
-    Ok((response, ReadyMoves { steps, factory }))
+    Ok((response, ReadyMoves { to_start, factory }))
 }
 
 /// Plans start-first moves for all running replicated tasks of a paused or drained node.
@@ -163,7 +163,7 @@ pub(super) fn plan_drain(
         )));
     }
     let mut response = RebalanceResponse::default();
-    let mut steps = Vec::new();
+    let mut to_start = Vec::new();
     let tasks = context.view.find::<Task>(By::NodeId(node.id.clone()))?;
     let is_serving =
         |task: &&Arc<Task>| task.desired_state == RUNNING && task::observed_state(task) == RUNNING;
@@ -181,14 +181,14 @@ pub(super) fn plan_drain(
             response.in_progress += 1;
             continue;
         }
-        if response.moves.len() >= MOVES_MAX {
+        if response.moves.len() >= MOVES_PER_PLAN_MAX {
             continue;
         }
         let name = short_task_name(task);
         match drain_blocker(context, &service, task, &slot)? {
             Some(reason) => response.notes.push(format!("{name}: {reason}")),
             None if request.dry_run => {}
-            None => steps.push(Step {
+            None => to_start.push(ReadyMove {
                 task_id: task.id.clone(),
                 stop_first: false,
             }),
@@ -200,12 +200,12 @@ pub(super) fn plan_drain(
             to_node: String::new(),
         });
     }
-    response.notes.truncate(NOTES_MAX);
-    steps.truncate(
+    response.notes.truncate(NOTES_PER_PLAN_MAX);
+    to_start.truncate(
         u64::from(request.parallelism_max.max(1)).saturating_sub(response.in_progress) as usize,
     );
     let factory = context.factory()?;
-    Ok((response, ReadyMoves { steps, factory }))
+    Ok((response, ReadyMoves { to_start, factory }))
 }
 
 /// Returns the reason why a task cannot move now. A failed move is retried after the restart delay.
@@ -242,14 +242,17 @@ fn drain_blocker(
 /// Starts the moves and returns their task IDs. Skips tasks that changed since planning.
 pub(super) async fn begin(store: &Store, ready: ReadyMoves) -> ControlResult<HashSet<String>> {
     let factory = ready.factory;
-    let results = update_in_batches(store, ready.steps, "move a task", |tx, step: &Step| {
-        rebalance::begin(tx, &step.task_id, step.stop_first, &factory)
-    })
+    let results = update_in_batches(
+        store,
+        ready.to_start,
+        "move a task",
+        |tx, next: &ReadyMove| rebalance::begin(tx, &next.task_id, next.stop_first, &factory),
+    )
     .await?;
     let started = results
         .into_iter()
         .filter(|(_, started)| *started == Some(true));
-    Ok(started.map(|(step, _)| step.task_id).collect())
+    Ok(started.map(|(next, _)| next.task_id).collect())
 }
 
 fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<Arc<Service>>> {
@@ -276,11 +279,11 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's tasks from the store's task summaries and collects the movable ones.
-fn survey(
+/// Counts a service's tasks from the store's task digests and collects the movable ones.
+fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,
-) -> ControlResult<(Candidate, Option<Movable>)> {
+) -> ControlResult<(CandidateService, Option<Movable>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
@@ -298,7 +301,7 @@ fn survey(
     // Each running task beyond the replica count is a replacement that runs beside its old task.
     // Replacements that are still starting are added below.
     let mut moving = running.saturating_sub(task::replicas(&service));
-    for id in waiting.iter().take(MOVES_MAX) {
+    for id in waiting.iter().take(MOVES_PER_PLAN_MAX) {
         let task = context.view.get::<Task>(id)?;
         moving += u64::from(task.is_some_and(|task| rebalance::is_in_progress(&task)));
     }
@@ -307,7 +310,7 @@ fn survey(
         None => None,
     };
     let example = example.map(|example| Arc::new(with_current_placement(&example, &service)));
-    let candidate = Candidate {
+    let candidate = CandidateService {
         service,
         waiting: waiting.len() as u64,
         moving,

@@ -4,7 +4,7 @@
 //! decides what is wrong. Facts are collected on request and need no quorum, so monitoring costs
 //! nothing while unused and works during an outage.
 //!
-//! - [`facts`], [`workload`]: the state of the managers, and a summary of the store.
+//! - [`facts`], [`workload`]: the state of the managers and a summary of the store, respectively.
 //! - [`checks`]: the pure function from facts to findings.
 //! - [`gauges`], [`page`], [`http`]: the output formats and their servers.
 
@@ -56,7 +56,7 @@ pub(crate) struct Sources {
 /// The collector of facts, and the `Monitoring` gRPC service.
 pub(crate) struct Collector {
     state: State,
-    manager: Cache<ManagerFacts>,
+    manager_facts: Cache<ManagerFacts>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
     grid: Cache<Arc<page::Grid>>,
 }
@@ -79,7 +79,7 @@ impl Collector {
     fn new(state: State) -> Arc<Collector> {
         Arc::new(Collector {
             state,
-            manager: Cache::new(),
+            manager_facts: Cache::new(),
             workload: Cache::new(),
             grid: Cache::new(),
         })
@@ -100,7 +100,7 @@ impl Collector {
         match &self.state {
             State::Running(sources) => {
                 let sources = sources.clone();
-                self.manager.get(move || sources.describe()).await
+                self.manager_facts.get(move || sources.describe()).await
             }
             State::Locked(status) => ManagerFacts {
                 status: Some(StatusResponse::clone(status)),
@@ -154,7 +154,7 @@ impl Collector {
         facts
     }
 
-    /// Returns the tasks of each node. The grid is empty if the store is locked or unreadable.
+    /// Returns the task counts per node, or none if the manager is locked or the store unreadable.
     async fn grid(&self) -> Arc<page::Grid> {
         let Some(sources) = self.sources() else {
             return Arc::default();

@@ -40,7 +40,8 @@ fn healthy() -> Facts {
     facts
 }
 
-/// Returns the findings after a change to a healthy cluster.
+/// Returns the findings after a change to a healthy cluster. Asserts that each one suggests a
+/// command, has an alert rule and is documented.
 fn findings(change: impl FnOnce(&mut Facts)) -> String {
     let mut facts = healthy();
     change(&mut facts);
@@ -76,6 +77,7 @@ fn election_is_not_a_lost_quorum() {
 
 #[test]
 fn replication_problems_are_reported() {
+    // A follower may lag by 5,000 entries. Index 0 means that its progress is not known yet.
     let with_match_index =
         |index| findings(|facts| facts.local.status.members[1].match_index = index);
     assert_eq!(
@@ -118,6 +120,7 @@ fn certificate_is_reported_only_after_its_renewal_window() {
 
 #[test]
 fn backup_is_stale_after_two_intervals() {
+    // Today is day 10. An interval of 0 means no schedule, and a time of 0 no backup yet.
     let check = |interval: i64, last_unix_seconds, uptime: i64| {
         findings(|facts| {
             facts.local.status.uptime_seconds = uptime as u64;
@@ -149,16 +152,17 @@ fn nearly_full_network_is_reported() {
             })
         })
     };
+    // The warning starts below 10% free.
     assert_eq!([26, 25].map(with_free), ["", "warning addresses_low"]);
 }
 
 #[test]
-fn image_pull_does_not_count_as_a_blocked_update() {
-    let check = |update, state, age| {
+fn image_pull_gets_extra_time_before_update_counts_as_blocked() {
+    let check = |update, state, age_seconds| {
         let waiting = Some(WaitingTask {
             name: "web.1".into(),
             state,
-            age,
+            age: age_seconds,
         });
         let rollout = Some(Rollout {
             state: update,
@@ -295,7 +299,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
         ["warning crash_loop", ""]
     );
 
-    // Only the control socket reveals the error.
+    // The task's error may contain secrets: the finding has it, but the status page must not.
     let facts = facts_at(&store, now);
     assert!(checks::evaluate(&facts)[0].task_error.contains("hunter2"));
     let page = page::status(&facts, &page::Grid::new()).to_string();
@@ -322,6 +326,7 @@ async fn failing_task_changes_exactly_two_gauges() {
         "swarm_manager_tasks_total{state=\"running\"} 0",
     ];
     assert_eq!(Vec::from_iter(&scrape() - &before), expected);
+    // There is one series per task state.
     assert_eq!(
         before
             .iter()

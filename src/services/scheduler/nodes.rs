@@ -286,7 +286,7 @@ impl Nodes {
 
     /// Adds or updates a node.
     pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
-        let index = self.index_of(&node.id);
+        let index = self.find_or_allocate(&node.id);
         self.unrank(index);
         if let Some(info) = self.info_mut(index) {
             info.node = Some(Arc::clone(node));
@@ -310,7 +310,7 @@ impl Nodes {
     }
 
     /// Returns the index of a node, allocating one if needed.
-    pub fn index_of(&mut self, id: &str) -> NodeIndex {
+    pub fn find_or_allocate(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
         }

@@ -100,7 +100,7 @@ impl State {
         let (info, rejected) =
             requirements.run_filters(&self.nodes, index, &preassigned.service)?;
         if let Some(filter) = rejected {
-            if preassigned.reported.replace(filter) == Some(filter) {
+            if preassigned.reported_rejection.replace(filter) == Some(filter) {
                 return None;
             }
             let node_id = preassigned.node_id.clone();
@@ -144,9 +144,9 @@ impl State {
             return;
         }
         let service = &group.key.0;
-        if !service.is_empty() && !self.services.contains_key(service) {
+        if !service.is_empty() && !self.spec_versions.contains_key(service) {
             for task_id in std::mem::take(&mut group.tasks).into_values() {
-                self.drop_queued(&task_id);
+                self.forget_dequeued(&task_id);
             }
             return;
         }

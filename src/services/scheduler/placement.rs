@@ -6,7 +6,7 @@
 //! by recent failures (above a threshold), active tasks of the service, total active tasks, and ID.
 //!
 //! [`Flat`] handles a group of interchangeable tasks without preferences. It lazily takes nodes
-//! that do not run the service from the global ranking. [`Tree`] keeps a queue per leaf. While a
+//! from the global ranking, first those without the service. [`Tree`] has a queue per leaf. While a
 //! group is placed, a node's key changes only when it gets a task, and a rejected node stays
 //! rejected. Each node is thus evaluated once, plus once per task it receives.
 
@@ -23,8 +23,8 @@ struct SortKey {
     /// Recent failures of the service on the node, or 0 if they are below the threshold.
     failures: usize,
     service_tasks: u32,
-    active: u32,
-    /// Sorts like the node ID.
+    active_tasks: u32,
+    /// The tie-breaker: a number that sorts like the node ID.
     order: u64,
     index: NodeIndex,
 }
@@ -33,7 +33,7 @@ struct SortKey {
 #[derive(Debug, Clone)]
 pub struct Ranking {
     pub service: Arc<str>,
-    /// Nodes with many recent failures of this service's version.
+    /// Recent failure counts of this service's version, for the nodes that reach the threshold.
     pub faulty: HashMap<NodeIndex, usize>,
 }
 
@@ -43,7 +43,7 @@ impl Ranking {
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
             service_tasks: nodes.service_tasks(&self.service, index),
-            active: info.active(),
+            active_tasks: info.active(),
             order: info.order(),
             index,
         })
@@ -145,7 +145,7 @@ impl Flat {
             if let Some(index) = self.next_without_service(nodes) {
                 return Some(index);
             }
-            self.collect_rest(nodes);
+            self.queue_remaining_nodes(nodes);
         }
         let with_service = self.with_service.as_mut()?;
         let key = with_service.pop().or_else(|| self.faulty.pop())?;
@@ -163,7 +163,7 @@ impl Flat {
         self.cursor.map(|(_, _, index)| index)
     }
 
-    fn collect_rest(&mut self, nodes: &Nodes) {
+    fn queue_remaining_nodes(&mut self, nodes: &Nodes) {
         let ranking = &self.ranking;
         let with_service = nodes.with_service(&ranking.service);
         let healthy = with_service.filter(|index| !ranking.faulty.contains_key(index));
@@ -200,8 +200,7 @@ pub struct Tree {
 #[derive(Debug, Default)]
 struct Vertex {
     parent: Option<usize>,
-    /// The label value of this branch.
-    label: String,
+    label_value: String,
     /// Active tasks of the service on all nodes below, whether or not they can take another.
     service_tasks: u64,
     /// Children that may accept a task, as (tasks of the service, label value, vertex).
@@ -242,7 +241,7 @@ impl Tree {
     fn add_child(&mut self, parent: usize, label: &str) -> usize {
         self.vertices.push(Vertex {
             parent: Some(parent),
-            label: label.to_owned(),
+            label_value: label.to_owned(),
             ..Vertex::default()
         });
         self.vertices.len() - 1
@@ -310,7 +309,7 @@ impl Tree {
     /// Returns the parent of a branch and the branch's entry in the parent's `open` set.
     fn entry(&self, vertex: usize) -> Option<(usize, (u64, String, usize))> {
         let branch = &self.vertices[vertex];
-        let entry = (branch.service_tasks, branch.label.clone(), vertex);
+        let entry = (branch.service_tasks, branch.label_value.clone(), vertex);
         Some((branch.parent?, entry))
     }
 }

@@ -32,10 +32,10 @@ pub struct State {
     pub failures: Failures,
     pub debounce: Debounce,
     tasks: HashMap<Arc<str>, TrackedTask>,
-    /// Index of the spec version of every service, if it has one.
-    pub services: HashMap<Arc<str>, Option<u64>>,
+    /// The current spec version by service ID. Every service has an entry.
+    pub spec_versions: HashMap<Arc<str>, Option<u64>>,
     pub unconfirmed: Unconfirmed,
-    /// Pending tasks that are no longer desired, by service, with their spec version.
+    /// The spec versions of withdrawn tasks that have no node, by service ID and task ID.
     pub withdrawn: HashMap<Arc<str>, BTreeMap<Arc<str>, u64>>,
 }
 
@@ -49,7 +49,7 @@ struct TrackedTask {
 #[derive(Debug)]
 enum Stage {
     Queued(GroupId, Arrival),
-    /// Awaiting confirmation on its preassigned node.
+    /// Waiting for the scheduler to confirm that its preassigned node passes the filters.
     Unconfirmed,
     /// Pending but no longer desired. Holds the service ID.
     Withdrawn(Arc<str>),
@@ -78,7 +78,7 @@ pub struct Preassigned {
     pub requirements: Arc<Requirements>,
     pub desired_state: i32,
     /// The rejection last written to its status.
-    pub reported: Option<Filter>,
+    pub reported_rejection: Option<Filter>,
 }
 
 impl Unconfirmed {
@@ -175,16 +175,16 @@ impl State {
         let id: Arc<str> = service.id.as_str().into();
         let has_withdrawn = self.withdrawn.contains_key(&id);
         if removed {
-            self.services.remove(&id);
+            self.spec_versions.remove(&id);
             self.withdrawn.remove(&id);
             return !self.queue.is_empty();
         }
         let version = service.spec_version.map(|version| version.index);
-        self.services.insert(id, version);
+        self.spec_versions.insert(id, version);
         has_withdrawn
     }
 
-    /// Applies a task creation or update. Returns whether a pass is needed.
+    /// Applies a task creation or update. Like its helpers, returns whether a pass is needed.
     pub fn observe_task(&mut self, task: &Task, now: Instant) -> bool {
         let state = task::observed_state(task);
         if state < PENDING {
@@ -265,7 +265,6 @@ impl State {
         })
     }
 
-    /// Tentatively places a task on a node.
     pub(crate) fn place_tentatively(
         &mut self,
         task_id: &Arc<str>,
@@ -284,7 +283,7 @@ impl State {
         self.insert(task_id, stage, preassigned);
     }
 
-    /// Rolls back a rejected decision. `task` is the stored version.
+    /// Rolls back a rejected decision. `task` is the task as stored, or `None` if it is gone.
     pub fn undo_decision(&mut self, task_id: &str, task: Option<&Task>, now: Instant) {
         if !self.is_tentative(task_id) {
             return;
@@ -296,8 +295,8 @@ impl State {
         self.debounce.record_change(now);
     }
 
-    /// Forgets a task of a removed service, after it was taken from its group.
-    pub(crate) fn drop_queued(&mut self, task_id: &str) {
+    /// Forgets a task of a removed service, which the caller has already taken off the queue.
+    pub(crate) fn forget_dequeued(&mut self, task_id: &str) {
         self.tasks.remove(task_id);
     }
 
@@ -329,7 +328,7 @@ impl State {
             service: task.service_id.as_str().into(),
             requirements: Arc::new(Requirements::of(task)),
             desired_state: task.desired_state,
-            reported: None,
+            reported_rejection: None,
         };
         self.unconfirmed.insert(id, waiting);
         self.insert(id, Stage::Unconfirmed, true);
@@ -354,12 +353,12 @@ impl State {
 
     /// Returns whether the service has a newer spec version.
     pub(crate) fn is_outdated(&self, service: &str, version: u64) -> bool {
-        let current = self.services.get(service).copied().flatten();
+        let current = self.spec_versions.get(service).copied().flatten();
         current.is_some_and(|current| current > version)
     }
 
     fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
-        let on_node = self.nodes.index_of(&task.node_id);
+        let on_node = self.nodes.find_or_allocate(&task.node_id);
         if let Some(TrackedTask {
             stage:
                 Stage::Holding {
@@ -378,7 +377,7 @@ impl State {
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
         // Forgetting the task may release the node's index, so look it up again.
         self.forget(id);
-        let index = self.nodes.index_of(&task.node_id);
+        let index = self.nodes.find_or_allocate(&task.node_id);
         let usage = TaskUsage::of(self.intern_service_id(&task.service_id), task);
         self.nodes
             .add(index, id, &usage, &task.assigned_generic_resources);
@@ -419,7 +418,7 @@ impl State {
     }
 
     fn intern_service_id(&self, id: &str) -> Arc<str> {
-        let tracked = self.services.get_key_value(id);
+        let tracked = self.spec_versions.get_key_value(id);
         tracked.map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 }

@@ -146,7 +146,7 @@ impl MessageCounter {
                 return messages;
             };
             data = rest;
-            // The fifth byte shifts the flag out.
+            // `length` keeps the last four bytes, so the leading flag byte drops out.
             self.length = (self.length << 8) | u32::from(*byte);
             self.prefix_bytes = (self.prefix_bytes + 1) % 5;
             if self.prefix_bytes == 0 {

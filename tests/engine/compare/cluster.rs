@@ -133,10 +133,14 @@ fn nodes() -> Vec<Case> {
 }
 
 fn update_cluster(name: &'static str, change: fn(&mut ClusterSpec)) -> Case {
-    rotate(name, KeyRotation::default(), change)
+    update_with_rotation(name, KeyRotation::default(), change)
 }
 
-fn rotate(name: &'static str, rotation: KeyRotation, change: fn(&mut ClusterSpec)) -> Case {
+fn update_with_rotation(
+    name: &'static str,
+    rotation: KeyRotation,
+    change: fn(&mut ClusterSpec),
+) -> Case {
     case(name, move |objects| {
         let mut spec = objects.cluster.spec.clone().unwrap_or_default();
         change(&mut spec);
@@ -215,7 +219,7 @@ fn cluster() -> Vec<Case> {
         update_cluster("rename the cluster", |spec| {
             spec.annotations = annotations("other");
         }),
-        update_cluster("acceptance policy with md5", acceptance_policy),
+        update_cluster("acceptance policy with md5", set_md5_acceptance_policy),
         update_cluster("election tick 1, heartbeat tick 10", |spec| {
             let raft = spec.raft.get_or_insert_default();
             (raft.heartbeat_tick, raft.election_tick) = (10, 1);
@@ -228,7 +232,7 @@ fn cluster() -> Vec<Case> {
             let orchestration = spec.orchestration.get_or_insert_default();
             orchestration.task_history_retention_limit = 7;
         }),
-        rotate(
+        update_with_rotation(
             "rotate the worker token",
             KeyRotation {
                 worker_join_token: true,
@@ -236,7 +240,7 @@ fn cluster() -> Vec<Case> {
             },
             |_| {},
         ),
-        rotate(
+        update_with_rotation(
             "rotate the manager token",
             KeyRotation {
                 manager_join_token: true,
@@ -244,7 +248,7 @@ fn cluster() -> Vec<Case> {
             },
             |_| {},
         ),
-        rotate(
+        update_with_rotation(
             "rotate the unlock key while unlocked",
             KeyRotation {
                 manager_unlock_key: true,
@@ -265,7 +269,7 @@ fn cluster() -> Vec<Case> {
 }
 
 #[allow(deprecated)] // Old clients may still send it.
-fn acceptance_policy(spec: &mut ClusterSpec) {
+fn set_md5_acceptance_policy(spec: &mut ClusterSpec) {
     use acceptance_policy::{RoleAdmissionPolicy, role_admission_policy::Secret};
     let policy = RoleAdmissionPolicy {
         role: NodeRole::Worker as i32,

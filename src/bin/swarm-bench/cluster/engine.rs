@@ -99,7 +99,7 @@ impl EngineHost {
 
     /// Waits for the Engine, then runs `docker swarm init` or `join`. The node is drained, so that
     /// it starts no containers.
-    pub async fn docker_swarm(&self, args: &[&str]) -> anyhow::Result<()> {
+    pub async fn init_or_join_swarm(&self, args: &[&str]) -> anyhow::Result<()> {
         retry(STARTUP_TIMEOUT, async || self.docker(&["version"]).await).await?;
         let ip = self.ip.to_string();
         let flags = ["--availability=drain", "--advertise-addr", &ip];

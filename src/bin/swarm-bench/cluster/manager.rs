@@ -37,7 +37,7 @@ enum Program {
 
 /// A manager that runs no tasks itself. It is killed when dropped.
 pub struct Manager {
-    /// The address of the remote API.
+    /// The address of the remote port.
     pub addr: SocketAddr,
     pub control_socket: PathBuf,
     metrics_addr: SocketAddr,
@@ -65,10 +65,10 @@ impl Manager {
         if let Program::Engine(host) = &manager.program {
             let result = match join {
                 Some(join) => {
-                    host.docker_swarm(&["join", "--token", &join.token, &join.addr])
+                    host.init_or_join_swarm(&["join", "--token", &join.token, &join.addr])
                         .await
                 }
-                None => host.docker_swarm(&["init"]).await,
+                None => host.init_or_join_swarm(&["init"]).await,
             };
             manager.ensure_not_crashed().and(result)?;
         }
@@ -224,7 +224,7 @@ impl Manager {
 
     /// Returns whether this manager is the leader and has at least `voters` healthy voters. Healthy
     /// means reachable and, for `swarmd`, caught up. Engines do not report replication progress.
-    pub(super) async fn is_leader_of(&self, voters: usize) -> anyhow::Result<bool> {
+    pub(super) async fn is_healthy_leader(&self, voters: usize) -> anyhow::Result<bool> {
         if self.is_engine() {
             let mut members = manager_statuses(self.control().await?).await?;
             members.retain(|member| member.reachability() == Reachability::Reachable);

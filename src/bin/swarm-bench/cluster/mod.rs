@@ -106,7 +106,7 @@ impl Cluster {
     pub async fn wait_leader_of(&self, voters: usize) -> anyhow::Result<usize> {
         let find_leader = async || {
             for (position, manager) in self.managers.iter().enumerate() {
-                if manager.is_leader_of(voters).await.unwrap_or(false) {
+                if manager.is_healthy_leader(voters).await.unwrap_or(false) {
                     return Ok(position);
                 }
             }

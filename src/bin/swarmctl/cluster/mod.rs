@@ -279,7 +279,7 @@ fn status_text(status: &StatusResponse) -> String {
     if let Some(state) = &status.root_key
         && (state.passphrase || state.protection != "plain")
     {
-        pairs.push(("CA key", unlock::root_key_text(state).to_owned()));
+        pairs.push(("CA key", unlock::root_key_protection(state).to_owned()));
     }
     if let Some(report) = &status.consistency {
         pairs.push(("Consistency", consistency::text(report)));
@@ -591,7 +591,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
         return tokens(context).await;
     }
     if args.autolock.is_some() || args.rotate_unlock_key {
-        return unlock::show(context, false).await;
+        return unlock::print_key(context, false).await;
     }
     print_text(&format!("{}\n", cluster.id))?;
     Ok(())

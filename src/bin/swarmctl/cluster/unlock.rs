@@ -86,7 +86,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
         };
         context.control.update_cluster(request).await?;
     }
-    show(context, args.quiet).await
+    print_key(context, args.quiet).await
 }
 
 fn has_autolock(spec: &ClusterSpec) -> bool {
@@ -94,7 +94,7 @@ fn has_autolock(spec: &ClusterSpec) -> bool {
 }
 
 /// Prints the unlock key, or that there is none.
-pub async fn show(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
+pub async fn print_key(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
     let response = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
     let bytes = Zeroizing::new(response.into_inner().unlock_key);
     let text = UnlockKey::from_bytes(&bytes).map(|key| key.text());
@@ -136,14 +136,14 @@ pub async fn rotate_kek(context: &mut Context) -> anyhow::Result<()> {
     let leader = &state.node_id;
     let text = format!(
         "The root CA key {change}.\nProtection on leader {leader}: {}.\n",
-        root_key_text(&state)
+        root_key_protection(&state)
     );
     Ok(print_text(&text)?)
 }
 
 /// Describes how the root CA key is encrypted. `state.passphrase` is true if the reporting manager
 /// was given a passphrase.
-pub fn root_key_text(state: &RootKeyState) -> &'static str {
+pub fn root_key_protection(state: &RootKeyState) -> &'static str {
     match (state.protection.as_str(), state.passphrase) {
         ("none", _) => "not in the cluster: the CA is external",
         ("plain", false) => "without a passphrase",

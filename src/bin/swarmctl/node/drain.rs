@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
 
-/// Maximum number of extra tasks during a start-first drain.
-const MOVES_MAX: u32 = 100;
+/// Limit for a start-first drain, in which each move runs one extra task.
+const PARALLEL_MOVES_MAX: u32 = 100;
 
 #[derive(clap::Args)]
 pub struct DrainArgs {
@@ -57,6 +57,7 @@ pub async fn run(context: &mut Context, args: DrainArgs) -> anyhow::Result<()> {
         move_replicas(context, &node.id, &services, deadline).await?;
         let moved_at = Instant::now();
         monitor_moved(context, &initial_tasks).await?;
+        // The monitor period does not count against the timeout.
         deadline += moved_at.elapsed();
     }
     node::set_availability(context, &node.id, Availability::Drain).await?;
@@ -106,7 +107,7 @@ async fn move_replicas(
     .await?;
     let request = RebalanceRequest {
         drain_node_id: node_id.to_owned(),
-        parallelism_max: MOVES_MAX,
+        parallelism_max: PARALLEL_MOVES_MAX,
         ..Default::default()
     };
     let mut progress = Progress::new("running elsewhere");
@@ -157,7 +158,7 @@ async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow:
     let moved: Vec<&Task> = initial_tasks.iter().filter(is_replica).collect();
     let mut services = resolve::services(context).await?;
     services.retain(|service| moved.iter().any(|task| task.service_id == service.id));
-    let mut watched: BTreeMap<String, String> = BTreeMap::new();
+    let mut first_replacements: BTreeMap<String, String> = BTreeMap::new();
     let mut progress = Progress::new("services monitored");
     let (started, total) = (Instant::now(), services.len() as u64);
     while !services.is_empty() {
@@ -173,7 +174,7 @@ async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow:
         .await?;
         tasks.sort_by_key(slot_order_key);
         for old in &moved {
-            if let Some(cause) = replacement_failure(old, &tasks, &mut watched) {
+            if let Some(cause) = replacement_failure(old, &tasks, &mut first_replacements) {
                 bail!(
                     "{} stopped after it moved, so the node is only paused: {cause}",
                     short_task_name(old)
@@ -189,17 +190,17 @@ async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow:
 }
 
 /// Returns the cause if the replacement of `old` has stopped. `tasks` are sorted oldest first, and
-/// `watched` maps the ID of each moved task to that of its first replacement.
+/// `first_replacements` maps the ID of each moved task to the first replacement seen for it.
 fn replacement_failure(
     old: &Task,
     tasks: &[Task],
-    watched: &mut BTreeMap<String, String>,
+    first_replacements: &mut BTreeMap<String, String>,
 ) -> Option<String> {
     let mut slot = tasks.iter().filter(|task| {
         task.slot == old.slot && task.service_id == old.service_id && task.id != old.id
     });
     let newest = slot.clone().next_back()?;
-    let first = watched
+    let first = first_replacements
         .entry(old.id.clone())
         .or_insert_with(|| newest.id.clone());
     if *first == newest.id && is_serving(newest) {
@@ -227,7 +228,7 @@ async fn tasks_on_node(context: &mut Context, node_id: &str) -> anyhow::Result<V
     resolve::tasks_where(context, filters, is_active).await
 }
 
-/// Returns the runnable tasks of `services` on other nodes that are not running yet.
+/// Returns the runnable tasks of `services` that have yet to run, except those on `node_id`.
 async fn pending_replacements(
     context: &mut Context,
     services: &BTreeSet<String>,
@@ -306,15 +307,18 @@ mod tests {
             id: id.to_owned(),
             ..task(1, state, err)
         };
-        let mut watched = BTreeMap::new();
+        let mut first_replacements = BTreeMap::new();
         let tasks = [new("b", TaskState::Running, "")];
-        assert_eq!(replacement_failure(&old, &tasks, &mut watched), None);
+        assert_eq!(
+            replacement_failure(&old, &tasks, &mut first_replacements),
+            None
+        );
         let tasks = [
             new("b", TaskState::Failed, "boom"),
             new("c", TaskState::Running, ""),
         ];
         assert!(
-            replacement_failure(&old, &tasks, &mut watched)
+            replacement_failure(&old, &tasks, &mut first_replacements)
                 .unwrap()
                 .contains("boom")
         );

@@ -18,8 +18,7 @@ use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, print_rows};
 use swarm_manager::cli::units::age;
 
-/// Removals in flight at a time.
-const CONCURRENCY_MAX: usize = 64;
+const CONCURRENT_REMOVALS_MAX: usize = 64;
 
 #[derive(clap::Args)]
 pub struct PruneArgs {
@@ -77,7 +76,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
     let mut removed = HashSet::new();
     let mut failure = None;
     if !args.dry_run {
-        for chunk in prunable.chunks(CONCURRENCY_MAX) {
+        for chunk in prunable.chunks(CONCURRENT_REMOVALS_MAX) {
             let removals = chunk.iter().map(|node| {
                 let mut control = context.control.clone();
                 // Without force: a node that has just come back stays.
@@ -135,7 +134,8 @@ fn down_since(node: &Node) -> Option<prost_types::Timestamp> {
     }
 }
 
-/// Counts the down workers that repeat a name. Among down workers alone, the first does not count.
+/// Counts the down workers that share a name with another node. If all nodes with that name are
+/// down, one of them is not counted.
 pub fn count_duplicate_names(nodes: &[Node]) -> usize {
     let is_down = |node: &&Node| node.status().state() == State::Down;
     let (down, others): (Vec<_>, Vec<_>) = nodes.iter().partition(is_down);

@@ -79,13 +79,12 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
     let total = plan.moves.len() as u64 + plan.in_progress;
     let deadline = Instant::now() + args.timeout;
     let mut progress = Progress::new("moved");
-    let mut started = 0;
+    let mut moves_started = 0;
     loop {
-        // With an update delay, let the started moves finish (polling with dry runs), then pause.
         let delay = Duration::from_millis(plan.delay_milliseconds);
         request.dry_run = false;
         let mut response = send(context, &request).await?;
-        started += u64::from(response.started);
+        moves_started += u64::from(response.started);
         if response.started == 0 && response.in_progress == 0 && !response.moves.is_empty() {
             let notes = response.notes.join("; ");
             bail!(
@@ -93,6 +92,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
                 response.moves.len()
             );
         }
+        // With an update delay, let the started moves finish (polling with dry runs), then pause.
         if response.started > 0 && !delay.is_zero() {
             request.dry_run = true;
             while response.in_progress > 0 && Instant::now() < deadline {
@@ -108,7 +108,7 @@ pub async fn run(context: &mut Context, args: &RebalanceArgs) -> anyhow::Result<
             return Ok(());
         }
         // Failed moves are planned again, so bound the number of attempts.
-        if started > total * 2 {
+        if moves_started > total * 2 {
             bail!(
                 "{remaining} moves are left, and new tasks keep failing: see `swarmctl service ps`"
             );

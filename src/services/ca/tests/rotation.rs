@@ -24,14 +24,14 @@ pub(super) struct RotationStepper<'a> {
 }
 
 impl<'a> RotationStepper<'a> {
-    /// Creates a reconciler whose interval is so long that it runs only one batch.
+    /// Creates a reconciler whose interval is so long that it runs only one batch per target root.
     pub(super) fn new(authority: &'a CaFixture) -> RotationStepper<'a> {
-        RotationStepper::at(authority, Clock::system())
+        RotationStepper::with_clock(authority, Clock::system())
     }
 
-    fn at(authority: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
-        let hours = Duration::from_secs(100 * 3600);
-        let mut reconciler = Rotation::new(authority.cluster.id.clone(), clock, hours);
+    fn with_clock(authority: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
+        let interval = Duration::from_secs(100 * 3600);
+        let mut reconciler = Rotation::new(authority.cluster.id.clone(), clock, interval);
         let store = authority.store.store();
         let interests = reconciler.interests();
         let (loaded, events) =
@@ -70,7 +70,7 @@ impl CaFixture {
     }
 
     /// Starts a rotation to a new root, as `UpdateCluster` does.
-    pub(super) async fn rotate(&self) -> RootRotation {
+    pub(super) async fn start_rotation(&self) -> RootRotation {
         let id = &self.cluster.id;
         let cluster = self.store.view(|view| view.get::<Cluster>(id));
         let cluster = cluster.unwrap().unwrap();
@@ -87,13 +87,13 @@ impl CaFixture {
     }
 
     /// Counts the nodes whose certificate is in `state`.
-    fn count(&self, state: State) -> usize {
+    fn count_certificates(&self, state: State) -> usize {
         let nodes = self.store.view(|view| view.find::<Node>(By::All)).unwrap();
         let in_state = |node: &&Arc<Node>| certificate_state(node) == state;
         nodes.iter().filter(in_state).count()
     }
 
-    /// Reports `root` as the issuer of the node's certificate.
+    /// Reports `root` as the issuer of the node's certificate, and marks that as issued.
     async fn report_issuer(&self, node_id: &str, root: &[u8]) {
         let root = X509::parse_bundle(root).unwrap().swap_remove(0);
         let info = NodeTlsInfo {
@@ -141,10 +141,11 @@ async fn renews_thirty_nodes_per_batch() {
     let before: Vec<_> = ids[..3].iter().map(|id| authority.node(id)).collect();
     let mut stepper = RotationStepper::new(&authority);
     assert!(!stepper.step().await, "there is no rotation");
-    let first = authority.rotate().await;
+    let first = authority.start_rotation().await;
     assert!(stepper.step().await);
     assert!(!stepper.step().await, "one batch per interval");
-    assert_eq!(authority.count(State::Rotate), 1 + 30);
+    // node02 was in this state from the start.
+    assert_eq!(authority.count_certificates(State::Rotate), 1 + 30);
     for (id, before) in ids.iter().zip(&before) {
         assert_eq!(authority.node(id), *before, "busy nodes are untouched");
     }
@@ -153,9 +154,10 @@ async fn renews_thirty_nodes_per_batch() {
     for id in &ids[..31] {
         authority.report_issuer(id, &first.ca_cert).await;
     }
-    let second = authority.rotate().await;
+    let second = authority.start_rotation().await;
     assert!(stepper.step().await);
-    assert_eq!(authority.count(State::Rotate), 2 + 30);
+    // node31 and node32 are left from the first batch.
+    assert_eq!(authority.count_certificates(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
         .map(|id| certificate_state(&authority.node(id)));
@@ -198,12 +200,20 @@ async fn warns_before_root_expires() {
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
     // A generated root is valid for 7,300 days.
     for (days, days_left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
-        let stepper = RotationStepper::at(&authority, at(days));
-        assert_eq!(stepper.reconciler.days_left(), days_left, "day {days}");
+        let stepper = RotationStepper::with_clock(&authority, at(days));
+        assert_eq!(
+            stepper.reconciler.days_left_if_expiring(),
+            days_left,
+            "day {days}"
+        );
     }
-    authority.rotate().await;
-    let stepper = RotationStepper::at(&authority, at(7220));
-    assert_eq!(stepper.reconciler.days_left(), None, "rotation in progress");
+    authority.start_rotation().await;
+    let stepper = RotationStepper::with_clock(&authority, at(7220));
+    assert_eq!(
+        stepper.reconciler.days_left_if_expiring(),
+        None,
+        "rotation in progress"
+    );
 }
 
 fn cluster_and_nodes(authority: &CaFixture) -> (Cluster, Vec<Node>) {
@@ -263,7 +273,7 @@ async fn progress_explains_pending_nodes() {
     }
     let (cluster, nodes) = cluster_and_nodes(&authority);
     assert_eq!(Progress::of(&cluster, &nodes), None);
-    authority.rotate().await;
+    authority.start_rotation().await;
     let (cluster, nodes) = cluster_and_nodes(&authority);
     let pending = Progress::of(&cluster, &nodes).unwrap().pending;
     let reasons: Vec<_> = pending.iter().map(|node| node.reason.as_str()).collect();
@@ -281,23 +291,22 @@ async fn progress_explains_pending_nodes() {
     assert_eq!(pending.len(), expected.len());
 }
 
-/// A node that has joined.
-struct Member {
+struct JoinedNode {
     security: Arc<SecurityConfig>,
     dir: tempfile::TempDir,
 }
 
-impl Member {
-    async fn join(remote: &ListeningCa, token: &str) -> Member {
+impl JoinedNode {
+    async fn join(remote: &ListeningCa, token: &str) -> JoinedNode {
         let dir = tempfile::tempdir().unwrap();
-        Member {
+        JoinedNode {
             security: remote.join(dir.path(), token).await.unwrap(),
             dir,
         }
     }
 
     /// Registers the CA's own manager as a node.
-    async fn of(authority: &CaFixture) -> Member {
+    async fn register_ca_manager(authority: &CaFixture) -> JoinedNode {
         let security = authority.manager.security.clone();
         let node = Node {
             id: security.current().node_id().to_owned(),
@@ -305,15 +314,16 @@ impl Member {
             ..Default::default()
         };
         authority.store.update(|tx| tx.create(node)).await.unwrap();
-        Member {
+        JoinedNode {
             security,
             dir: tempfile::tempdir().unwrap(),
         }
     }
 
     /// Renews until the new root has issued the certificate, then verifies it under both roots.
-    async fn rotate(&self, remote: &ListeningCa, roots: [&Vec<u8>; 2]) {
+    async fn renew_under_new_root(&self, remote: &ListeningCa, roots: [&Vec<u8>; 2]) {
         // The signer reloads asynchronously, so the first renewals may still use the old root.
+        // A chain from the new root has a second certificate: the cross-signed intermediate.
         let reissued = async {
             while X509::parse_bundle(&self.chain()).unwrap().len() < 2 {
                 self.renew(remote).await.unwrap();
@@ -370,10 +380,10 @@ async fn served_root(remote: &ListeningCa) -> Vec<u8> {
 async fn nodes_that_miss_end_of_rotation_keep_access() {
     let remote = ListeningCa::new().await;
     let authority = &remote.authority;
-    let worker = Member::join(&remote, &remote.worker_token).await;
-    let manager = Member::join(&remote, &remote.manager_token).await;
+    let worker = JoinedNode::join(&remote, &remote.worker_token).await;
+    let manager = JoinedNode::join(&remote, &remote.manager_token).await;
     let old = authority.stored_root();
-    let next = authority.rotate().await;
+    let next = authority.start_rotation().await;
     let during = authority.stored_root();
     assert_eq!(during.join_tokens, old.join_tokens);
     assert_eq!(served_root(&remote).await, old.ca_cert);
@@ -383,14 +393,17 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let client = connect(&address, TransportSecurity::node(&worker.security));
     let mut client = crate::api::types::ca_client::CaClient::new(client.await.unwrap());
 
-    let server = Member::of(authority).await;
-    for member in [&worker, &manager] {
-        member.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
+    let server = JoinedNode::register_ca_manager(authority).await;
+    for node in [&worker, &manager] {
+        node.renew_under_new_root(&remote, [&old.ca_cert, &next.ca_cert])
+            .await;
     }
     let mut stepper = RotationStepper::new(authority);
     assert!(stepper.step().await);
-    assert_eq!(authority.count(State::Rotate), 1);
-    server.rotate(&remote, [&old.ca_cert, &next.ca_cert]).await;
+    assert_eq!(authority.count_certificates(State::Rotate), 1);
+    server
+        .renew_under_new_root(&remote, [&old.ca_cert, &next.ca_cert])
+        .await;
     assert!(stepper.step().await);
     let new = authority.stored_root();
     assert_eq!(served_root(&remote).await, next.ca_cert);
@@ -457,9 +470,9 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
 async fn old_certificates_are_rejected_after_rotation() {
     let remote = ListeningCa::new().await;
     let authority = &remote.authority;
-    let outdated = Member::join(&remote, &remote.worker_token).await;
+    let outdated = JoinedNode::join(&remote, &remote.worker_token).await;
     let server = &authority.manager.security;
-    let next = authority.rotate().await;
+    let next = authority.start_rotation().await;
     let signer = crate::identity::RootCaParts {
         roots: &next.ca_cert,
         signing: Some((&next.ca_cert, &next.ca_key)),

@@ -212,7 +212,7 @@ async fn root_rotation_invalidates_tokens() {
     let fixture = Fixture::new().await;
     let (_, text) = fixture.create(token_request()).await;
     let first = fixture.authority.stored_root();
-    fixture.authority.rotate().await;
+    fixture.authority.start_rotation().await;
     assert!(
         fixture.join(&text).await.is_ok(),
         "valid during the rotation"

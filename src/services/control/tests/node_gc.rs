@@ -42,6 +42,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
         ids
     };
     let mut now = time::now();
+    // A node has one hour to register.
     now.seconds += 3500;
     sweep(&env.store, &*env.group, now).await.unwrap();
     assert_eq!(ids(), ["abandoned", "member", "registered"]);
@@ -92,8 +93,8 @@ async fn down_workers_expire_if_retention_is_set() {
     spec.annotations = labelled("default", &[(DOWN_NODE_RETENTION_LABEL, "1h")]);
     let stored = env.get::<Cluster>("cluster").unwrap();
     cluster.meta.clone_from(&stored.meta);
-    let labelled: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(cluster)).await;
-    labelled.unwrap();
+    let updated: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(cluster)).await;
+    updated.unwrap();
     let mut sooner = later;
     sooner.seconds -= 2 * 60;
     sweep(&env.store, &*env.group, sooner).await.unwrap();
@@ -126,6 +127,7 @@ async fn nodes_without_a_certificate_leave_no_revocation() {
     });
     env.put([waiting]).await;
     let mut now = time::now();
+    // The one-hour registration timeout passes.
     now.seconds += 3700;
     sweep(&env.store, &*env.group, now).await.unwrap();
     assert!(env.all::<Node>().is_empty());

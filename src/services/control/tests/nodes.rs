@@ -39,7 +39,7 @@ async fn demote(env: &Fixture, id: &str) -> String {
     update_spec(env, id, |spec| spec.desired_role = Worker as i32).await
 }
 
-/// Demotes a node with the force metadata.
+/// Demotes a node with the force header set. `version` defaults to the node's current one.
 async fn force_demotion(env: &Fixture, id: &str, version: Option<Version>) -> String {
     let node = get(env, id).await;
     let mut spec = node.spec.unwrap();
@@ -175,7 +175,7 @@ async fn set_role(env: &Fixture, id: &str, role: NodeRole) {
 }
 
 #[tokio::test]
-async fn demotion_of_a_node_outside_of_the_group() {
+async fn non_member_can_be_demoted_once_membership_is_known() {
     let env = Fixture::new();
     env.put(["m1", "m2"].map(|id| node(id, Manager, Ready)))
         .await;
@@ -245,7 +245,7 @@ async fn bad_updates_change_nothing() {
 }
 
 #[tokio::test]
-async fn removal_guards() {
+async fn ready_node_needs_force_and_manager_needs_demotion_before_removal() {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
     env.put([
@@ -287,7 +287,7 @@ async fn removal_guards() {
     assert_eq!(
         remove(&env, "manager", true).await,
         "OK",
-        "no member any more"
+        "it is no longer a raft member"
     );
 }
 
@@ -317,7 +317,7 @@ async fn removal_of_a_demoted_member_keeps_the_quorum() {
 }
 
 #[tokio::test]
-async fn removal_needs_the_cluster() {
+async fn removal_fails_without_the_cluster_object() {
     let env = Fixture::new();
     env.put([node("w1", Worker, Down)]).await;
     assert!(remove(&env, "w1", false).await.starts_with("Internal: "));
@@ -402,6 +402,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
         .keys()
         .map(String::as_str)
         .collect();
+    // Revocations that expired more than a week ago are purged.
     assert_eq!(listed, ["future", "n1", "never", "recent"]);
     let expiry = cluster.blacklisted_certificates["n1"].expiry.unwrap();
     assert!(
@@ -445,7 +446,7 @@ async fn removal_record_is_purged_with_its_revocation() {
 }
 
 #[tokio::test]
-async fn revocations_overflow_instead_of_growing_the_cluster_object() {
+async fn excess_revocations_are_stored_outside_the_cluster_object() {
     let env = Fixture::new();
     let full_list = (0..LISTED_REVOCATIONS_MAX).map(|n| revoked(&format!("old{n}"), Some(DAY)));
     env.put([Cluster {
@@ -524,6 +525,7 @@ async fn orphaning_is_retried_after_transient_errors() {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
     env.put([node("n1", Worker, Down)]).await;
+    // Too many tasks to orphan in the transaction that removes the node.
     env.put((0..450).map(|n| task(&format!("t{n}"), "s1", "n1", TaskState::Running)))
         .await;
     let proposer = env.store.proposer();

@@ -46,7 +46,7 @@ async fn create_initializes_job_status() {
 async fn explicit_ingress_attachment_is_rejected() {
     let env = Fixture::new();
     env.put([ingress_network()]).await;
-    let attached = |target: &str| {
+    let attached_to = |target: &str| {
         let mut spec = replicated_spec("web");
         let network = NetworkAttachmentConfig {
             target: target.into(),
@@ -56,13 +56,13 @@ async fn explicit_ingress_attachment_is_rejected() {
         spec
     };
     let rejected = "InvalidArgument: Service cannot be explicitly attached to the ingress network";
-    assert_eq!(env.try_create(attached("ingressid")).await, rejected);
+    assert_eq!(env.try_create(attached_to("ingressid")).await, rejected);
 
-    let service = env.create(attached("unknown")).await;
+    let service = env.create(attached_to("unknown")).await;
     let request = UpdateServiceRequest {
         service_id: service.id.clone(),
         service_version: version_of(&service.meta),
-        spec: Some(attached("ingressid")),
+        spec: Some(attached_to("ingressid")),
         ..Default::default()
     };
     let update = Control::update_service(&env.control, Request::new(request)).await;
@@ -77,6 +77,7 @@ async fn ingress_ports_need_the_network() {
         env.try_create(spec.clone()).await,
         "FailedPrecondition: service needs ingress network, but no ingress network is present"
     );
+    // Old clusters mark the ingress network by name and label instead of the `ingress` flag.
     let legacy = Network {
         id: "n1".into(),
         spec: Some(NetworkSpec {
@@ -149,7 +150,7 @@ async fn service_removal_leaves_tasks() {
 }
 
 #[tokio::test]
-async fn task_removal() {
+async fn tasks_with_or_without_a_service_can_be_removed() {
     let env = Fixture::new();
     let id = env.create(replicated_spec("web")).await.id;
     env.put([

@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::nodes::{HostPort, NodeIndex, NodeInfo, Nodes, TaskUsage, host_ports};
-use crate::api::constraint::after_prefix;
+use crate::api::constraint::label_after_prefix;
 use crate::api::constraint::{Constraint, matches_all, parse_all};
 use crate::api::generic;
 use crate::api::types::generic_resource::Resource;
@@ -305,7 +305,7 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
             continue;
         };
         let text = over.spread_descriptor.as_str();
-        let key = |prefix| after_prefix(text, prefix).map(str::to_owned);
+        let key = |prefix| label_after_prefix(text, prefix).map(str::to_owned);
         let node_label = key("node.labels.").map(SpreadLabel::Node);
         if let Some(label) = node_label.or(key("engine.labels.").map(SpreadLabel::Engine))
             && labels.len() < SPREAD_LEVELS_MAX

@@ -233,7 +233,7 @@ impl Call {
             forwarded::strip(&mut outgoing);
             outgoing.remove(METADATA_READ);
         } else {
-            forwarded::prepare(&mut outgoing, connection)?;
+            forwarded::set_origin(&mut outgoing, connection)?;
         }
         Ok(Call {
             method,

@@ -53,7 +53,7 @@ pub struct PolicyFlags {
     /// As --update-max-failure-ratio, for a rollback
     #[arg(long, value_parser = parse_ratio)]
     rollback_max_failure_ratio: Option<f32>,
-    /// As --update-failure-action, for a rollback; one that fails is never rolled back itself
+    /// As --update-failure-action, for a rollback; a failed rollback is not rolled back
     #[arg(long, value_enum)]
     rollback_failure_action: Option<OnFailure>,
     /// As --update-order, for a rollback
@@ -66,7 +66,7 @@ struct Overrides {
     parallelism: Option<u64>,
     delay: Option<prost_types::Duration>,
     monitor: Option<prost_types::Duration>,
-    ratio: Option<f32>,
+    max_failure_ratio: Option<f32>,
     on_failure: Option<OnFailure>,
     order: Option<Order>,
 }
@@ -77,7 +77,7 @@ impl PolicyFlags {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             monitor: self.update_monitor,
-            ratio: self.update_max_failure_ratio,
+            max_failure_ratio: self.update_max_failure_ratio,
             on_failure: self.update_failure_action,
             order: self.update_order,
         };
@@ -86,7 +86,7 @@ impl PolicyFlags {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
             monitor: self.rollback_monitor,
-            ratio: self.rollback_max_failure_ratio,
+            max_failure_ratio: self.rollback_max_failure_ratio,
             on_failure: self.rollback_failure_action,
             order: self.rollback_order,
         };
@@ -102,7 +102,7 @@ impl Overrides {
         after.parallelism = self.parallelism.unwrap_or(after.parallelism);
         after.delay = self.delay.or(after.delay);
         after.monitor = self.monitor.or(after.monitor);
-        after.max_failure_ratio = self.ratio.unwrap_or(after.max_failure_ratio);
+        after.max_failure_ratio = self.max_failure_ratio.unwrap_or(after.max_failure_ratio);
         if let Some(action) = self.on_failure {
             after.failure_action = action as i32;
         }
@@ -134,9 +134,9 @@ mod tests {
         flags: PolicyFlags,
     }
 
-    fn apply(spec: &mut ServiceSpec, words: &[&str]) {
-        let words = ["swarmctl"].iter().chain(words);
-        Cli::try_parse_from(words).unwrap().flags.apply(spec);
+    fn apply(spec: &mut ServiceSpec, args: &[&str]) {
+        let args = ["swarmctl"].iter().chain(args);
+        Cli::try_parse_from(args).unwrap().flags.apply(spec);
     }
 
     #[test]
