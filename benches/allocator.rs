@@ -22,7 +22,7 @@ const TASKS_PER_NODE: usize = 100;
 /// The allocator of one leadership term, driven step by step so that it can be timed.
 struct Leader {
     store: Store,
-    allocation: Allocation,
+    reconciler: Allocation,
     events: Subscription,
     /// Time spent observing and planning, which excludes the store.
     allocator_time: Duration,
@@ -31,12 +31,12 @@ struct Leader {
 
 impl Leader {
     fn start(store: Store) -> Result<Leader> {
-        let mut allocation = Allocation::default();
-        let events = store.watch(&allocation.interests());
-        store.view(|view| allocation.load(view, Now::system()))?;
+        let mut reconciler = Allocation::default();
+        let events = store.watch(&reconciler.interests());
+        store.view(|view| reconciler.load(view, Now::system()))?;
         Ok(Leader {
             store,
-            allocation,
+            reconciler,
             events,
             allocator_time: Duration::ZERO,
             event_count: 0,
@@ -48,15 +48,15 @@ impl Leader {
             let (start, now) = (Instant::now(), Now::system());
             while let Some(batch) = self.events.try_recv()? {
                 self.event_count += batch.changes.len();
-                self.allocation.observe(&batch, now);
+                self.reconciler.observe(&batch, now);
             }
-            let pass = self.allocation.plan(now);
+            let pass = self.reconciler.plan(now);
             self.allocator_time += start.elapsed();
             if let Some(pass) = pass {
                 let result = Allocation::perform(self.store.clone(), pass).await?;
-                self.allocation.settle(result, now);
+                self.reconciler.settle(result, now);
             } else if self
-                .allocation
+                .reconciler
                 .next_due()
                 .is_none_or(|due| due > now.instant)
             {

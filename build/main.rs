@@ -195,8 +195,8 @@ const LEADER_SERVICES_EXTENSION: [&str; 4] = ["RootKey", "Orchestration", "JoinT
 struct Method {
     roles: Vec<&'static str>,
     insecure: bool,
-    leader_remote: bool,
-    leader_local: bool,
+    forward_remote: bool,
+    forward_local: bool,
     client_stream: bool,
     server_stream: bool,
 }
@@ -215,8 +215,8 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
                 let method = Method {
                     roles: roles.collect(),
                     insecure: flag("insecure"),
-                    leader_remote: LEADER_SERVICES_REMOTE.contains(&service.as_str()),
-                    leader_local: LEADER_SERVICES_LOCAL.contains(&service.as_str()),
+                    forward_remote: LEADER_SERVICES_REMOTE.contains(&service.as_str()),
+                    forward_local: LEADER_SERVICES_LOCAL.contains(&service.as_str()),
                     client_stream: flag("client_stream"),
                     server_stream: flag("server_stream"),
                 };
@@ -234,8 +234,8 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
             let leader_only = LEADER_SERVICES_EXTENSION.contains(&service.name());
             let method = Method {
                 roles: vec!["Role::Manager"],
-                leader_remote: leader_only,
-                leader_local: leader_only,
+                forward_remote: leader_only,
+                forward_local: leader_only,
                 client_stream: rpc.client_streaming(),
                 server_stream: rpc.server_streaming(),
                 ..Method::default()
@@ -249,11 +249,11 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
         let roles = method.roles.join(", ");
         writeln!(
             code,
-            "    MethodAuth {{ path: {path:?}, roles: &[{roles}], insecure: {}, leader_remote: {}, \
-             leader_local: {}, client_stream: {}, server_stream: {} }},",
+            "    MethodAuth {{ path: {path:?}, roles: &[{roles}], insecure: {}, \
+             forward_remote: {}, forward_local: {}, client_stream: {}, server_stream: {} }},",
             method.insecure,
-            method.leader_remote,
-            method.leader_local,
+            method.forward_remote,
+            method.forward_local,
             method.client_stream,
             method.server_stream,
         )

@@ -15,12 +15,11 @@ pub(crate) fn describe() -> io::Result<NodeDescription> {
             memory_bytes: total_memory_bytes()?,
             generic: Vec::new(),
         }),
-        ..platform()
+        ..name_and_platform()
     })
 }
 
-/// Returns the host's name and platform.
-pub(crate) fn platform() -> NodeDescription {
+pub(crate) fn name_and_platform() -> NodeDescription {
     let system = rustix::system::uname();
     let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
     NodeDescription {

@@ -17,13 +17,11 @@ const OFFICIAL_PREFIX: &str = "library/";
 /// Longest `domain/path`, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Longest tag, in bytes.
 const TAG_BYTES_MAX: usize = 128;
 
-/// Digest algorithms and the count of hex digits in each one's digests.
+/// The number of hex digits in a digest, by algorithm.
 const DIGEST_HEX_LENGTHS: [(&str, usize); 3] = [("sha256", 64), ("sha384", 96), ("sha512", 128)];
 
-/// An image reference parse error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ImageRefError {
     /// A name of 64 hex digits is ambiguous with an image ID.
@@ -57,7 +55,6 @@ pub struct ImageRef {
 }
 
 impl ImageRef {
-    /// Parses and normalizes a reference.
     pub fn parse(text: &str) -> Result<ImageRef, ImageRefError> {
         if text.len() == 64 && is_lower_hex(text) {
             return Err(ImageRefError::LooksLikeId);
@@ -80,11 +77,11 @@ impl ImageRef {
             tag: tag.map(str::to_owned),
             digest: digest.map(str::to_owned),
         };
-        reference.check()?;
+        reference.validate()?;
         Ok(reference)
     }
 
-    fn check(&self) -> Result<(), ImageRefError> {
+    fn validate(&self) -> Result<(), ImageRefError> {
         if !is_domain(&self.domain) {
             return Err(ImageRefError::Domain);
         }
@@ -168,7 +165,7 @@ fn is_host_label(label: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
-/// Matches runs of lower-case letters and digits, joined by `.`, `_`, `__` or any count of dashes.
+/// Matches runs of lower-case letters and digits, joined by `.`, `_`, `__` or any number of dashes.
 fn is_path_component(component: &str) -> bool {
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     component.starts_with(is_word)
@@ -244,6 +241,7 @@ mod tests {
     #[test]
     fn invalid_references_are_rejected() {
         use ImageRefError::*;
+        // With the default registry and both slashes, this name is one byte too long.
         let long = format!(
             "a/{}",
             "b".repeat(NAME_BYTES_MAX - DEFAULT_DOMAIN.len() - 2)

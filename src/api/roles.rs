@@ -42,12 +42,10 @@ pub struct MethodAuth {
     /// True if the method may be called without any certificate.
     pub insecure: bool,
     /// True if followers forward calls on the remote port to the leader.
-    pub leader_remote: bool,
+    pub forward_remote: bool,
     /// True if followers forward calls on the control socket to the leader.
-    pub leader_local: bool,
-    /// True if the request is a stream.
+    pub forward_local: bool,
     pub client_stream: bool,
-    /// True if the response is a stream.
     pub server_stream: bool,
 }
 
@@ -101,23 +99,23 @@ mod tests {
     }
 
     #[test]
-    fn leader_only_methods() {
+    fn each_listener_forwards_the_expected_methods() {
         let count = |predicate: fn(&MethodAuth) -> bool| {
             all().iter().filter(|method| predicate(method)).count()
         };
         // Both listeners forward 14 SwarmKit methods (CA 2, NodeCA 2, Dispatcher 6,
         // ResourceAllocator 2, LogBroker 2) and 13 of ours (RootKey 1, Orchestration 5, JoinTokens
-        // 3, Nodes 4). The remote port adds RaftMembership (2); the control socket adds Control and
-        // Logs (1).
-        assert_eq!(count(|method| method.leader_remote), 14 + 2 + 13);
+        // 3, Nodes 4). The remote port adds RaftMembership (2); the control socket adds Logs (1)
+        // and all of Control.
+        assert_eq!(count(|method| method.forward_remote), 14 + 2 + 13);
         let control = count(|method| method.path.contains(".Control/"));
-        assert_eq!(count(|method| method.leader_local), 14 + control + 1 + 13);
+        assert_eq!(count(|method| method.forward_local), 14 + control + 1 + 13);
         for path in [
             "/docker.swarmkit.v1.Control/ListNodes",
             "/docker.swarmkit.v1.Logs/SubscribeLogs",
         ] {
             let method = lookup(path).unwrap();
-            assert!(!method.leader_remote && method.leader_local, "{path}");
+            assert!(!method.forward_remote && method.forward_local, "{path}");
         }
         for path in [
             "/docker.swarmkit.v1.Watch/Watch",
@@ -126,7 +124,7 @@ mod tests {
             "/swarmmanager.v1.Admin/Status",
         ] {
             let method = lookup(path).unwrap();
-            assert!(!method.leader_remote && !method.leader_local, "{path}");
+            assert!(!method.forward_remote && !method.forward_local, "{path}");
         }
         let publish = lookup("/docker.swarmkit.v1.LogBroker/PublishLogs").unwrap();
         assert!(publish.client_stream && !publish.server_stream);

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::pki::cert::{Certificate, Roots};
-use super::pki::cross_sign::CaRequest;
+use super::pki::cross_sign::CrossSignRequest;
 use super::pki::issue::{CA_NAME, NodeNames};
 use crate::api::roles::Role;
 use crate::identity::tls::connect::tls_error;
@@ -132,7 +132,7 @@ impl ExternalCa {
     pub(crate) async fn sign_root(
         &self,
         root: &Certificate,
-        request: &CaRequest,
+        request: &CrossSignRequest,
     ) -> Result<Vec<u8>, ExternalError> {
         let request = json!({
             "certificate_request": String::from_utf8_lossy(&request.csr),
@@ -458,7 +458,7 @@ mod tests {
                 "invalid result certificate field type",
             ),
         ] {
-            fixture.server.set(behavior);
+            fixture.server.set_behavior(behavior);
             let failure = fixture.submit(&client).await.unwrap_err();
             assert_eq!(failure.kind.is_retryable(), retryable, "{failure}");
             let expected = format!("external CA {}: {text}", fixture.server.url);
@@ -471,7 +471,7 @@ mod tests {
     async fn fails_over_to_next_url() {
         let fixture = Fixture::new().await;
         let unresponsive = TestAuthority::start(&fixture.cluster.root).await;
-        unresponsive.set(Behavior::Hangs);
+        unresponsive.set_behavior(Behavior::Hangs);
         let closed_port = "https://localhost:1/sign";
         let plain = "http://localhost/sign";
         let client = fixture.client(&[closed_port, plain, &unresponsive.url, &fixture.server.url]);
@@ -528,7 +528,7 @@ mod tests {
         let fixture = Fixture::new().await;
         let new_root = RootCa::generate(SystemTime::now()).unwrap();
         let certificate = &new_root.roots().certificates()[0];
-        let request = new_root.ca_request().unwrap();
+        let request = new_root.cross_sign_request().unwrap();
         let client = fixture.client(&[&fixture.server.url]);
         let signed = client.sign_root(certificate, &request).await.unwrap();
         let signed = Certificate::parse_bundle(&signed).unwrap().swap_remove(0);

@@ -26,7 +26,7 @@ impl Executor for NoneExecutor {
                 }],
                 ..Default::default()
             }),
-            ..host::platform()
+            ..host::name_and_platform()
         };
         Box::pin(std::future::ready(Ok(description)))
     }

@@ -35,7 +35,7 @@ enum StopMode {
     Remove,
 }
 
-/// A running driver. Dropping the handle closes it.
+/// A running driver. Dropping the handle stops it and leaves the task's process running.
 pub struct TaskHandle {
     task: watch::Sender<Arc<Task>>,
     stop: watch::Sender<Option<StopMode>>,
@@ -72,12 +72,12 @@ impl TaskHandle {
         self.task.borrow().clone()
     }
 
-    /// Returns the current status.
     pub fn status(&self) -> TaskStatus {
         self.status.borrow().clone()
     }
 
-    /// Submits a new version of the task. Returns false if `machine::is_update` ignores it.
+    /// Submits a new version of the task. Ignores it and returns false if it lowers the desired
+    /// state, or changes only the metadata and status.
     pub fn update(&self, update: Arc<Task>) -> bool {
         self.task.send_if_modified(|current| {
             let is_change = machine::is_update(current, &update);
@@ -266,7 +266,7 @@ impl Driver {
         controller.close().await;
     }
 
-    /// Retries the removal until it succeeds.
+    /// Retries the removal until it succeeds or the controller is closed.
     async fn remove(&self, controller: &dyn Controller) {
         let mut attempt = 0;
         while let Err(error) = controller.remove().await {
@@ -290,7 +290,6 @@ async fn perform(step: Step, controller: &dyn Controller) -> Result<(), TaskErro
     }
 }
 
-/// Adds the container and port status.
 async fn add_runtime_status(
     status: &mut TaskStatus,
     controller: &dyn Controller,
@@ -347,7 +346,7 @@ mod tests {
         Hang,
     }
 
-    /// A controller and executor that follow a script and count calls.
+    /// The behavior and call log of a fake controller and executor. Unscripted calls succeed.
     #[derive(Default)]
     struct Script {
         behaviors: Mutex<BTreeMap<&'static str, VecDeque<Behavior>>>,
@@ -625,7 +624,7 @@ mod tests {
             ])
             .await;
         let waited = started_at.elapsed().as_secs_f64();
-        assert!((2.25..3.75).contains(&waited), "1 s, then 2 s: {waited}");
+        assert!((2.25..3.75).contains(&waited), "1 s + 2 s, ±25%: {waited}");
         fixture.expect(&LIFECYCLE[3..]).await;
         assert_eq!(
             fixture.script.calls(),

@@ -175,12 +175,14 @@ fn unsupported_constructs_return_none() {
 
 #[test]
 fn work_is_bounded() {
+    // The nesting limit is 64.
     let nested_parens = format!("{{{{{}1{}}}}}", "(".repeat(65), ")".repeat(65));
     let nested_blocks = format!("{}{}", "{{if 1}}".repeat(65), "{{end}}".repeat(65));
     for template in [&nested_parens, &nested_blocks] {
         let error = expand(template).unwrap_err();
         assert!(error.0.starts_with("nested deeper"), "{error}");
     }
+    // Too many variables.
     let error = expand(&"{{$x := 1}}".repeat(1_000)).unwrap_err();
     assert!(error.0.starts_with("more than"), "{error}");
     let doubling = format!("{{{{$x := \"ab\"}}}}{}", "{{$x = print $x $x}}".repeat(30));
@@ -191,6 +193,7 @@ fn work_is_bounded() {
     let context = Context::placeholder("s", labels);
     let mut expander = Expander::new(&context);
     let nested_ranges = "{{range .Service.Labels}}{{range $.Service.Labels}}{{end}}{{end}}";
+    // One expansion fits the work budget, but all share it, so a few of them exhaust it.
     let mut expansions = 0;
     let error = loop {
         match expander.expand(nested_ranges) {
@@ -256,14 +259,14 @@ fn random_input_does_not_panic_or_hang() {
         "{{", "}}", " -}}", "{{- ", ".", "$", "x", "(", ")", "|", ":=", "\"", "'", "`", "\\",
         "if ", "else ", "end", "range ", "define ", "-", "0", "/*", "*/", ",", "é", "\n", " ",
     ];
-    let mut state = 1u64;
+    let mut rng_state = 1u64;
     for _ in 0..20_000 {
         let mut text = String::from("{{");
         for _ in 0..12 {
-            state = state
+            rng_state = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1);
-            text.push_str(alphabet[(state >> 33) as usize % alphabet.len()]);
+            text.push_str(alphabet[(rng_state >> 33) as usize % alphabet.len()]);
         }
         let _ = expand(&text);
     }

@@ -34,7 +34,7 @@ output!(NetworkSpec {
 output!(IpamOptions { "Driver" => driver: OrDefault, "Configs" => configs });
 output!(IpamConfig { "Subnet" => subnet, "Range" => range, "Gateway" => gateway });
 
-/// A network in a response of `/networks` to a client of the given version.
+/// A network as `/networks` returns it in the given API version.
 pub struct NetworkResource(pub Network, pub ApiVersion);
 
 impl Fields for NetworkResource {
@@ -100,7 +100,7 @@ impl Fields for Pool {
 
 impl FromJson for IpamConfig {
     fn from_json(input: Input) -> Result<Self> {
-        // Malformed prefixes are passed on for the manager to reject.
+        // Clears the host bits. Malformed prefixes are passed on for the manager to reject.
         let masked = |text: String| {
             text.parse()
                 .map_or(text, |net: IpNet| net.trunc().to_string())

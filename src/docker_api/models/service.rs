@@ -101,7 +101,7 @@ model!(ServiceSpec {
 } write |this, w| {
     w.object("TaskTemplate", |w| {
         Inline.write(w, "", &this.task);
-        // Docker names the default runtime in services but not in tasks.
+        // Docker writes out the default runtime for services, but omits it for tasks.
         if container_of(this.task.as_ref()).is_some() {
             w.always("Runtime", &"container");
         }
@@ -136,8 +136,8 @@ fn read_mode(input: Input) -> Result<Mode> {
             .decode::<Option<_>>()?
             .map(Mode::GlobalJob),
     ];
-    let mut given = modes.into_iter().flatten();
-    match (given.next(), given.next()) {
+    let mut modes = modes.into_iter().flatten();
+    match (modes.next(), modes.next()) {
         (mode, None) => Ok(mode.unwrap_or(Mode::Replicated(ReplicatedService { replicas: 1 }))),
         _ => Err(Error::invalid("must specify only one service mode")),
     }

@@ -17,7 +17,7 @@ use crate::docker_api::request::{ApiVersion, Call};
 use crate::docker_api::state::NodeState;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Covers stopping the node's tasks, or replaying its log.
+/// Timeout of the other commands, which may stop the node's tasks or replay its raft log.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 /// A new leader also writes to the cluster object, which may cause version conflicts.
 const SPEC_UPDATE_ATTEMPTS: u32 = 5;
@@ -56,7 +56,7 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
 
 async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response> {
     let command = decode_init(Input::new(&body, version))?;
-    let is_new = matches!(command, Command::Init(..));
+    let is_new_cluster = matches!(command, Command::Init(..));
     // If only pairing with the Engine failed, the cluster exists, so apply the spec before failing.
     let outcome = match cx.lifecycle.execute(command).await {
         Err(error) if error.status != PAIRING_FAILED => return Err(error),
@@ -68,7 +68,8 @@ async fn init(cx: Context, body: Value, version: ApiVersion) -> Result<Response>
             Err(error) if error.status.is_server_error() && attempt < SPEC_UPDATE_ATTEMPTS => {
                 tokio::time::sleep(SPEC_UPDATE_BACKOFF * attempt).await;
             }
-            Err(error) if is_new && error.status.is_client_error() => {
+            Err(error) if is_new_cluster && error.status.is_client_error() => {
+                // The spec was rejected, so undo the init.
                 cx.lifecycle.execute(Command::Leave { force: true }).await?;
                 return Err(error);
             }
@@ -138,7 +139,7 @@ async fn leave(cx: &Context, force: bool) -> Result<Outcome> {
     cx.lifecycle.execute(Command::Leave { force }).await
 }
 
-/// Returns Docker's error for a manager that leaves without `--force`.
+/// Returns Docker's error for a manager that leaves without `--force`. `total` is 0 if unknown.
 fn manager_cannot_leave(reachable: usize, total: usize) -> Error {
     const RECOVERY: &str = "The only way to restore a swarm that has lost consensus is to \
         reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message.";

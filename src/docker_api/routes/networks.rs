@@ -1,5 +1,5 @@
 //! Handlers for `/networks`. Only swarm-scoped networks exist here, so a node that is not a manager
-//! has none.
+//! has none. On such a node, the handlers get no `client`.
 
 use std::collections::HashSet;
 
@@ -36,7 +36,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     {
         return Err(Error::invalid(format!("invalid filter: 'type'='{other}'")));
     }
-    let dangling = match filters.get("dangling").join(",").as_str() {
+    let wants_dangling = match filters.get("dangling").join(",").as_str() {
         "" => None,
         "true" | "1" => Some(true),
         "false" | "0" => Some(false),
@@ -51,7 +51,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
     };
     let (id_matches, name_matches) = (matcher(filters.get("id")), matcher(filters.get("name")));
     let mut used = HashSet::new();
-    if dangling.is_some() {
+    if wants_dangling.is_some() {
         let mut pages = client.pages(ListServicesRequest::default()).await?;
         while let Some(services) = pages.try_next().await? {
             for spec in services.iter().map(Service::spec) {
@@ -70,7 +70,7 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
             && filters.allows("driver", &network_driver(network).name)
             && filters.allows("scope", "swarm")
             && filters.allows("type", "custom")
-            && dangling != Some(is_ingress(network) || used.contains(&network.id))
+            && wants_dangling != Some(is_ingress(network) || used.contains(&network.id))
     });
     let version = call.version;
     let resource = move |network| NetworkResource(network, version);
@@ -81,19 +81,19 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
 /// regular expression. Without patterns, it accepts any text.
 fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool + use<> {
     let patterns = patterns.to_vec();
-    let valid: Vec<Regex> = patterns
+    let regexes: Vec<Regex> = patterns
         .iter()
         .filter_map(|pattern| Regex::new(pattern).ok())
         .collect();
     move |text| {
         patterns.is_empty()
             || patterns.iter().any(|pattern| pattern == text)
-            || valid.iter().any(|regex| regex.is_match(text))
+            || regexes.iter().any(|regex| regex.is_match(text))
     }
 }
 
 pub async fn inspect(client: Option<Client>, call: &Call, reference: &str) -> Result<Response> {
-    call.strict_flag("verbose")?;
+    call.strict_flag("verbose")?; // Validated, but has no effect.
     let client = client.filter(|_| matches!(call.param("scope"), "" | "swarm"));
     let network = client
         .ok_or_else(|| not_found(reference))?

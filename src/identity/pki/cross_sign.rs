@@ -4,9 +4,8 @@
 //! the old one. Sent as an intermediate, it lets nodes that trust only the old root accept
 //! certificates issued by the new key, so nodes can migrate one at a time.
 //!
-//! Generated roots share one subject, so the certificate names the old root's key identifier, if it
-//! has one. Go and webpki do not need that, but without it OpenSSL would consider the certificate
-//! self-signed.
+//! Generated roots share one subject, so OpenSSL (unlike Go and webpki) would take the certificate
+//! for self-signed. To prevent that, it names the old root's key identifier, if there is one.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::{OctetString, SetOfVec};
@@ -47,7 +46,7 @@ pub fn cross_signed(
 
 /// The input that an external CA needs to cross-sign a root.
 #[derive(Debug)]
-pub struct CaRequest {
+pub struct CrossSignRequest {
     /// The certificate signing request, as PEM.
     pub csr: Vec<u8>,
     /// The DER value of the basic constraints extension.
@@ -56,7 +55,7 @@ pub struct CaRequest {
 }
 
 /// Builds a CSR with the subject, key and extensions of `root`.
-pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, IssueError> {
+pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest, IssueError> {
     let raw = tbs_certificate(root)?;
     let content = TbsCertificate::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
     let extensions: Vec<Extension> = content
@@ -83,14 +82,14 @@ pub fn ca_request(root: &Certificate, key: &SigningKey) -> Result<CaRequest, Iss
         attributes,
     };
     let der = sign(key, &info.to_der()?)?;
-    Ok(CaRequest {
+    Ok(CrossSignRequest {
         csr: Block::new(CSR_LABEL, der).encode().as_bytes().to_vec(),
         constraints: constraints.extn_value.as_bytes().to_vec(),
         constraints_critical: constraints.critical,
     })
 }
 
-/// Returns the `TBSCertificate` of a CA certificate.
+/// Returns the to-be-signed part of a certificate as DER. Fails if it is not a CA certificate.
 fn tbs_certificate(root: &Certificate) -> Result<Vec<u8>, IssueError> {
     if !root.is_ca {
         return Err(IssueError::NotCa);
@@ -207,7 +206,7 @@ mod tests {
                     "{old_name} {new_name}"
                 );
             }
-            let request = old.ca_request().unwrap();
+            let request = old.cross_sign_request().unwrap();
             write("ca-csr", &request.csr);
             let arguments = ["req", "-in", "ca-csr", "-noout", "-verify", "-text"];
             let text = openssl_ok(dir, &arguments);

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use super::cert::{CertError, Certificate, Roots, VerifiedChain};
 use super::cert::{Digest, sha256};
-use super::cross_sign::{self, CaRequest};
+use super::cross_sign::{self, CrossSignRequest};
 use super::issue::{self, IssueError, NodeNames};
 use super::pem;
 use super::private_key::{KeyError, PrivateKey, SigningKey};
@@ -229,9 +229,9 @@ impl RootCa {
     }
 
     /// Builds the request with which an external CA can cross-sign this CA.
-    pub(crate) fn ca_request(&self) -> Result<CaRequest, RootCaError> {
+    pub(crate) fn cross_sign_request(&self) -> Result<CrossSignRequest, RootCaError> {
         let signer = self.signer.as_ref().ok_or(RootCaError::NoSigner)?;
-        Ok(cross_sign::ca_request(&signer.certificate, &signer.key)?)
+        Ok(cross_sign::request(&signer.certificate, &signer.key)?)
     }
 
     /// Verifies a node's PEM bundle; see [`Roots::verify_bundle`].

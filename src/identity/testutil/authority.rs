@@ -58,16 +58,16 @@ struct Shared {
 impl TestAuthority {
     /// Starts a CA that signs with `root` and requires client certificates from it.
     pub async fn start(root: &RootCa) -> TestAuthority {
-        TestAuthority::start_for(root, root).await
+        TestAuthority::start_trusting(root, root).await
     }
 
-    /// Starts a CA that signs with `root` and requires client certificates from `clients`.
-    pub async fn start_for(root: &RootCa, clients: &RootCa) -> TestAuthority {
+    /// Starts a CA that signs with `root` and requires client certificates from `client_ca`.
+    pub async fn start_trusting(root: &RootCa, client_ca: &RootCa) -> TestAuthority {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let listener = TlsListener {
             listener,
-            acceptor: acceptor(root, clients),
+            acceptor: acceptor(root, client_ca),
         };
         let shared = Arc::new(Shared {
             root: root.clone(),
@@ -87,7 +87,7 @@ impl TestAuthority {
         }
     }
 
-    pub fn set(&self, behavior: Behavior) {
+    pub fn set_behavior(&self, behavior: Behavior) {
         *self.shared.behavior.lock() = behavior;
     }
 
@@ -98,7 +98,7 @@ impl TestAuthority {
 }
 
 /// Builds a mutual TLS acceptor for `localhost`.
-fn acceptor(root: &RootCa, clients: &RootCa) -> TlsAcceptor {
+fn acceptor(root: &RootCa, client_ca: &RootCa) -> TlsAcceptor {
     let key = PrivateKey::generate().unwrap();
     let names = NodeNames {
         node_id: "localhost",
@@ -110,14 +110,14 @@ fn acceptor(root: &RootCa, clients: &RootCa) -> TlsAcceptor {
     let issued = issued.unwrap();
     let chain = pem::blocks(&issued).map(|block| CertificateDer::from(block.der.to_vec()));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let clients = Arc::new(clients.roots().to_store());
-    let clients = WebPkiClientVerifier::builder_with_provider(clients, provider.clone())
+    let client_roots = Arc::new(client_ca.roots().to_store());
+    let verifier = WebPkiClientVerifier::builder_with_provider(client_roots, provider.clone())
         .build()
         .unwrap();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(verifier)
         .with_single_cert(
             chain.collect(),
             PrivateKeyDer::Pkcs8(key.der().to_vec().into()),
@@ -193,7 +193,8 @@ fn sign_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
         .unwrap()
 }
 
-/// Signs with OpenSSL, which takes everything but the basic constraints from the request.
+/// Cross-signs a root with OpenSSL. The basic constraints (OID 2.5.29.19) come from `constraints`,
+/// and the other extensions from the CSR.
 fn sign_ca(root: &RootCa, csr: &str, constraints: &Value) -> Vec<u8> {
     assert_eq!(constraints["id"], "2.5.29.19");
     assert_eq!(constraints["critical"], true);
@@ -207,8 +208,8 @@ fn sign_ca(root: &RootCa, csr: &str, constraints: &Value) -> Vec<u8> {
     let constraints = format!("2.5.29.19=critical,DER:{value}\nauthorityKeyIdentifier=keyid\n");
     write("extensions", constraints.as_bytes()).unwrap();
     let arguments = "x509 -req -in csr -CA ca.crt -CAkey ca.key -days 500 -copy_extensions copy \
-                     -extfile extensions -out made";
+                     -extfile extensions -out signed";
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
     openssl_ok(dir.path(), &arguments);
-    std::fs::read(dir.path().join("made")).unwrap()
+    std::fs::read(dir.path().join("signed")).unwrap()
 }

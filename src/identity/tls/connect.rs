@@ -86,7 +86,6 @@ impl PeerName {
     }
 }
 
-/// The transport security of a connection.
 #[derive(Clone, Debug)]
 pub enum TransportSecurity {
     /// No TLS, for the local control socket.
@@ -100,14 +99,13 @@ impl TransportSecurity {
         TransportSecurity::Tls(security.client_config(), PeerName::Manager)
     }
 
-    /// Returns TLS without server verification, for root downloads and Engine control sockets.
+    /// Returns TLS without server verification, for root CA downloads and Engine control sockets.
     pub fn unverified(clock: &Clock) -> Result<TransportSecurity, TlsError> {
         let config = tls::unverified_client_config(clock)?;
         Ok(TransportSecurity::Tls(Arc::new(config), PeerName::Manager))
     }
 }
 
-/// An error connecting to a manager.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot connect to {address}: {reason}")]
 pub struct ConnectError {
@@ -136,13 +134,12 @@ impl ConnectError {
         self.refused
     }
 
-    /// Returns whether the server's certificate was rejected, for example as another cluster's.
+    /// Returns whether the server's certificate was rejected, such as one from another cluster.
     pub(crate) fn is_untrusted(&self) -> bool {
         self.untrusted
     }
 }
 
-/// Connects to `address`.
 pub async fn connect(
     address: &Address,
     transport: TransportSecurity,
@@ -164,7 +161,7 @@ pub(crate) async fn connect_manager(
 
 /// Connects like [`connect_manager`] and calls `on_close` whenever a connection ends. That is the
 /// earliest sign that the remote process has died.
-pub(crate) async fn connect_watched(
+pub(crate) async fn connect_with_on_close(
     security: &SecurityConfig,
     address: &str,
     on_close: OnClose,
@@ -192,7 +189,7 @@ pub(crate) async fn connect_control(path: &Path) -> Result<Channel, ConnectError
 /// connection window must be large enough that a few stalled readers cannot exhaust it.
 const CONNECTION_WINDOW_BYTES: u32 = 128 << 20;
 
-/// Builds the endpoint. Servers ignore the authority, and the scheme is `http` because the dialer
+/// Builds the endpoint. Servers ignore the URI's host, and the scheme is `http` because the dialer
 /// adds TLS.
 fn endpoint(transport: &TransportSecurity) -> Endpoint {
     let origin = match transport {
@@ -207,7 +204,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 type DialedIo = TokioIo<Box<dyn Io>>;
 
-/// A callback invoked when a connection closes.
 pub type OnClose = Arc<dyn Fn() + Send + Sync>;
 
 /// A stream that invokes a callback on drop. hyper drops it as soon as the connection closes.
@@ -277,7 +273,7 @@ async fn dial(address: Address, transport: TransportSecurity) -> io::Result<Dial
         Address::Tcp(address) => {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            keep_alive(&stream)?;
+            enable_keepalive(&stream)?;
             wrap_tls(stream, transport).await?
         }
     };
@@ -299,7 +295,7 @@ async fn wrap_tls(
 }
 
 /// Enables TCP keepalive: the first probe after 60 s, then every 15 s.
-pub(crate) fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
@@ -397,7 +393,6 @@ impl Connection {
         })
     }
 
-    /// Returns whether the peer presented a certificate.
     pub fn has_certificate(&self) -> bool {
         !self.chain.is_empty()
     }

@@ -20,7 +20,7 @@ use super::{Shared, handshake, snapshot};
 use crate::api::admin::PeerMessage;
 use crate::api::admin::peer_client::PeerClient;
 use crate::api::raftpb;
-use crate::identity::tls::connect::{ConnectError, OnClose, connect_watched};
+use crate::identity::tls::connect::{ConnectError, OnClose, connect_with_on_close};
 use crate::raft::error::RaftError;
 use crate::runtime::Backoff;
 
@@ -224,7 +224,7 @@ impl PeerTask {
         let on_close = closed.clone();
         let on_close: OnClose = Arc::new(move || on_close.cancel());
         let link = &self.link;
-        let channel = connect_watched(&link.shared.security, &link.addr, on_close).await?;
+        let channel = connect_with_on_close(&link.shared.security, &link.addr, on_close).await?;
         Ok(Connection { channel, closed })
     }
 

@@ -27,19 +27,17 @@ use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
-/// Delay before a term's first check. It avoids the busy start of the term but still reports a
-/// corrupt previous leader promptly.
+/// Delay before a term's first check, and before a retry. It avoids the busy start of the term but
+/// still reports a corrupt previous leader promptly.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 /// Interval between checks. Each reads every object, which takes seconds per million objects.
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// Timeout for hashing the local state.
-const READ_TIMEOUT: Duration = Duration::from_secs(300);
+const LOCAL_HASH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for another member, which hashes concurrently and may be busier.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The raft operations that the consistency check needs.
 pub trait Peers: Send + Sync + 'static {
-    /// Returns this manager's raft ID.
     fn raft_id(&self) -> u64;
     /// Returns the members, or `None` if this node is not one.
     fn members(&self) -> Option<Vec<Member>>;
@@ -79,14 +77,13 @@ impl Comparison {
         }
     }
 
-    /// Compares the states of all members.
     pub fn of<'a>(states: impl IntoIterator<Item = &'a MemberState>) -> Comparison {
         let (mut members, mut corrupt) = (0, false);
         let mut counts = BTreeMap::<StateHash, usize>::new();
         for state in states {
             members += 1;
             match state {
-                MemberState::Hash(fingerprint) => *counts.entry(*fingerprint).or_default() += 1,
+                MemberState::Hash(hash) => *counts.entry(*hash).or_default() += 1,
                 MemberState::Corrupt(_) => corrupt = true,
                 MemberState::Unknown(_) => {}
             }
@@ -118,15 +115,15 @@ impl Comparison {
 /// The leader service that runs the check, and the gRPC service that it calls. Cheap to clone.
 #[derive(Clone)]
 pub struct ConsistencyCheck {
-    group: Arc<dyn Peers>,
+    peers: Arc<dyn Peers>,
     local_hashes: StateHashes,
     report: Arc<watch::Sender<Option<ConsistencyReport>>>,
 }
 
 impl ConsistencyCheck {
-    pub fn new(group: Arc<dyn Peers>, local_hashes: StateHashes) -> ConsistencyCheck {
+    pub fn new(peers: Arc<dyn Peers>, local_hashes: StateHashes) -> ConsistencyCheck {
         ConsistencyCheck {
-            group,
+            peers,
             local_hashes,
             report: Arc::new(watch::Sender::new(None)),
         }
@@ -141,9 +138,9 @@ impl ConsistencyCheck {
         self.report.borrow().clone()
     }
 
-    /// Runs one check. Returns false if it made this manager transfer leadership.
+    /// Runs one check. Returns whether this manager keeps leadership, not whether the states agree.
     async fn compare(&self, store: &Store) -> Result<bool, String> {
-        let members = self.group.members().unwrap_or_default();
+        let members = self.peers.members().unwrap_or_default();
         if members.len() < 2 {
             return Ok(true);
         }
@@ -151,15 +148,15 @@ impl ConsistencyCheck {
         store
             .propose_hash_marker()
             .map_err(|error| error.to_string())?;
-        let local = self.local_hashes.after(before, READ_TIMEOUT).await;
+        let local = self.local_hashes.after(before, LOCAL_HASH_TIMEOUT).await;
         let local = local.ok_or("timed out hashing the local state")?;
         let local = &local;
         let requests = members.iter().map(|member| async move {
-            if member.raft_id != self.group.raft_id() {
-                return self.group.request_hash(member, local.index).await;
+            if member.raft_id != self.peers.raft_id() {
+                return self.peers.request_hash(member, local.index).await;
             }
             match &local.hash {
-                Ok(fingerprint) => MemberState::Hash(*fingerprint),
+                Ok(hash) => MemberState::Hash(*hash),
                 Err(error) => MemberState::Corrupt(error.clone()),
             }
         });
@@ -170,13 +167,13 @@ impl ConsistencyCheck {
         log_report(comparison, &report);
         self.report.send_replace(Some(report));
         let has_diverged = by_member.iter().any(|(member, state)| {
-            member.raft_id == self.group.raft_id() && comparison.contradicts(state)
+            member.raft_id == self.peers.raft_id() && comparison.contradicts(state)
         });
         if !has_diverged {
             return Ok(true);
         }
         tracing::error!("leader state differs from the majority; transferring leadership");
-        match self.group.transfer().await {
+        match self.peers.transfer().await {
             Ok(()) => Ok(false),
             Err(error) => Err(format!("cannot transfer leadership: {error}")),
         }
@@ -224,7 +221,7 @@ fn report(
 ) -> ConsistencyReport {
     let members = by_member.iter().map(|(member, state)| {
         let (fingerprint, error) = match state {
-            MemberState::Hash(fingerprint) => (fingerprint.to_string(), String::new()),
+            MemberState::Hash(hash) => (hash.to_string(), String::new()),
             MemberState::Corrupt(error) | MemberState::Unknown(error) => {
                 (String::new(), error.clone())
             }
@@ -284,12 +281,12 @@ impl Consistency for ConsistencyCheck {
         request: Request<StateHashRequest>,
     ) -> Result<Response<StateHashResponse>, Status> {
         let index = request.into_inner().index;
-        let found = self.local_hashes.at(index, READ_TIMEOUT).await;
+        let found = self.local_hashes.at(index, LOCAL_HASH_TIMEOUT).await;
         let found =
             found.ok_or_else(|| Status::not_found(format!("no state hash at index {index}")))?;
         Ok(Response::new(match found.hash {
-            Ok(fingerprint) => StateHashResponse {
-                fingerprint: fingerprint.0.to_vec(),
+            Ok(hash) => StateHashResponse {
+                fingerprint: hash.0.to_vec(),
                 error: String::new(),
             },
             Err(error) => StateHashResponse {
@@ -322,7 +319,7 @@ fn member_state(result: Result<StateHashResponse, String>) -> MemberState {
         Err(error) => return MemberState::Unknown(error),
     };
     match <[u8; 32]>::try_from(response.fingerprint) {
-        Ok(fingerprint) => MemberState::Hash(StateHash(fingerprint)),
+        Ok(hash) => MemberState::Hash(StateHash(hash)),
         Err(_) if response.error.is_empty() => MemberState::Unknown("empty response".to_owned()),
         Err(_) => MemberState::Corrupt(response.error),
     }

@@ -287,7 +287,7 @@ impl Planner<'_> {
         let authority = external_ca(&[current], urls, self.security);
         let authority = authority.map_err(|error| cross_sign_error(&error))?;
         let request = root
-            .ca_request()
+            .cross_sign_request()
             .map_err(|error| cross_sign_error(&error))?;
         let certificate = root.roots().certificates().first();
         let certificate = certificate.ok_or_else(|| cross_sign_error(&RootCaError::NoRoots))?;

@@ -35,7 +35,7 @@ struct TaskScan {
     running: HashSet<SlotKey>,
     /// Slots in which a job has completed.
     completed: HashSet<SlotKey>,
-    /// Size and first task of each group of waiting tasks.
+    /// Each group of waiting tasks: its size, and its task with the lowest slot as an example.
     waiting: HashMap<GroupKey, (u64, Arc<Task>)>,
     /// The last task of each slot that is neither active nor completed.
     ended: HashMap<SlotKey, Arc<Task>>,
@@ -46,23 +46,23 @@ pub(super) fn explain(
     service: &Service,
 ) -> ControlResult<ExplainServiceResponse> {
     let scan = scan(context, service)?;
-    let missing = unfilled(context, service, &scan)?;
+    let unfilled = count_unfilled_slots(context, service, &scan)?;
     let update = service.update_status.clone().unwrap_or_default();
 
     let mut explanation = ExplainServiceResponse {
         service_id: service.id.clone(),
         name: service.spec().annotations().name.clone(),
-        desired: scan.active.len() as u64 + missing,
+        desired: scan.active.len() as u64 + unfilled,
         running: scan.running.len() as u64,
         update_state: match update.state() {
             UpdateState::Unknown => String::new(),
             state => state.as_str_name().to_owned(),
         },
         update_message: update.message,
-        unfilled: missing,
+        unfilled,
         ..ExplainServiceResponse::default()
     };
-    if missing > 0 {
+    if unfilled > 0 {
         explanation.unfilled_reason = unfilled_reason(&scan);
     }
     let mut groups: Vec<(u64, Arc<Task>)> = scan.waiting.into_values().collect();
@@ -91,7 +91,7 @@ pub(super) fn explain(
 }
 
 /// Returns the number of slots that should have a task but have none.
-fn unfilled(
+fn count_unfilled_slots(
     context: &ExplainContext<'_>,
     service: &Service,
     scan: &TaskScan,
@@ -118,7 +118,7 @@ fn unfilled(
 
 fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskScan> {
     let mut scan = TaskScan::default();
-    let mut tasks = Vec::new();
+    let mut runnable = Vec::new();
     let by = By::ServiceId(service.id.clone());
     context.view.each::<Task>(by, |task| {
         if task.desired_state >= REMOVE || task::is_stale_iteration(task, service) {
@@ -129,7 +129,7 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
             scan.completed.insert(slot);
         } else if task::is_runnable(task) {
             scan.active.insert(slot);
-            tasks.push(Arc::clone(task));
+            runnable.push(Arc::clone(task));
         } else if task::is_terminal(task)
             && scan
                 .ended
@@ -142,7 +142,7 @@ fn scan(context: &ExplainContext<'_>, service: &Service) -> ControlResult<TaskSc
     scan.ended
         .retain(|slot, _| !scan.active.contains(slot) && !scan.completed.contains(slot));
     let mut nodes = HashMap::new();
-    for task in &tasks {
+    for task in &runnable {
         let node = match nodes.entry(&task.node_id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(context.view.get::<Node>(&task.node_id)?),

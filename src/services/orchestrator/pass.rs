@@ -20,7 +20,6 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 /// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
 pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
-/// Runs one pass.
 pub async fn run<M: ServiceMode>(
     store: Store,
     mut pass: Pass<M>,
@@ -61,7 +60,7 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     let mut batch = store.batch();
     for service_id in &pass.pending.removed_services {
         let by = By::ServiceId(service_id.clone());
-        let ids = read(store, move |view| ids_of(view, by)).await?;
+        let ids = read(store, move |view| task_ids(view, by)).await?;
         update_items(
             &mut batch,
             "remove a task of a removed service",
@@ -78,13 +77,14 @@ async fn remove_ownerless_tasks<M: ServiceMode>(
     let ownerless: Vec<&String> = pass.pending.ownerless.iter().collect();
     let what = "clear a task without a service";
     update_items(&mut batch, what, &ownerless, |tx, id| {
-        clear_ownerless(tx, id)
+        remove_if_ownerless(tx, id)
     })
     .await?;
     batch.commit().await
 }
 
-/// Tries the starts that are due and returns those that are blocked.
+/// Tries the delayed starts that are due and returns those that are still blocked. Tasks that
+/// failed or lost their node while waiting are queued for repair.
 async fn start_tasks<M>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -104,7 +104,7 @@ async fn start_tasks<M>(
     Ok(blocked.into_iter().flatten().flatten().collect())
 }
 
-fn ids_of(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
+fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
     let mut ids = Vec::new();
     view.each::<Task>(by, |task| ids.push(task.id.clone()))?;
     Ok(ids)
@@ -112,7 +112,7 @@ fn ids_of(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
 
 /// Deletes a task whose service does not exist. A task that is still stopping keeps its resources
 /// and is left to the reaper.
-fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
+fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(());
     };
@@ -131,7 +131,7 @@ fn clear_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     }
 }
 
-/// Repairs tasks that have terminated or must leave their node.
+/// Repairs tasks that have terminated or must leave their node. Returns the delayed starts.
 async fn repair_tasks<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -188,7 +188,7 @@ fn repair_if_needed<M: ServiceMode>(
     M::repair_task(tx, &task, &service, context)
 }
 
-/// A slot that needs a task. Identified by its service ID in logs.
+/// A slot that needs a task. `as_ref` returns the service ID, for log messages.
 pub struct VacantSlot<'a> {
     pub service_id: &'a str,
     pub slot: u64,

@@ -17,7 +17,7 @@ use super::quota::{Holder, Permit, Quota};
 use super::{Listener, handshake_error};
 use crate::identity::SecurityConfig;
 use crate::identity::tls::connect::Io;
-use crate::identity::tls::connect::{Connection, keep_alive};
+use crate::identity::tls::connect::{Connection, enable_keepalive};
 
 /// Timeout for the TLS handshake, or for the first byte on the control socket.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -203,7 +203,7 @@ impl Acceptor {
         address: SocketAddr,
     ) -> io::Result<Accepted> {
         stream.set_nodelay(true)?;
-        keep_alive(&stream)?;
+        enable_keepalive(&stream)?;
         let tls = TlsAcceptor::from(self.security.server_config());
         let stream = tls.accept(stream).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or(&[]);

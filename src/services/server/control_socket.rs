@@ -1,7 +1,7 @@
 //! The control socket file.
 //!
 //! Any process that can open the socket acts as this node, so the file mode is the only access
-//! control: 0600, or 0660 with a group. Missing parents are created with mode 0700 and existing
+//! control: 0600, or 0660 with a group. Missing parent directories get mode 0700, and existing
 //! ones are left unchanged. An existing socket is replaced only if no process is listening on it.
 
 use std::fs::Permissions;
@@ -18,7 +18,6 @@ use crate::identity::files::{self, FileError};
 /// Maximum length of a Unix socket path on Linux.
 const PATH_BYTES_MAX: usize = 107;
 
-/// An error binding the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlSocketError {
     #[error(
@@ -127,15 +126,14 @@ fn ensure_unused(path: &Path) -> Result<(), ControlSocketError> {
     if !metadata.file_type().is_socket() {
         return Err(ControlSocketError::NotASocket(path.to_owned()));
     }
-    match probe(path) {
+    match connect_nonblocking(path) {
         Err(Errno::CONNREFUSED | Errno::NOENT) => Ok(()),
-        // Connected, or the backlog is full: a process is listening.
+        // Any other result, such as a full backlog, may mean that a process is listening.
         _ => Err(ControlSocketError::InUse(path.to_owned())),
     }
 }
 
-/// Attempts a non-blocking connect.
-fn probe(path: &Path) -> Result<(), Errno> {
+fn connect_nonblocking(path: &Path) -> Result<(), Errno> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     net::connect(&socket, &SocketAddrUnix::new(path)?)

@@ -28,7 +28,7 @@ struct Limits {
     extra: usize,
 }
 
-/// An image update.
+/// An update from image `v1` to `image`. Simulated tasks with the image `fails` fail.
 struct Scenario {
     order: UpdateOrder,
     image: &'static str,
@@ -38,7 +38,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn begin(&self) -> World {
+    fn start_update(&self) -> World {
         let mut world = World::with_nodes(&["n1", "n2"], 5);
         world.put(self.service("v1"));
         world.advance(Duration::from_secs(1));
@@ -81,15 +81,15 @@ impl Scenario {
 
     /// Runs the scenario, changing leaders at the given steps. Returns the number of steps.
     fn run(&self, leader_changes: &[usize]) -> usize {
-        let mut world = self.begin();
-        let steps = world.run_with_leader_changes(leader_changes, |world, turn| {
-            self.check(world, leader_changes, turn);
+        let mut world = self.start_update();
+        let steps = world.run_with_leader_changes(leader_changes, |world, step| {
+            self.check_limits(world, leader_changes, step);
         });
         self.check_final_state(&world, leader_changes);
         steps
     }
 
-    fn check(&self, world: &World, leader_changes: &[usize], turn: usize) {
+    fn check_limits(&self, world: &World, leader_changes: &[usize], step: usize) {
         let tasks = world.tasks();
         let running = tasks
             .iter()
@@ -99,14 +99,14 @@ impl Scenario {
         let Limits { down, extra } = self.limits;
         assert!(
             up + down >= REPLICAS && all <= REPLICAS + extra,
-            "{} {leader_changes:?}, turn {turn}: {up} slots up, {all} tasks run\n{}",
+            "{} {leader_changes:?}, step {step}: {up} slots up, {all} tasks run\n{}",
             self.image,
             world.trace
         );
     }
 
     fn check_final_state(&self, world: &World, leader_changes: &[usize]) {
-        let service = world.get::<Service>("web").expect("service");
+        let service = world.get::<Service>("web").expect("the service exists");
         let state = service.update_status.as_ref().map(|status| status.state());
         assert_eq!(
             state,
@@ -127,6 +127,7 @@ impl Scenario {
 
     fn run_with_leader_change_at_every_step(&self) {
         let steps = self.run(&[]);
+        // Guards against a scenario that ends early and so tests nothing.
         assert!(steps > 10, "{steps}");
         for first in 0..steps {
             self.run(&[first]);

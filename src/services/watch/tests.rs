@@ -42,6 +42,7 @@ fn resuming(index: u64, request: &WatchRequest) -> WatchRequest {
     }
 }
 
+/// Starts a watch and consumes the empty message that confirms it.
 async fn watch(store: &Store, request: WatchRequest) -> Result<Messages, Status> {
     let service = WatchService::new(store.clone(), CancellationToken::new());
     let mut messages = service.watch(Request::new(request)).await?.into_inner();
@@ -147,7 +148,7 @@ async fn transaction_arrives_as_one_message_of_the_selected_actions() {
 }
 
 #[tokio::test]
-async fn old_object_is_sent_only_live_and_on_request() {
+async fn old_object_is_sent_on_request_but_not_for_replayed_events() {
     let test = TestStore::new();
     let store = test.store();
     create(&store, [node("a")]).await;
@@ -186,6 +187,7 @@ async fn filters_select_objects() {
         ..Default::default()
     });
     create(&store, tasks).await;
+    // Watching a kind must not select another kind that starts with the same name.
     let kinds = ["mykind2", "mykind"];
     create(
         &store,
@@ -253,6 +255,7 @@ async fn slow_client_is_disconnected_and_can_resume() {
     let store = test.store();
     let (version, request) = (store.applied(), request("node", CREATE, vec![]));
     let mut messages = watch(&store, request.clone()).await.unwrap();
+    // 10,200 changes overflow the subscriber's queue, which holds 10,000.
     for batch in 0..51 {
         create(&store, (0..200).map(|n| node(&format!("{batch}-{n}")))).await;
     }

@@ -10,17 +10,17 @@ use super::record::{ProcessHandle, is_resource_exhaustion};
 use super::spawn::Spawn;
 
 /// Returns whether the check exited with code 0 in time. An error means that the agent lacks the
-/// resources to run it, and says nothing about the task.
+/// resources to run it, and says nothing about the task. Any other failure to run it is `false`.
 pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     match try_run(spawn, timeout).await {
         Err(error) if is_resource_exhaustion(&error) => Err(error),
-        success => Ok(success.unwrap_or(false)),
+        result => Ok(result.unwrap_or(false)),
     }
 }
 
 async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     let mut process = CheckProcess(spawn.start()?);
-    match tokio::time::timeout(timeout, process.exited()).await {
+    match tokio::time::timeout(timeout, process.wait_for_exit()).await {
         Ok(exited) => exited?,
         Err(_) => return Ok(false),
     }
@@ -31,7 +31,7 @@ async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
 struct CheckProcess(Child);
 
 impl CheckProcess {
-    async fn exited(&mut self) -> io::Result<()> {
+    async fn wait_for_exit(&mut self) -> io::Result<()> {
         let pid = Pid::from_child(&self.0);
         ProcessHandle(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
             .exited()

@@ -8,9 +8,8 @@
 //! time 8 (Unix ns, LE) | stream 1 | partial 1 | length 4 (LE) | text
 //! ```
 //!
-//! Frames are authenticated with their task, file and position, so moving a frame, or dropping any
-//! but the last ones of a file, is detected. A truncated frame, left by a killed writer, ends its
-//! file.
+//! Frames are authenticated with their task, file and position, so a moved or missing frame is
+//! detected, except at the end of a file. A frame truncated by a killed writer ends its file.
 //!
 //! If a write fails, its lines are dropped and the next frame reports how many. Logging must never
 //! block the task.
@@ -26,7 +25,7 @@ use crate::api::types::LogStream;
 use crate::storage::crypto::seal::{Dek, DekRing, SealError, Sealer};
 use crate::storage::files;
 
-/// Maximum text per entry. Longer lines are split.
+/// Maximum text per entry. Longer lines are split, with `partial` set on all but the last piece.
 const ENTRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum sealed frame size: well above one pipe read plus its entry headers.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
@@ -67,7 +66,7 @@ impl LogWriter {
         let file_number = file_numbers(&config.dir)?.last().copied().unwrap_or(0) + 1;
         Ok(LogWriter {
             sealer: sealer(&config.task_id, key).map_err(io::Error::other)?,
-            file: create(&config.dir, file_number)?,
+            file: create_file(&config.dir, file_number)?,
             file_number,
             frame_index: 0,
             file_bytes: 0,
@@ -150,7 +149,7 @@ impl LogWriter {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        self.file = create(&self.config.dir, self.file_number + 1)?;
+        self.file = create_file(&self.config.dir, self.file_number + 1)?;
         self.file_number += 1;
         self.frame_index = 0;
         self.file_bytes = 0;
@@ -216,7 +215,7 @@ impl FileCursor {
         })
     }
 
-    fn read_file(&mut self) -> io::Result<Vec<LogEntry>> {
+    fn read_batch(&mut self) -> io::Result<Vec<LogEntry>> {
         let mut file = File::open(file_path(&self.dir, self.file_number))?;
         let end = file.seek(io::SeekFrom::Start(self.offset))? + BATCH_BYTES;
         let mut entries = Vec::new();
@@ -228,7 +227,7 @@ impl FileCursor {
                 0,
                 &sealed,
             );
-            entries.extend(parse(&opened.map_err(io::Error::other)?.body)?);
+            entries.extend(parse_entries(&opened.map_err(io::Error::other)?.body)?);
             self.frame_index += 1;
             self.offset += 4 + sealed.len() as u64;
         }
@@ -252,7 +251,7 @@ impl LogCursor for FileCursor {
             if file_number > self.file_number {
                 (self.file_number, self.frame_index, self.offset) = (file_number, 0, 0);
             }
-            let entries = empty_if_missing(self.read_file())?;
+            let entries = empty_if_missing(self.read_batch())?;
             if !entries.is_empty() {
                 return Ok(entries);
             }
@@ -293,7 +292,7 @@ fn none_if_eof(error: io::Error) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-fn parse(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
+fn parse_entries(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::new();
     while !body.is_empty() {
         let truncated = || corrupt("truncated entry");
@@ -327,10 +326,10 @@ fn sealer(task_id: &str, key: Dek) -> Result<Sealer, SealError> {
 }
 
 /// Returns the associated data that binds a frame to its file and position.
-fn frame_aad(file_number: u64, position: u64) -> [u8; 16] {
+fn frame_aad(file_number: u64, frame_index: u64) -> [u8; 16] {
     let mut aad = [0; 16];
     aad[..8].copy_from_slice(&file_number.to_be_bytes());
-    aad[8..].copy_from_slice(&position.to_be_bytes());
+    aad[8..].copy_from_slice(&frame_index.to_be_bytes());
     aad
 }
 
@@ -350,7 +349,7 @@ fn file_path(dir: &Path, file_number: u64) -> PathBuf {
     dir.join(format!("{file_number}.log"))
 }
 
-fn create(dir: &Path, file_number: u64) -> io::Result<File> {
+fn create_file(dir: &Path, file_number: u64) -> io::Result<File> {
     // Append mode, so that writes continue at the new end after a truncation.
     OpenOptions::new()
         .append(true)
@@ -476,6 +475,7 @@ mod tests {
             let length = std::fs::metadata(file_path(&config.dir, file_number))
                 .unwrap()
                 .len();
+            // The last frame of a file may extend past the limit.
             assert!(length < 2200, "{length}");
         }
         let lines = read_all(&config);

@@ -60,8 +60,8 @@ fn random_command(rng: &mut StdRng, step: usize) -> String {
     }
 }
 
-/// Races object changes and leader changes against planned writes. `settle` checks for leaks and
-/// duplicates. A lost wakeup shows up as an allocation that only a new leader makes.
+/// Races object changes and leader changes against planned writes. The harness checks for leaks
+/// and duplicates. A lost wakeup shows up as an allocation that only a new leader makes.
 #[test]
 fn random_interleavings_preserve_invariants() {
     let mut rng = StdRng::seed_from_u64(1);
@@ -76,7 +76,8 @@ fn random_interleavings_preserve_invariants() {
             harness.perform(pass);
         }
         if step.is_multiple_of(25) {
-            harness.settle();
+            harness.run_until_idle();
+            // Only the errors of unallocated (`NEW`) tasks may change.
             let changes = harness.run("restart");
             assert!(
                 changes.lines().all(|line| line.contains("NEW")),
@@ -124,6 +125,7 @@ fn redeploying_a_stack_leaks_nothing() {
 #[test]
 fn dynamic_ports_run_out_per_protocol() {
     let mut harness = Harness::new();
+    // Fill the dynamic range, 30000 to 32767.
     let ports = "port=0/80 ".repeat(2768);
     harness.run(&format!("network ingress ingress; service all {ports}"));
     let changes = harness.run("service tcp port=0/80; task tcp.1; service udp port=0/80/udp");
@@ -145,6 +147,7 @@ fn audit_repairs_a_leak() {
     harness.run("network a subnet=10.0.0.0/30; task first net=a");
     let leaked = AnyObject::Task(Arc::new(harness.get::<Task>("first").unwrap()));
     harness.run("rm task first");
+    // A fake event makes the allocator hold an address that is free in the store.
     let change = Change {
         action: Action::Create,
         object: leaked,
@@ -176,7 +179,7 @@ fn late_write_of_a_failed_pass_is_not_allocated_twice() {
     let next = harness.plan().unwrap();
     harness.perform(failed);
     harness.perform(next);
-    let changes = harness.settle();
+    let changes = harness.run_until_idle();
     assert!(
         changes.contains("task early: PENDING a=10.0.0.3/24"),
         "{changes}"
@@ -213,6 +216,7 @@ fn corrupt_records_do_not_block_other_allocations() {
 fn standalone_container_starts_after_its_node_is_attached() {
     let mut harness = Harness::new();
     harness.run("network a subnet=10.0.0.0/24 range=10.0.0.0/30; node n");
+    // The virtual IPs use up the range, which leaves no address for the node.
     harness.run("service s1 net=a; service s2 net=a; task t net=a ip=10.0.0.9");
     let task = |harness: &Harness| harness.get::<Task>("t").unwrap();
     harness.put(Task {
@@ -242,6 +246,7 @@ fn leader_service_does_not_overcommit_a_network() {
     };
     runtime.spawn(Allocator::default().run(term, Ready(tokio::sync::oneshot::channel().0)));
     for round in 1..=20 {
+        // This requests any /30, which has one address for the two tasks.
         harness.execute(&format!("network n{round} subnet=0.0.0.0/30"));
         harness.execute(&format!(
             "task a{round} net=n{round}; task b{round} net=n{round}"

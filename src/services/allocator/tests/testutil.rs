@@ -10,6 +10,9 @@
 //! restart | advance SECONDS | usage NETWORK
 //! ```
 //!
+//! `legacy` moves the preceding networks from the task template to the service spec. `restart`
+//! replaces the allocator, as a leader change does. `stop` only sets the desired state.
+//!
 //! In scripts, the allocator runs at the end of each block.
 
 use std::collections::{BTreeMap, HashSet};
@@ -49,7 +52,7 @@ impl goldenscript::Runner for Harness {
     }
 
     fn end_block(&mut self) -> Result<String, Box<dyn Error>> {
-        Ok(self.settle())
+        Ok(self.run_until_idle())
     }
 }
 
@@ -71,7 +74,7 @@ impl Harness {
     /// Executes commands, runs the allocator and returns the changed allocations.
     pub fn run(&mut self, commands: &str) -> String {
         self.execute(commands);
-        self.settle()
+        self.run_until_idle()
     }
 
     /// Executes semicolon-separated commands without running the allocator.
@@ -86,6 +89,7 @@ impl Harness {
         outputs.collect()
     }
 
+    /// Reloads the same allocator from the store and discards the pending events.
     pub fn reload(&mut self) {
         self.events = self.store.watch(&self.allocation.interests());
         self.store
@@ -110,7 +114,7 @@ impl Harness {
     }
 
     /// Runs the allocator until it is idle, checks its invariants and returns what changed.
-    pub fn settle(&mut self) -> String {
+    pub fn run_until_idle(&mut self) -> String {
         let is_idle = (0..100).any(|_| {
             if let Some(pass) = self.plan() {
                 self.perform(pass);

@@ -39,7 +39,7 @@ async fn external_ca_signs_node_certificates() {
 
     // Rejected and malformed requests fail with the reason.
     let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
-    server.set(Behavior::Returns(rejection.to_owned()));
+    server.set_behavior(Behavior::Returns(rejection.to_owned()));
     for (csr, text) in [
         (new_csr(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
@@ -87,7 +87,7 @@ async fn transient_failures_are_retried() {
         (0..20).filter(is_issued).collect::<Vec<_>>()
     };
 
-    server.set(Behavior::Fails(500));
+    server.set_behavior(Behavior::Fails(500));
     let start = Now::system();
     let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
@@ -98,7 +98,7 @@ async fn transient_failures_are_retried() {
     let retry_at = signing.next_due().unwrap();
     assert_eq!(retry_at - start.instant, Duration::from_secs(10));
 
-    server.set(Behavior::Signs);
+    server.set_behavior(Behavior::Signs);
     let later = Now {
         instant: retry_at,
         ..start
@@ -120,7 +120,7 @@ async fn root_rotates_to_external_ca() {
     let other = RootCa::generate(now).unwrap();
     let both = [authority.cluster.root.roots_pem(), other.roots_pem()].concat();
     let both = RootCa::from_roots(&both, now).unwrap();
-    let server = TestAuthority::start_for(&other, &both).await;
+    let server = TestAuthority::start_trusting(&other, &both).await;
     let config = CaConfig {
         signing_ca_cert: other.roots_pem().to_vec(),
         external_cas: vec![ExternalCa {
@@ -170,7 +170,7 @@ async fn invalid_external_certificate_is_not_stored() {
     let certificate = foreign.root.issue(&csr, names, now).unwrap();
     let certificate = String::from_utf8(certificate).unwrap();
     let response = serde_json::json!({"success": true, "result": {"certificate": certificate}});
-    server.set(Behavior::Returns(response.to_string()));
+    server.set_behavior(Behavior::Returns(response.to_string()));
     authority.start().await;
     let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
     let node_id = accepted.unwrap().node_id;
@@ -180,7 +180,7 @@ async fn invalid_external_certificate_is_not_stored() {
         }
     };
     tokio::time::timeout(TIMEOUT, requested).await.unwrap();
-    server.set(Behavior::Signs);
+    server.set_behavior(Behavior::Signs);
     let state = authority.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
     // Changing the lifetime reloads the signer, which retries immediately.

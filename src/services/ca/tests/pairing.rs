@@ -32,7 +32,8 @@ async fn exchange(authority: &CaFixture, caller: Caller, token: &str) -> Option<
 async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     let authority = CaFixture::running().await;
     let generate = || crate::identity::JoinToken::generate(authority.cluster.root.digest(), false);
-    let [token, wrong] = [generate(), generate()].map(|token| token.unwrap().as_str().to_owned());
+    let [token, wrong_token] =
+        [generate(), generate()].map(|token| token.unwrap().as_str().to_owned());
     let set_token = |cluster: &mut Cluster| {
         let root = cluster.root_ca.as_mut().unwrap();
         root.join_tokens.as_mut().unwrap().worker = token.clone();
@@ -52,7 +53,10 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     };
 
     assert_eq!(exchange(&authority, anonymous(), &token).await, None);
-    let alias = exchange(&authority, worker.clone(), &wrong).await.unwrap();
+    // A wrong token also gets an alias. It is rejected only when the alias is used.
+    let alias = exchange(&authority, worker.clone(), &wrong_token)
+        .await
+        .unwrap();
     assert_eq!(partner_after_join(&alias).await, None);
 
     // Only the alias pairs, and it works once.

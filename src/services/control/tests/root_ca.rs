@@ -335,7 +335,7 @@ async fn roots_with_external_keys() {
 
     // Rotation between two external CAs is not supported.
     let other = LoadedRootCa::generate(SystemTime::now()).unwrap();
-    let other_server = TestAuthority::start_for(&other, &env.authority.root).await;
+    let other_server = TestAuthority::start_trusting(&other, &env.authority.root).await;
     let both = [
         current[0].clone(),
         external(&other_server.url, other.roots_pem()),
@@ -349,7 +349,7 @@ async fn roots_with_external_keys() {
     assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
     assert_cross_signed(&env.root());
     env.set_root(|root| *root = keyless.clone()).await;
-    server.set(Behavior::Fails(500));
+    server.set_behavior(Behavior::Fails(500));
     let outcome = env.request_root(&next, &next_key, &current).await;
     assert!(
         outcome.starts_with(

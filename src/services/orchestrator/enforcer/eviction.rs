@@ -10,7 +10,7 @@ use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, reservations
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::storage::{By, ReadTx, StoreError};
 
-/// An evaluator of nodes that caches the parsed constraints of each service.
+/// A selector of tasks to evict. It caches the parsed constraints of each service.
 #[derive(Debug, Default)]
 pub struct Evictor {
     /// Constraints by service ID, and whether the service is being updated. `None` if the service
@@ -30,18 +30,18 @@ impl Evictor {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
         tasks
             .retain(|task| task.desired_state <= COMPLETE && task::observed_state(task) < COMPLETE);
-        let priority = |task: &Task| {
+        let keep_order = |task: &Task| {
             (
                 task::observed_state(task) < ASSIGNED,
                 task::creation_key(task),
             )
         };
-        tasks.sort_by(|a, b| (priority(a), &a.id).cmp(&(priority(b), &b.id)));
+        tasks.sort_by(|a, b| (keep_order(a), &a.id).cmp(&(keep_order(b), &b.id)));
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();
         for task in tasks {
-            if !self.allows(view, &task, node)? || !reserve(&mut available, &task) {
+            if !self.allows(view, &task, node)? || !try_reserve(&mut available, &task) {
                 tasks_to_evict.push(task.id.clone());
             }
         }
@@ -62,21 +62,21 @@ impl Evictor {
             });
             self.services.insert(task.service_id.clone(), entry);
         }
-        let task_allows =
+        let matches_task_spec =
             || constraint::matches_all(&constraint::from_spec(task.spec.as_ref()), node);
         Ok(match self.services.get(&task.service_id) {
             Some(Some((constraints, has_unfinished_update))) => {
                 constraint::matches_all(constraints, node)
-                    || (*has_unfinished_update && task_allows())
+                    || (*has_unfinished_update && matches_task_spec())
             }
-            _ => task_allows(),
+            _ => matches_task_spec(),
         })
     }
 }
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it
 /// does not fit, or if an assigned generic resource no longer exists.
-fn reserve(available: &mut Resources, task: &Arc<Task>) -> bool {
+fn try_reserve(available: &mut Resources, task: &Arc<Task>) -> bool {
     let (nano_cpus, memory_bytes) = reservations(task).map_or((0, 0), |reserved| {
         (reserved.nano_cpus, reserved.memory_bytes)
     });

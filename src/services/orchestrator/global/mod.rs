@@ -107,7 +107,6 @@ impl ServiceMode for GlobalMode {
     }
 }
 
-/// A service, its tasks and all nodes.
 struct ServiceState {
     service: Arc<Service>,
     tasks: Vec<Arc<Task>>,
@@ -119,7 +118,7 @@ struct ServiceState {
 struct Plan {
     /// Eligible nodes without a task.
     vacant_nodes: Vec<String>,
-    /// The tasks that occupy each of the other eligible nodes.
+    /// The tasks on eligible nodes, grouped by node.
     occupied: Vec<Vec<Arc<Task>>>,
     /// Tasks on ineligible or removed nodes.
     misplaced: Vec<String>,
@@ -184,7 +183,8 @@ fn runnable_ids(tasks: &[Arc<Task>]) -> impl Iterator<Item = String> {
     live.map(|task| task.id.clone())
 }
 
-/// Returns the tasks that occupy the service's slot on a node.
+/// Returns the tasks that occupy the service's slot on a node. A terminated task that must not be
+/// restarted still occupies it.
 fn occupants(
     service: &Service,
     tasks: Vec<Arc<Task>>,

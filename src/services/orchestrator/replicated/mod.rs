@@ -21,7 +21,6 @@ pub type ReplicatedOrchestrator = OrchestratorService<ReplicatedMode>;
 #[cfg(test)]
 pub type Replicated = super::reconciler::Orchestrator<ReplicatedMode>;
 
-/// The replicated service mode.
 #[derive(Debug, Default)]
 pub struct ReplicatedMode {
     /// Scale-ups that take several passes, by service ID.
@@ -45,7 +44,7 @@ impl ServiceMode for ReplicatedMode {
         task::is_replicated(service)
     }
 
-    /// Recounts the service when a task that may have occupied a slot is deleted.
+    /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
         if action == Action::Remove && occupied_slot {

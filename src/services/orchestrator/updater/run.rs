@@ -99,7 +99,7 @@ impl Run {
         info!(service = service.id, slots = slots_to_update, "updating");
         let mut run = Run {
             total_slots: if taken_over {
-                survey.slots
+                survey.slot_count
             } else {
                 slots_to_update
             },
@@ -129,7 +129,7 @@ impl Run {
         };
         run.awaited.extend(survey.starting);
         if taken_over {
-            run.uncounted.extend(survey.unscheduled);
+            run.uncounted.extend(survey.current_unplaced);
             for (task_id, slot) in survey.failed {
                 run.monitor.add(&task_id, slot);
                 run.task_exited(&task_id);

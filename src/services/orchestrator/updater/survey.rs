@@ -19,20 +19,19 @@ pub struct Survey {
     pub service: Arc<Service>,
     /// Slots to be replaced, in the order in which that should happen.
     pub dirty: Vec<SlotKey>,
-    /// Outdated slots whose task is unschedulable.
+    /// Outdated slots whose task the scheduler has not assigned. They are not listed in `dirty`.
     pub unplaced: Vec<SlotKey>,
     /// New tasks that are not running although their predecessor was stopped. These slots count
     /// towards parallelism.
     pub starting: Vec<(String, SlotKey)>,
-    /// Up-to-date tasks that have no node yet.
-    pub unscheduled: Vec<(String, SlotKey)>,
+    /// Up-to-date tasks that the scheduler has not assigned, other than those in `starting`.
+    pub current_unplaced: Vec<(String, SlotKey)>,
     /// New tasks that have exited since the update began. The store does not record how long they
     /// ran, so this includes exits after the monitor period.
     pub failed: Vec<(String, SlotKey)>,
     /// Runnable tasks that match the spec.
     pub current: Vec<Arc<Task>>,
-    /// Total number of slots.
-    pub slots: usize,
+    pub slot_count: usize,
 }
 
 /// The order in which slots are updated.
@@ -46,7 +45,7 @@ enum Priority {
     Unplaced,
 }
 
-/// Surveys a service. `slots` holds the occupants of each slot.
+/// Surveys a service. `slots` holds the occupants of each slot. A halted update finds no work.
 pub fn survey(
     view: &ReadTx,
     service: Arc<Service>,
@@ -54,7 +53,7 @@ pub fn survey(
 ) -> Result<Survey, StoreError> {
     let mut survey = Survey {
         service: Arc::clone(&service),
-        slots: slots.len(),
+        slot_count: slots.len(),
         ..Survey::default()
     };
     if policy::is_halted(&service) {
@@ -62,7 +61,7 @@ pub fn survey(
     }
     let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();
     let mut dirty = Vec::new();
-    let mut vacant = Vec::new();
+    let mut not_running = Vec::new();
     for tasks in slots {
         let Some(first) = tasks.first() else {
             continue;
@@ -72,7 +71,7 @@ pub fn survey(
         let tasks = without_move_target(tasks);
         if policy::is_in_progress(&service) {
             for task in &tasks {
-                survey.record_failure(view, task, &key)?;
+                survey.record_if_failed(view, task, &key)?;
             }
         }
         let is_current =
@@ -88,7 +87,7 @@ pub fn survey(
             let node = nodes.get(&only.node_id).and_then(Option::as_deref);
             if !is_dirty(&service, only, node) {
                 if task::observed_state(only) != RUNNING {
-                    vacant.push((Arc::clone(only), key));
+                    not_running.push((Arc::clone(only), key));
                 }
                 continue;
             }
@@ -104,8 +103,8 @@ pub fn survey(
         }
     }
     if !survey.is_clean() || policy::is_in_progress(&service) {
-        for (task, key) in vacant {
-            survey.record_vacant(view, &task, key)?;
+        for (task, key) in not_running {
+            survey.record_not_running(view, &task, key)?;
         }
     }
     Ok(survey)
@@ -118,7 +117,7 @@ impl Survey {
     }
 
     /// Records a slot whose task is up to date but not running.
-    fn record_vacant(
+    fn record_not_running(
         &mut self,
         view: &ReadTx,
         task: &Task,
@@ -129,9 +128,8 @@ impl Survey {
         }
         match vacancy(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
-
             Vacancy::Other if !task::is_placed(task) => {
-                self.unscheduled.push((task.id.clone(), key))
+                self.current_unplaced.push((task.id.clone(), key))
             }
             Vacancy::Other | Vacancy::Terminated(_) => {}
         }
@@ -139,7 +137,7 @@ impl Survey {
     }
 
     /// Records a failure if a task of this update has exited, or replaces one that exited.
-    fn record_failure(
+    fn record_if_failed(
         &mut self,
         view: &ReadTx,
         task: &Arc<Task>,

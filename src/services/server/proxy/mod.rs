@@ -174,14 +174,14 @@ fn leader_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
     let connection = request.extensions().get::<Connection>()?;
     let method = roles::lookup(request.uri().path())?;
     if !connection.local {
-        return method.leader_remote.then_some(method);
+        return method.forward_remote.then_some(method);
     }
     let wants_local = request
         .headers()
         .get(METADATA_READ)
         .is_some_and(|value| value == READ_LOCAL);
     let is_local_read = wants_local && is_read(method.path);
-    (method.leader_local && !is_local_read).then_some(method)
+    (method.forward_local && !is_local_read).then_some(method)
 }
 
 fn rpc_name(path: &str) -> &str {

@@ -72,7 +72,7 @@ async fn secrets_and_configs_are_files() {
     host.dependencies.replace(&changes);
     assert_eq!(run(&*controller).await, Ok(()));
     assert_eq!(
-        host.lines(LogStream::Stdout),
+        host.log_lines(LogStream::Stdout),
         ["hunter2", "task=web.3.t password=hunter2"]
     );
     use std::os::unix::fs::PermissionsExt as _;
@@ -122,7 +122,7 @@ async fn prepare_is_idempotent() {
     let controller = host.controller(task).await;
     controller.prepare().await.unwrap();
     assert_eq!(run(&*controller).await, Ok(()));
-    assert_eq!(host.lines(LogStream::Stdout), ["hunter2"]);
+    assert_eq!(host.log_lines(LogStream::Stdout), ["hunter2"]);
     controller.remove().await.unwrap();
 }
 
@@ -144,7 +144,7 @@ async fn files_are_recreated_after_reboot() {
     let after = host.controller(task).await;
     after.start().await.unwrap();
     assert_eq!(after.wait().await, Ok(()));
-    assert_eq!(host.lines(LogStream::Stdout), ["hunter2"]);
+    assert_eq!(host.log_lines(LogStream::Stdout), ["hunter2"]);
     after.remove().await.unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn no_user_data_is_stored_in_plaintext() {
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     eventually("it has written", || {
-        host.lines(LogStream::Stdout) == ["canary-in-output", "canary-in-env"]
+        host.log_lines(LogStream::Stdout) == ["canary-in-output", "canary-in-env"]
     })
     .await;
     let mut files = vec![host.dir.path().join("worker")];

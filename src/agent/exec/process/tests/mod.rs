@@ -82,7 +82,7 @@ impl Host {
         self.executor().controller(Arc::new(task)).await.unwrap()
     }
 
-    fn control(&self) -> PathBuf {
+    fn control_dir(&self) -> PathBuf {
         self.dir.path().join("worker/run/t")
     }
 
@@ -90,7 +90,7 @@ impl Host {
         self.dir.path().join("tasks/t")
     }
 
-    fn lines(&self, stream: LogStream) -> Vec<String> {
+    fn log_lines(&self, stream: LogStream) -> Vec<String> {
         let entries = self.executor().log("t").unwrap().read().unwrap();
         entries
             .into_iter()
@@ -154,15 +154,15 @@ async fn exit_codes_and_output() {
         .controller(task(shell("echo out; echo err >&2; exit 3")))
         .await;
     assert_eq!(run(&*controller).await, Err(exit_error(3, None)));
-    assert_eq!(host.lines(LogStream::Stdout), ["out"]);
-    assert_eq!(host.lines(LogStream::Stderr), ["err"]);
+    assert_eq!(host.log_lines(LogStream::Stdout), ["out"]);
+    assert_eq!(host.log_lines(LogStream::Stderr), ["err"]);
     let status = controller.container_status().await.unwrap();
     assert_eq!((status.container_id.as_str(), status.exit_code), ("t", 3));
     assert_eq!(controller.start().await, Err(TaskError::AlreadyStarted));
     assert_eq!(controller.prepare().await, Err(TaskError::AlreadyPrepared));
 
     controller.remove().await.unwrap();
-    assert!(!host.control().exists() && !host.task_dir().exists());
+    assert!(!host.control_dir().exists() && !host.task_dir().exists());
     assert_eq!(controller.container_status().await, None);
     controller.close().await;
     assert_eq!(controller.start().await, Err(TaskError::Closed));
@@ -185,7 +185,7 @@ async fn start_failure_reports_reason() {
         "process executor: cannot run \"/no/such/program\": No such file or directory (os error 2)",
     );
     assert_eq!(run(&*controller).await, Err(error.clone()));
-    // The next agent learns the same from the record.
+    // The next agent learns of the failure from the task's record on disk.
     let controller = host.controller(task(shell(""))).await;
     assert_eq!(controller.start().await, Err(TaskError::AlreadyStarted));
     assert!(matches!(controller.wait().await, Err(TaskError::Fatal(_))));
@@ -198,11 +198,18 @@ async fn shutdown_is_graceful_then_forced() {
     let controller = host.controller(task(shell(graceful))).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    eventually("it is up", || host.lines(LogStream::Stdout) == ["up"]).await;
+    eventually("the task is up", || {
+        host.log_lines(LogStream::Stdout) == ["up"]
+    })
+    .await;
     controller.shutdown().await.unwrap();
-    assert_eq!(host.lines(LogStream::Stdout), ["up", "bye"]);
+    assert_eq!(host.log_lines(LogStream::Stdout), ["up", "bye"]);
     assert_eq!(controller.wait().await, Ok(()));
-    assert_eq!(controller.shutdown().await, Ok(()), "again");
+    assert_eq!(
+        controller.shutdown().await,
+        Ok(()),
+        "shutdown is idempotent"
+    );
     controller.remove().await.unwrap();
 
     // A task that ignores the stop signal is killed after the grace period.
@@ -214,7 +221,10 @@ async fn shutdown_is_graceful_then_forced() {
     let controller = host.controller(task(ignores_signals.clone())).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    eventually("it is up", || host.lines(LogStream::Stdout) == ["up"]).await;
+    eventually("the task is up", || {
+        host.log_lines(LogStream::Stdout) == ["up"]
+    })
+    .await;
     controller.shutdown().await.unwrap();
     assert_eq!(controller.wait().await, Err(exit_error(137, Some(9))));
     controller.remove().await.unwrap();
@@ -268,7 +278,11 @@ async fn restarted_agent_reattaches_to_task() {
     let third = host.controller(task(shell(script))).await;
     assert_eq!(third.start().await, Err(TaskError::AlreadyStarted));
     assert_eq!(third.wait().await, Err(exit_error(7, None)));
-    assert_eq!(host.lines(LogStream::Stdout), ["started"], "started once");
+    assert_eq!(
+        host.log_lines(LogStream::Stdout),
+        ["started"],
+        "started once"
+    );
 }
 
 #[tokio::test]
@@ -291,7 +305,7 @@ async fn concurrent_starts_launch_task_once() {
     for controller in &controllers {
         assert_eq!(controller.wait().await, Ok(()));
     }
-    assert_eq!(host.lines(LogStream::Stdout), ["started"]);
+    assert_eq!(host.log_lines(LogStream::Stdout), ["started"]);
 }
 
 /// An agent was killed during a start, and the next agent retries the start before the shim has
@@ -315,12 +329,12 @@ async fn start_in_progress_is_temporary_error() {
 
 #[tokio::test]
 async fn cancelled_start_is_stopped_reliably() {
-    for pause_us in [0, 100, 1000, 5000, 20_000] {
+    for timeout_us in [0, 100, 1000, 5000, 20_000] {
         let host = Host::new();
         let controller = host.controller(task(shell("exec sleep 300"))).await;
         controller.prepare().await.unwrap();
         let start = controller.start();
-        let interrupted = tokio::time::timeout(Duration::from_micros(pause_us), start).await;
+        let interrupted = tokio::time::timeout(Duration::from_micros(timeout_us), start).await;
         controller.shutdown().await.unwrap();
         let workspace = host.executor().shared.roots.workspace("t").unwrap();
         // The task is cancelled or has exited, and can never run again.
@@ -338,14 +352,14 @@ async fn cancelled_start_is_stopped_reliably() {
 /// A cancelled preparation must not recreate files after a removal.
 #[tokio::test]
 async fn cancelled_prepare_leaves_no_files() {
-    for pause_us in [0, 50, 200, 1000] {
+    for timeout_us in [0, 50, 200, 1000] {
         let host = Host::new();
         let controller = host.controller(task(shell("exit 0"))).await;
-        let pause = Duration::from_micros(pause_us);
-        let _ = tokio::time::timeout(pause, controller.prepare()).await;
+        let timeout = Duration::from_micros(timeout_us);
+        let _ = tokio::time::timeout(timeout, controller.prepare()).await;
         controller.remove().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(!host.control().exists() && !host.task_dir().exists());
+        assert!(!host.control_dir().exists() && !host.task_dir().exists());
     }
 }
 
@@ -374,8 +388,11 @@ async fn orphans_of_killed_shim_are_cleaned_up() {
     let controller = host.controller(task(shell(script))).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    eventually("it is up", || host.lines(LogStream::Stdout).len() == 1).await;
-    let pid = host.lines(LogStream::Stdout)[0].parse().unwrap();
+    eventually("the task is up", || {
+        host.log_lines(LogStream::Stdout).len() == 1
+    })
+    .await;
+    let pid = host.log_lines(LogStream::Stdout)[0].parse().unwrap();
     let orphan = record::ProcessId::of(pid).unwrap();
     let workspace = host.executor().shared.roots.workspace("t").unwrap();
     let shim = workspace.control.read_shim().unwrap().unwrap();
@@ -418,7 +435,7 @@ async fn environment_matches_spec() {
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
     controller.wait().await.unwrap();
-    let lines = host.lines(LogStream::Stdout);
+    let lines = host.log_lines(LogStream::Stdout);
     let dir = host.task_dir();
     let dir = dir.display();
     let free_port = lines
@@ -545,9 +562,9 @@ async fn unassigned_tasks_are_removed() {
     drop(controller);
     let executor = host.executor();
     executor.retain(BTreeSet::from(["t".to_owned()])).await;
-    assert!(host.control().exists());
+    assert!(host.control_dir().exists());
     executor.retain(BTreeSet::new()).await;
-    eventually("it is gone", || !host.control().exists()).await;
+    eventually("the task is removed", || !host.control_dir().exists()).await;
     assert!(!host.task_dir().exists());
 }
 

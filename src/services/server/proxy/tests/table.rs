@@ -224,7 +224,7 @@ async fn every_method_and_every_caller() {
             let request = factory.request(method.path, manager, Some(origin));
             let code = status_code(follower.clone(), request).await;
             let is_manager = matches!(origin, Named(_, MANAGER, _));
-            let expected = if method.leader_remote {
+            let expected = if method.forward_remote {
                 Code::ResourceExhausted
             } else if is_manager {
                 Ok
