@@ -151,7 +151,7 @@ impl Constraint {
             Key::Unknown | Key::Address(IpPattern::Invalid) => return false,
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(&description.hostname),
-            Key::Role => self.equals(role_name(super::pair::role(node))),
+            Key::Role => self.equals(role_name(super::pair::effective_role(node))),
             Key::Os => self.equals(&description.platform().os),
             Key::Architecture => self.equals(&description.platform().architecture),
             Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),

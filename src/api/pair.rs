@@ -1,6 +1,6 @@
 //! Pairs: a `swarmd` node and the Docker Engine on its host, which clients see as one node.
 //!
-//! A pair is stored as reserved index entries (`Annotations.indices`) in the specs of both nodes.
+//! Both nodes' specs hold a *pair record*: reserved index entries in `Annotations.indices`.
 //! Unlike hostnames and labels, index entries cannot be chosen by a worker, and `UpdateNode`
 //! preserves the reserved ones. The Engine's node also holds a copy of the `swarmd` node's role,
 //! written in the same transaction as the original. A `node.role` constraint therefore reads only
@@ -38,14 +38,14 @@ pub fn swarmd_id(node: &Node) -> Option<&str> {
 
 /// Returns the [`NodeRole`] used for placement: a paired Engine that is a worker has the role of
 /// its `swarmd`. Certificates and authorization use `node.role` instead.
-pub fn role(node: &Node) -> i32 {
+pub fn effective_role(node: &Node) -> i32 {
     let inherited = entry_value(node, ROLE_KEY).and_then(NodeRole::from_str_name);
     inherited
         .filter(|_| node.role() == NodeRole::Worker)
         .map_or(node.role, i32::from)
 }
 
-/// Records the pair in both nodes, replacing any previous record.
+/// Records the pair in both nodes, replacing any previous record but keeping the join address.
 pub fn link(swarmd: &mut Node, engine: &mut Node) {
     set_record(
         swarmd.spec.get_or_insert_default(),
@@ -87,7 +87,7 @@ pub fn unlink(node: &mut Node) {
 }
 
 /// Replaces the pair record in a client-supplied spec with the stored one.
-pub(crate) fn preserve(stored: &Node, spec: &mut NodeSpec) {
+pub(crate) fn preserve_record(stored: &Node, spec: &mut NodeSpec) {
     set_record(
         spec,
         entries(stored)

@@ -34,13 +34,12 @@ pub(crate) fn duration_label(
         .filter(|duration| duration.as_secs() <= DURATION_SECONDS_MAX as u64)
 }
 
-/// Returns the wall-clock time as a timestamp.
 pub fn now() -> Timestamp {
-    from_system(system())
+    from_system(system_now())
 }
 
-/// Returns the wall-clock time.
-pub fn system() -> SystemTime {
+/// Returns the wall-clock time. Unlike `SystemTime::now`, tests can shift it.
+pub fn system_now() -> SystemTime {
     let now = SystemTime::now();
     #[cfg(feature = "failpoints")]
     if let Some(skewed) = apply_test_offset(now) {

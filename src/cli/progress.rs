@@ -1,4 +1,4 @@
-//! Progress reporting for long operations on bytes.
+//! Progress reporting for long operations, measured in bytes.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -12,11 +12,10 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ByteProgress {
     bar: ProgressBar,
     /// The elapsed time at which the next line is due.
-    next_line: Cell<Duration>,
+    next_line_at: Cell<Duration>,
 }
 
 impl ByteProgress {
-    /// Starts reporting.
     pub fn start() -> ByteProgress {
         let bar = ProgressBar::new(0);
         let style =
@@ -24,14 +23,14 @@ impl ByteProgress {
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
         ByteProgress {
             bar,
-            next_line: Cell::new(LINE_INTERVAL),
+            next_line_at: Cell::new(LINE_INTERVAL),
         }
     }
 
-    /// Reports the position within `step`.
+    /// Reports the progress of the current step, whose name is `step`.
     pub fn show(&self, step: &str, bytes_done: u64, bytes_total: u64) {
-        if self.bar.is_hidden() && self.bar.elapsed() >= self.next_line.get() {
-            self.next_line.set(self.bar.elapsed() + LINE_INTERVAL);
+        if self.bar.is_hidden() && self.bar.elapsed() >= self.next_line_at.get() {
+            self.next_line_at.set(self.bar.elapsed() + LINE_INTERVAL);
             eprintln!(
                 "{step}: {} of {}",
                 HumanBytes(bytes_done),

@@ -324,7 +324,7 @@ fn tracked_attributes(object: &Object) -> TrackedValues {
                 "availability",
                 spec.map(|spec| models::AVAILABILITY.name(spec.availability)),
             );
-            set("role", Some(models::ROLE.name(pair::role(node))));
+            set("role", Some(models::ROLE.name(pair::effective_role(node))));
             let state = node.status().state;
             set("state", Some(models::NODE_STATE.name(state)));
             set("leader", manager.map(|m| m.leader.to_string()).as_deref());

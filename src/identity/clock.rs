@@ -65,7 +65,7 @@ impl Clock {
             Source::System(offset) => {
                 let offset = offset.load(Ordering::Relaxed);
                 let distance = Duration::from_secs(offset.unsigned_abs());
-                let now = time::system();
+                let now = time::system_now();
                 let shifted = if offset < 0 {
                     now.checked_sub(distance)
                 } else {

@@ -54,7 +54,7 @@ pub struct ExternalError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExternalErrorKind {
     #[error("not an https:// address")]
-    Address,
+    InvalidUrl,
     #[error("cannot connect: {0}; check that it is running and reachable from every manager")]
     Connect(String),
     #[error(
@@ -75,16 +75,19 @@ pub enum ExternalErrorKind {
     #[error("certificate signing request failed")]
     Failed,
     #[error("invalid result type")]
-    ResultType,
+    InvalidResultType,
     #[error("invalid result certificate field type")]
-    CertificateType,
+    InvalidCertificateType,
 }
 
 impl ExternalErrorKind {
-    /// Returns whether a retry may succeed. Only a JSON response with status 200 is final.
+    /// Returns whether a retry may succeed: always, unless the CA sent valid JSON with status 200.
     pub fn is_retryable(&self) -> bool {
-        use ExternalErrorKind::{CertificateType, Failed, Rejected, ResultType};
-        !matches!(self, Rejected(_) | Failed | ResultType | CertificateType)
+        use ExternalErrorKind::{Failed, InvalidCertificateType, InvalidResultType, Rejected};
+        !matches!(
+            self,
+            Rejected(_) | Failed | InvalidResultType | InvalidCertificateType
+        )
     }
 }
 
@@ -129,7 +132,7 @@ impl ExternalCa {
     }
 
     /// Requests a cross-signed certificate for `root`. Returns the unverified PEM.
-    pub(crate) async fn sign_root(
+    pub(crate) async fn cross_sign(
         &self,
         root: &Certificate,
         request: &CrossSignRequest,
@@ -177,12 +180,12 @@ impl ExternalCa {
                 }
             }
         }
-        Err(last_error.unwrap_or_else(|| external_error("", ExternalErrorKind::Address)))
+        Err(last_error.unwrap_or_else(|| external_error("", ExternalErrorKind::InvalidUrl)))
     }
 
     async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, ExternalErrorKind> {
-        let name =
-            ServerName::try_from(address.host.clone()).map_err(|_| ExternalErrorKind::Address)?;
+        let name = ServerName::try_from(address.host.clone())
+            .map_err(|_| ExternalErrorKind::InvalidUrl)?;
         let stream = TcpStream::connect((address.host.as_str(), address.port))
             .await
             .map_err(|error| ExternalErrorKind::Connect(error.to_string()))?;
@@ -210,7 +213,7 @@ impl ExternalCa {
             .header(header::HOST, address.authority)
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
-            .map_err(|_| ExternalErrorKind::Address)?;
+            .map_err(|_| ExternalErrorKind::InvalidUrl)?;
         let response = sender.send_request(request).await.map_err(http_error)?;
         let status = response.status();
         let body = read_body(response.into_body()).await.map_err(http_error)?;
@@ -250,10 +253,10 @@ struct Address {
 
 impl Address {
     fn parse(url: &str) -> Result<Address, ExternalErrorKind> {
-        let uri: Uri = url.parse().map_err(|_| ExternalErrorKind::Address)?;
-        let authority = uri.authority().ok_or(ExternalErrorKind::Address)?;
+        let uri: Uri = url.parse().map_err(|_| ExternalErrorKind::InvalidUrl)?;
+        let authority = uri.authority().ok_or(ExternalErrorKind::InvalidUrl)?;
         if uri.scheme() != Some(&Scheme::HTTPS) || authority.as_str().contains('@') {
-            return Err(ExternalErrorKind::Address);
+            return Err(ExternalErrorKind::InvalidUrl);
         }
         let host = authority.host();
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -313,9 +316,11 @@ fn parse_response(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
             texts.join("; ").as_bytes(),
         )));
     }
-    let result = result.as_object().ok_or(ExternalErrorKind::ResultType)?;
+    let result = result
+        .as_object()
+        .ok_or(ExternalErrorKind::InvalidResultType)?;
     let certificate = result.get("certificate").and_then(Value::as_str);
-    let certificate = certificate.ok_or(ExternalErrorKind::CertificateType)?;
+    let certificate = certificate.ok_or(ExternalErrorKind::InvalidCertificateType)?;
     Ok(certificate.as_bytes().to_vec())
 }
 
@@ -390,7 +395,7 @@ mod tests {
             }
         }
 
-        async fn submit(&self, client: &ExternalCa) -> Result<Vec<u8>, ExternalError> {
+        async fn request_certificate(&self, client: &ExternalCa) -> Result<Vec<u8>, ExternalError> {
             let csr = signing_request(&PrivateKey::generate().unwrap()).unwrap();
             client.sign(&csr, self.names()).await
         }
@@ -400,7 +405,7 @@ mod tests {
     async fn signs_node_certificate() {
         let fixture = Fixture::new().await;
         let client = fixture.client(&[&fixture.server.url]);
-        let issued = fixture.submit(&client).await.unwrap();
+        let issued = fixture.request_certificate(&client).await.unwrap();
         let now = SystemTime::now();
         let verified = fixture.cluster.root.verify(&issued, now, false).unwrap();
         let leaf = verified.leaf().unwrap();
@@ -459,7 +464,7 @@ mod tests {
             ),
         ] {
             fixture.server.set_behavior(behavior);
-            let failure = fixture.submit(&client).await.unwrap_err();
+            let failure = fixture.request_certificate(&client).await.unwrap_err();
             assert_eq!(failure.kind.is_retryable(), retryable, "{failure}");
             let expected = format!("external CA {}: {text}", fixture.server.url);
             assert!(failure.to_string().starts_with(&expected), "{failure}");
@@ -473,16 +478,21 @@ mod tests {
         let unresponsive = TestAuthority::start(&fixture.cluster.root).await;
         unresponsive.set_behavior(Behavior::Hangs);
         let closed_port = "https://localhost:1/sign";
-        let plain = "http://localhost/sign";
-        let client = fixture.client(&[closed_port, plain, &unresponsive.url, &fixture.server.url]);
+        let not_https = "http://localhost/sign";
+        let client = fixture.client(&[
+            closed_port,
+            not_https,
+            &unresponsive.url,
+            &fixture.server.url,
+        ]);
         let start = Instant::now();
-        fixture.submit(&client).await.unwrap();
+        fixture.request_certificate(&client).await.unwrap();
         assert!(start.elapsed() >= REQUEST_TIMEOUT);
         assert_eq!(unresponsive.requests().len(), 1);
         client.probe().await.unwrap();
 
-        let client = fixture.client(&[plain, closed_port]);
-        let failure = fixture.submit(&client).await.unwrap_err();
+        let client = fixture.client(&[not_https, closed_port]);
+        let failure = fixture.request_certificate(&client).await.unwrap_err();
         assert!(
             matches!(failure.kind, ExternalErrorKind::Connect(_)),
             "{failure}"
@@ -492,7 +502,7 @@ mod tests {
         assert!(
             matches!(
                 kinds[..],
-                [ExternalErrorKind::Address, ExternalErrorKind::Connect(_)]
+                [ExternalErrorKind::InvalidUrl, ExternalErrorKind::Connect(_)]
             ),
             "{kinds:?}"
         );
@@ -510,12 +520,12 @@ mod tests {
             matches!(failures[0].kind, ExternalErrorKind::Handshake(_)),
             "{failures:?}"
         );
-        // A manager of another cluster that trusts the server.
+        // A client that trusts the server, but whose own certificate is from another cluster.
         let outsider = other.node("outsider", Role::Manager);
         let urls = vec![fixture.server.url.clone()];
         let client =
             ExternalCa::new(&outsider.security, urls, fixture.cluster.root.roots()).unwrap();
-        let failure = fixture.submit(&client).await.unwrap_err();
+        let failure = fixture.request_certificate(&client).await.unwrap_err();
         assert!(
             matches!(failure.kind, ExternalErrorKind::Handshake(_)),
             "{failure}"
@@ -530,7 +540,7 @@ mod tests {
         let certificate = &new_root.roots().certificates()[0];
         let request = new_root.cross_sign_request().unwrap();
         let client = fixture.client(&[&fixture.server.url]);
-        let signed = client.sign_root(certificate, &request).await.unwrap();
+        let signed = client.cross_sign(certificate, &request).await.unwrap();
         let signed = Certificate::parse_bundle(&signed).unwrap().swap_remove(0);
         let old_root = &fixture.cluster.root.roots().certificates()[0];
         assert!(signed.is_ca && signed.is_signed_by(old_root) && !signed.is_signed_by(certificate));

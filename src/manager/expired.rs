@@ -19,7 +19,7 @@ use crate::identity::pki::issue::NodeNames;
 use crate::identity::pki::private_key::KeyError;
 use crate::identity::pki::root_ca::RootCaError;
 use crate::identity::{CaPassphrases, Clock, KeyFile, PrivateKey, UnlockKey, tls};
-use crate::services::ca::signer::{LoadError, signer_of};
+use crate::services::ca::signer::{LoadError, load_local_signer};
 use crate::storage::recovery::{RaftStoreOptions, ReadOnlyStores};
 use crate::storage::state_dir::{StateDir, StateDirError};
 use crate::storage::{Store, StoreError};
@@ -107,8 +107,8 @@ pub fn recertify(
     let config = cluster.spec.and_then(|spec| spec.ca_config);
     let lifetime = config.and_then(|config| config.node_cert_expiry);
     let lifetime = to_std_or_zero(lifetime.as_ref());
-    let signer =
-        signer_of(&root, passphrases, lifetime, clock.now()).map_err(RecertifyError::Root)?;
+    let signer = load_local_signer(&root, passphrases, lifetime, clock.now())
+        .map_err(RecertifyError::Root)?;
     let key = PrivateKey::generate()?;
     let names = NodeNames {
         node_id: &node_id,

@@ -134,7 +134,7 @@ fn check_events(pair: &Pair) {
 }
 
 #[test]
-fn tasks_follow_the_role_of_swarmd() {
+fn role_constraints_use_the_role_of_the_paired_swarmd() {
     if !engine_available() {
         return;
     }
@@ -218,6 +218,7 @@ fn pairing_completes_after_a_crash() {
         "host1:Active\nhost2:Active",
     );
     assert_eq!(pair.sh("docker node ls -q | wc -l"), "2");
+    // The Engine never counted as a worker, not even between the crash and the restart.
     assert_eq!(pair.sh("docker service ps -q workers"), "");
 }
 
@@ -228,6 +229,7 @@ fn mounted_socket_works_after_a_restart() {
     }
     let mut pair = Pair::prepare(&Lan::new().host());
     let listener = UnixListener::bind(pair.socket()).unwrap();
+    // Let swarmd inherit the socket, as with systemd's socket activation.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     pair.swarmd.env = vec![
         ("LISTEN_FDS".into(), "1".into()),

@@ -1,5 +1,5 @@
-//! Slow, failing and blocked rollouts on a real Docker Engine. The periods under test are an hour
-//! long, so that only the test's own actions end them.
+//! Slow, failing and blocked rollouts on a real Docker Engine. Monitor and grace periods are set
+//! to an hour where they must not expire during the test.
 
 use std::fs;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ impl Cluster {
         });
     }
 
-    fn create(&self, name: &str, flags: &str, script: &str) {
+    fn create_and_wait(&self, name: &str, flags: &str, script: &str) {
         self.ctl(&format!(
             "service create -d --name {name} --update-monitor 1h --rollback-monitor 1h \
              --mount type=bind,src={},dst=/host {flags} {IMAGE} sh -c '{script}'",
@@ -75,7 +75,7 @@ fn rollouts_are_safe_and_report_their_state() {
 
 fn stop_first_waits_for_a_slow_container(cluster: &Cluster) {
     // As process 1, `sleep` ignores SIGTERM.
-    cluster.create("db", "--stop-grace-period 1h", SLEEP);
+    cluster.create_and_wait("db", "--stop-grace-period 1h", SLEEP);
     let old = cluster.engine.wait_running(1, TIMEOUT);
     cluster.ctl("service update -d --stop-grace-period 0s db");
     cluster.wait_output("service explain db", "waiting for its predecessor");
@@ -93,7 +93,7 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
     fs::write(&cluster.ok_file, "x").unwrap();
     cluster.ctl(&format!("secret create old {}", cluster.ok_file.display()));
     let flags = "--secret old --stop-grace-period 0s --restart-delay 1s";
-    cluster.create(
+    cluster.create_and_wait(
         "api",
         flags,
         "while test -e /host/ok; do sleep 0.1; done; exit 3",
@@ -113,7 +113,7 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
 
 fn start_first_names_the_predecessor_that_holds_its_port(cluster: &Cluster) {
     let flags = "--stop-grace-period 0s -p mode=host,target=80,published=8080";
-    cluster.create("port", flags, SLEEP);
+    cluster.create_and_wait("port", flags, SLEEP);
     cluster.ctl("service update -d --force --update-order start-first port");
     cluster.wait_output("service explain port", "use --update-order stop-first");
     cluster.ctl("service update --update-order stop-first --update-monitor 1ms port");
@@ -124,7 +124,7 @@ fn unhealthy_container_that_exits_cleanly_is_explained(cluster: &Cluster) {
     fs::write(&cluster.ok_file, "x").unwrap();
     let flags =
         "--health-cmd 'ls /host/ok /ready' --health-interval 200ms --health-start-period 1h";
-    cluster.create(
+    cluster.create_and_wait(
         "sick",
         flags,
         r#"trap "exit 0" TERM; touch /ready; sleep 100000 & wait"#,

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 /// Identifies the command line of a shim, the process that supervises a task.
 const SHIM_ARGUMENT: &str = "__shim";
 /// Test directories are named with this prefix and the test's process ID.
-const PREFIX: &str = "swarmd-test-";
+const DIR_PREFIX: &str = "swarmd-test-";
 
 /// Unlike `/tmp`, this is not a tmpfs on common distributions.
 const DISK: &str = "/var/tmp";
@@ -20,7 +20,7 @@ const TMPFS_FREE_BYTES_MIN: u64 = 4 << 30;
 ///
 /// On a shared disk, the writes of one test can stall an fsync of another past the election
 /// timeout. A tmpfs prevents that and, like a disk, keeps the writes of a killed process.
-/// `make soak` uses the disk.
+/// The disk is used in `make soak`, and if the tmpfs is short of space.
 pub fn directory() -> TempDir {
     let free = rustix::fs::statvfs(TMPFS).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
     if super::scale() < 1.0 && free >= TMPFS_FREE_BYTES_MIN {
@@ -38,7 +38,7 @@ pub fn directory_on_disk() -> TempDir {
 fn directory_in(parent: &str) -> TempDir {
     static CLEANED: Once = Once::new();
     CLEANED.call_once(|| [DISK, TMPFS].into_iter().for_each(remove_abandoned));
-    let prefix = format!("{PREFIX}{}-", std::process::id());
+    let prefix = format!("{DIR_PREFIX}{}-", std::process::id());
     TempDir::with_prefix_in(prefix, parent).expect("a temporary directory")
 }
 
@@ -48,12 +48,12 @@ fn remove_abandoned(parent: &str) {
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let pid = name
-            .strip_prefix(PREFIX)
+            .strip_prefix(DIR_PREFIX)
             .and_then(|rest| rest.split('-').next());
         let pid = pid.and_then(|pid| pid.parse::<u32>().ok());
         if pid.is_some_and(|pid| !Path::new("/proc").join(pid.to_string()).exists()) {
             kill_processes_using(&entry.path());
-            // Another test may do the same.
+            // Another test may be removing it concurrently.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
@@ -89,7 +89,7 @@ pub fn kill_all(processes: Vec<Pid>) {
 /// Kills the processes whose arguments or environment mention `dir`, and shims with files open
 /// there.
 pub fn kill_processes_using(dir: &Path) {
-    let marker = dir.to_string_lossy().into_owned();
+    let dir_text = dir.to_string_lossy().into_owned();
     for process in processes().filter(|process| *process != rustix::process::getpid()) {
         let proc_dir = Path::new("/proc").join(process.as_raw_nonzero().to_string());
         let text = |file: &str| {
@@ -100,11 +100,11 @@ pub fn kill_processes_using(dir: &Path) {
             let files = std::fs::read_dir(proc_dir.join("fd"));
             let files = files.into_iter().flatten().flatten();
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
-            targets.any(|target| target.to_string_lossy().contains(&marker))
+            targets.any(|target| target.to_string_lossy().contains(&dir_text))
         };
         let command = text("cmdline");
-        if command.contains(&marker)
-            || text("environ").contains(&marker)
+        if command.contains(&dir_text)
+            || text("environ").contains(&dir_text)
             || (command.contains(SHIM_ARGUMENT) && holds_file())
         {
             kill(process);

@@ -49,8 +49,8 @@ enum StructKind {
     Task,
 }
 
-/// Expands a parsed template for `document`, or else for the expander's context. Returns `None` if
-/// it uses an unsupported construct.
+/// Expands a parsed template with `.` set to `document` if given, or else to the expander's
+/// context. Returns `None` if the template uses an unsupported construct.
 pub(super) fn run(
     nodes: &[Node],
     expander: &mut Expander<'_>,
@@ -62,7 +62,7 @@ pub(super) fn run(
         variables: vec![(String::new(), root.clone())],
         output: String::new(),
     };
-    match evaluation.list(nodes, &root) {
+    match evaluation.eval_nodes(nodes, &root) {
         Ok(()) => Ok(Some(evaluation.output)),
         Err(EvalError::Unsupported) => Ok(None),
         Err(EvalError::Invalid(reason)) => Err(TemplateError(reason)),
@@ -81,20 +81,20 @@ struct Evaluation<'e, 'c> {
 }
 
 impl Evaluation<'_, '_> {
-    fn list(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
+    fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
         for node in nodes {
             self.charge_step()?;
             match node {
                 Node::Text(text) => self.write(text)?,
                 Node::Action(pipeline) => {
-                    let value = self.pipeline(pipeline, dot)?;
+                    let value = self.eval_pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
                         self.write(&format_value(&value)?)?;
                     }
                 }
-                Node::If(branch) => self.branch(branch, dot, false)?,
-                Node::With(branch) => self.branch(branch, dot, true)?,
-                Node::Range(branch) => self.range(branch, dot)?,
+                Node::If(branch) => self.eval_branch(branch, dot, false)?,
+                Node::With(branch) => self.eval_branch(branch, dot, true)?,
+                Node::Range(branch) => self.eval_range(branch, dot)?,
                 Node::Unsupported => return Err(EvalError::Unsupported),
             }
         }
@@ -129,21 +129,21 @@ impl Evaluation<'_, '_> {
         self.charge(text.len())
     }
 
-    fn branch(&mut self, branch: &Branch, dot: &Value, rebinds_dot: bool) -> EvalResult<()> {
-        let scope = self.variables.len();
-        let value = self.pipeline(&branch.pipeline, dot)?;
+    fn eval_branch(&mut self, branch: &Branch, dot: &Value, rebinds_dot: bool) -> EvalResult<()> {
+        let outer_len = self.variables.len();
+        let value = self.eval_pipeline(&branch.pipeline, dot)?;
         match (is_true(&value), rebinds_dot) {
-            (true, true) => self.list(&branch.then, &value)?,
-            (true, false) => self.list(&branch.then, dot)?,
-            (false, _) => self.list(&branch.otherwise, dot)?,
+            (true, true) => self.eval_nodes(&branch.then, &value)?,
+            (true, false) => self.eval_nodes(&branch.then, dot)?,
+            (false, _) => self.eval_nodes(&branch.otherwise, dot)?,
         }
-        self.variables.truncate(scope);
+        self.variables.truncate(outer_len);
         Ok(())
     }
 
-    fn range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
-        let scope = self.variables.len();
-        let value = self.pipeline(&branch.pipeline, dot)?;
+    fn eval_range(&mut self, branch: &Branch, dot: &Value) -> EvalResult<()> {
+        let outer_len = self.variables.len();
+        let value = self.eval_pipeline(&branch.pipeline, dot)?;
         let text = |text: &String| Value::Str(text.clone());
         let entries: Vec<(Value, Value)> = match value {
             Value::Map(map) => {
@@ -163,7 +163,7 @@ impl Evaluation<'_, '_> {
             other => return invalid(format!("range can't iterate over a {}", type_name(&other))),
         };
         if entries.is_empty() {
-            self.list(&branch.otherwise, dot)?;
+            self.eval_nodes(&branch.otherwise, dot)?;
         }
         for (key, value) in entries {
             // A single variable gets the value.
@@ -175,35 +175,35 @@ impl Evaluation<'_, '_> {
                 }
             };
             for (name, value) in assigned {
-                self.set(name, value);
+                self.set_variable(name, value);
             }
-            let inner = self.variables.len();
-            self.list(&branch.then, &value)?;
-            self.variables.truncate(inner);
+            let len_before_body = self.variables.len();
+            self.eval_nodes(&branch.then, &value)?;
+            self.variables.truncate(len_before_body);
         }
-        self.variables.truncate(scope);
+        self.variables.truncate(outer_len);
         Ok(())
     }
 
     /// Evaluates a pipeline and assigns the result to its variables.
-    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> EvalResult<Value> {
+    fn eval_pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> EvalResult<Value> {
         let mut result = None;
         for command in &pipeline.commands {
-            result = Some(self.command(command, dot, result)?);
+            result = Some(self.eval_command(command, dot, result)?);
         }
         let value = result.unwrap_or(Value::Nil);
         for name in &pipeline.variables {
             if pipeline.declares {
                 self.variables.push((name.clone(), value.clone()));
             } else {
-                self.set(name, value.clone());
+                self.set_variable(name, value.clone());
             }
         }
         Ok(value)
     }
 
     /// Assigns to the innermost variable of that name.
-    fn set(&mut self, name: &str, value: Value) {
+    fn set_variable(&mut self, name: &str, value: Value) {
         if let Some((_, slot)) = self
             .variables
             .iter_mut()
@@ -214,7 +214,7 @@ impl Evaluation<'_, '_> {
         }
     }
 
-    fn command(
+    fn eval_command(
         &mut self,
         command: &[Operand],
         dot: &Value,
@@ -225,15 +225,15 @@ impl Evaluation<'_, '_> {
         };
         if let Term::Function(name) = &first.term {
             let value = self.call(name, arguments, dot, piped)?;
-            return self.fields(value, &first.fields);
+            return self.eval_fields(value, &first.fields);
         }
         if !arguments.is_empty() || piped.is_some() {
             return invalid("can't give arguments to something that is not a function");
         }
-        self.operand(first, dot)
+        self.eval_operand(first, dot)
     }
 
-    fn operand(&mut self, operand: &Operand, dot: &Value) -> EvalResult<Value> {
+    fn eval_operand(&mut self, operand: &Operand, dot: &Value) -> EvalResult<Value> {
         self.charge_step()?;
         let term = match &operand.term {
             Term::Dot => dot.clone(),
@@ -244,9 +244,9 @@ impl Evaluation<'_, '_> {
             Term::Bool(value) => Value::Bool(*value),
             Term::Nil => Value::Nil,
             Term::OtherConstant => return Err(EvalError::Unsupported),
-            Term::Nested(pipeline) => self.pipeline(pipeline, dot)?,
+            Term::Nested(pipeline) => self.eval_pipeline(pipeline, dot)?,
         };
-        self.fields(term, &operand.fields)
+        self.eval_fields(term, &operand.fields)
     }
 
     fn variable(&self, name: &str) -> EvalResult<Value> {
@@ -261,17 +261,17 @@ impl Evaluation<'_, '_> {
         }
     }
 
-    fn fields(&mut self, term: Value, fields: &[String]) -> EvalResult<Value> {
+    fn eval_fields(&mut self, term: Value, fields: &[String]) -> EvalResult<Value> {
         let value = fields
             .iter()
-            .try_fold(term, |value, field| self.field(&value, field))?;
+            .try_fold(term, |value, field| self.eval_field(&value, field))?;
         if let Value::Str(text) = &value {
             self.charge(text.len())?;
         }
         Ok(value)
     }
 
-    fn field(&self, value: &Value, field: &str) -> EvalResult<Value> {
+    fn eval_field(&self, value: &Value, field: &str) -> EvalResult<Value> {
         let context = self.expander.context;
         let text = |text: &String| Ok(Value::Str(text.clone()));
         match (value, field) {
@@ -319,7 +319,7 @@ impl Evaluation<'_, '_> {
         }
         let mut values = Vec::with_capacity(arguments.len() + 1);
         for argument in arguments {
-            values.push(self.operand(argument, dot)?);
+            values.push(self.eval_operand(argument, dot)?);
         }
         values.extend(piped);
         match self.expander.functions {
@@ -342,7 +342,7 @@ impl Evaluation<'_, '_> {
     ) -> EvalResult<Value> {
         let mut last = None;
         for argument in arguments {
-            let value = self.operand(argument, dot)?;
+            let value = self.eval_operand(argument, dot)?;
             if is_true(&value) != is_and {
                 return Ok(value);
             }
@@ -372,7 +372,6 @@ fn string_arguments<'a>(name: &str, values: &'a [Value]) -> EvalResult<Vec<&'a s
     Ok(arguments)
 }
 
-/// Calls a caller-supplied function.
 fn call_custom(custom: &dyn Functions, name: &str, values: &[Value]) -> EvalResult<String> {
     custom
         .call(name, &string_arguments(name, values)?)
@@ -454,7 +453,7 @@ fn join(values: &[Value]) -> EvalResult<Value> {
     Ok(Value::Str(parts.join(separator)))
 }
 
-/// Implements `print` (a space between two non-strings) and `println` (between all arguments).
+/// Joins the arguments with spaces. `print`, unlike `println`, omits the space next to a string.
 fn print(values: &[Value], is_println: bool) -> EvalResult<Value> {
     let mut text = String::new();
     for (index, value) in values.iter().enumerate() {

@@ -2,7 +2,7 @@
 //!
 //! The language is Go's `text/template` plus a `join` function, and a missing map key is an error.
 //! Managers validate a spec by expanding it with placeholders; workers expand it for each task.
-//! [`Expander`] expands a string and [`visit`] walks the templated fields of a container spec.
+//! [`Expander`] expands a string and [`map_fields`] rewrites a container spec's templated fields.
 //!
 //! Only a subset of the language is evaluated. Expansion returns `Ok(None)` for a well-formed
 //! template that uses an unsupported construct. A manager accepts such a template, since a Docker
@@ -137,8 +137,8 @@ pub fn render(text: &str, document: &serde_json::Value) -> Result<String, Templa
 
 /// Replaces each templated field of a container spec with the result of `f`: environment values,
 /// the hostname, mount sources and targets, and volume label and driver option values. Map keys and
-/// environment variable names are not templated. `f` receives the field's name and text.
-pub fn visit<E>(
+/// environment variable names are not templated. `f` receives a field's description and text.
+pub fn map_fields<E>(
     spec: &mut ContainerSpec,
     mut f: impl FnMut(&str, &str) -> Result<String, E>,
 ) -> Result<(), E> {

@@ -236,7 +236,7 @@ fn only_the_template_fields_are_visited() {
         }],
         ..Default::default()
     };
-    visit(&mut spec, |_, text| Ok::<_, ()>(text.replace("{{x}}", "1"))).unwrap();
+    map_fields(&mut spec, |_, text| Ok::<_, ()>(text.replace("{{x}}", "1"))).unwrap();
     assert_eq!(spec.image, "{{x}}");
     assert_eq!(spec.labels, map());
     assert_eq!(spec.hostname, "1");

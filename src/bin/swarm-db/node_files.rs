@@ -33,15 +33,15 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
     };
     let root_path = tls::root_path(&certificates);
     let roots = fs::read(&root_path).with_context(|| error_context(&root_path))?;
-    let root =
-        RootCa::from_roots(&roots, time::system()).with_context(|| error_context(&root_path))?;
+    let root = RootCa::from_roots(&roots, time::system_now())
+        .with_context(|| error_context(&root_path))?;
     let path = key_file.certificate_path();
     let pair = key_file.peek().with_context(|| error_context(&path))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
     let chain = root
         .verify(
             &pair.certificate_pem,
-            time::system(),
+            time::system_now(),
             inspection.is_backup(),
         )
         .with_context(|| error_context(&path))?;

@@ -165,7 +165,7 @@ impl Context {
         list::all(&self.channel, request).await
     }
 
-    /// Starts a list that the caller reads page by page.
+    /// Sends a list request whose response the caller reads page by page.
     pub async fn pages<R: ListRequest>(
         &self,
         request: tonic::Request<R>,
@@ -180,7 +180,7 @@ async fn main() -> ExitCode {
     match run(cli).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let text = one_line(&error);
+            let text = error_line(&error);
             eprintln!("Error: {text}");
             if text.starts_with(NO_LEADER) {
                 ExitCode::from(EXIT_NO_LEADER)
@@ -301,7 +301,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
 }
 
 /// Formats an error as one line: the manager's message, or else the chain of causes.
-fn one_line(error: &anyhow::Error) -> String {
+fn error_line(error: &anyhow::Error) -> String {
     let status = error
         .chain()
         .find_map(|cause| cause.downcast_ref::<tonic::Status>());
@@ -318,28 +318,28 @@ fn one_line(error: &anyhow::Error) -> String {
 /// Formats a status, adding both versions for a version conflict.
 fn status_text(status: &tonic::Status) -> String {
     match conflicting_versions(status) {
-        Some((given, stored)) => format!(
-            "{} (sent version {given}, current version {stored}; retry)",
+        Some((sent, stored)) => format!(
+            "{} (sent version {sent}, current version {stored}; retry)",
             status.message()
         ),
         None => status.message().to_string(),
     }
 }
 
-/// The number of version conflicts that a read-modify-write loop has met.
+/// The backoff of a read-modify-write loop. It holds the number of version conflicts so far.
 #[derive(Default)]
 struct ConflictBackoff(u64);
 
 impl ConflictBackoff {
-    /// The retry limit. Each conflict means that another client's write succeeded, so this many
+    /// Each conflict means that another client's write succeeded, so this many
     /// concurrent updates of one object can all complete.
-    const MAX: u64 = 100;
+    const RETRIES_MAX: u64 = 100;
 
     /// Sleeps for a random time before the next attempt. Fails with `status` if it is not a version
     /// conflict, or if the retry limit is reached.
     async fn back_off(&mut self, status: tonic::Status) -> tonic::Result<()> {
         self.0 += 1;
-        if self.0 > Self::MAX || conflicting_versions(&status).is_none() {
+        if self.0 > Self::RETRIES_MAX || conflicting_versions(&status).is_none() {
             return Err(status);
         }
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..10 * self.0))).await;

@@ -1,4 +1,4 @@
-//! `swarmd leave`: removes a node from its cluster.
+//! `swarmd leave`: makes the local node leave its cluster. It stays in the node list.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
              its state",
             state_dir.display()
         ),
-        Err(_) => return erase(state_dir),
+        Err(_) => return leave_offline(state_dir),
     };
     let response = NodeClient::new(channel)
         .leave(LeaveNodeRequest { force })
@@ -48,8 +48,8 @@ pub async fn run(state_dir: &Path, force: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Erases the state of a stopped node, or quarantines it if it may still be needed.
-fn erase(state_dir: &Path) -> anyhow::Result<()> {
+/// Erases the state of a stopped node, or quarantines it if it has raft data or is locked.
+fn leave_offline(state_dir: &Path) -> anyhow::Result<()> {
     if !state_dir.is_dir() {
         bail!("there is no state directory at {}", state_dir.display());
     }

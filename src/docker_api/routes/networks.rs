@@ -212,7 +212,7 @@ pub async fn prune(client: Option<Client>, call: &Call) -> Result<Response> {
 
 /// Parses a Unix time, an age such as `24h` or an RFC 3339 time into nanoseconds since 1970.
 fn parse_until(text: &str) -> Option<i128> {
-    let ago = || time::system().checked_sub(humantime::parse_duration(text).ok()?);
+    let ago = || time::system_now().checked_sub(humantime::parse_duration(text).ok()?);
     let until = parse_unix_time(text).or_else(|| ago().map(time::from_system));
     Some(time::timestamp_nanos(&until.or_else(|| text.parse().ok())?))
 }

@@ -29,7 +29,8 @@ impl QuarantinedKeys {
 
     /// Rewraps each copy. Failures are only logged, so that a copy cannot block a KEK rotation.
     fn rewrap_all(&self, old: &Kek, new: &Kek) {
-        // A demotion unlocks the node, but must not expose the cluster's secrets on a worker.
+        // A demotion resets the KEK to the default; the copies must stay locked on the worker.
+        // Disabling autolock does unlock them, because its empty KEK has a nonzero version.
         if *new == Kek::default() {
             return;
         }
@@ -44,7 +45,7 @@ impl QuarantinedKeys {
 }
 
 impl KekListener for QuarantinedKeys {
-    /// Re-encrypts the copies in the first of the two calls, the only one that has the old KEK.
+    /// A KEK change calls this with `[old, new]`, then with `[new]`. Only the first call acts.
     fn wrap_for(&self, keks: &[&Kek]) -> Result<(), FileError> {
         if let [old, new] = keks {
             self.rewrap_all(old, new);
@@ -72,8 +73,9 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let live = KeyFile::new(&dir.certificates(), Kek::default());
-        let pair = TestCluster::new().pair("node", Role::Manager);
-        live.write(&pair.certificate_pem, &pair.key, None).unwrap();
+        let key_pair = TestCluster::new().pair("node", Role::Manager);
+        live.write(&key_pair.certificate_pem, &key_pair.key, None)
+            .unwrap();
         let copy = quarantine::create(&dir, Kind::Node).unwrap();
         let opens = |kek| KeyFile::new(&copy.join("certificates"), kek).read().is_ok();
 
@@ -87,8 +89,9 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let live = KeyFile::new(&dir.certificates(), Kek::default());
-        let pair = TestCluster::new().pair("node", Role::Manager);
-        live.write(&pair.certificate_pem, &pair.key, None).unwrap();
+        let key_pair = TestCluster::new().pair("node", Role::Manager);
+        live.write(&key_pair.certificate_pem, &key_pair.key, None)
+            .unwrap();
         let dek = live.ensure_dek().unwrap();
         let copy = quarantine::create(&dir, Kind::Raft).unwrap();
         let opens = |key: &str| {

@@ -90,7 +90,6 @@ pub enum CertError {
 }
 
 impl CertError {
-    /// Returns whether the error is an expired certificate.
     pub(crate) fn is_expired(&self) -> bool {
         matches!(self, CertError::Expired { .. })
     }
@@ -100,16 +99,17 @@ impl CertError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub der: Vec<u8>,
-    /// The subject name in DER, like `issuer`.
+    /// `subject` and `issuer` are DER-encoded names.
     pub subject: Vec<u8>,
     pub issuer: Vec<u8>,
     /// SubjectPublicKeyInfo, DER.
     pub public_key_info: Vec<u8>,
     pub common_name: String,
     pub organizations: Vec<String>,
+    /// Organizational units (OU).
     pub units: Vec<String>,
     pub dns_names: Vec<String>,
-    /// The start of validity in Unix seconds, like `not_after`.
+    /// `not_before` and `not_after` are in Unix seconds.
     pub not_before: i64,
     pub not_after: i64,
     pub is_ca: bool,
@@ -374,7 +374,6 @@ impl Roots {
         &self.certificates
     }
 
-    /// Converts the roots to a rustls store.
     pub fn to_store(&self) -> rustls::RootCertStore {
         rustls::RootCertStore {
             roots: self.anchors.clone(),
@@ -417,7 +416,8 @@ impl Roots {
         })
     }
 
-    /// Verifies at `now`, then at successively earlier expiry times.
+    /// Runs `verify_path` as of `now`. While that reports an expired certificate, retries as of the
+    /// expiry time of the bundle's next certificate that expired earlier.
     fn verify_allowing_expired(
         &self,
         bundle: &[Certificate],
@@ -471,7 +471,7 @@ impl Roots {
                 candidate.subject == anchor.subject
                     && candidate.subject_public_key_info == anchor.subject_public_key_info
             })
-            .and_then(|at| self.certificates.get(at))
+            .and_then(|index| self.certificates.get(index))
             .ok_or(CertError::UnknownAuthority)?;
         Ok((root.subject.clone(), root.public_key_info.clone()))
     }
@@ -485,7 +485,7 @@ impl Roots {
         &self,
         ca: &Certificate,
         intermediates: &[Certificate],
-        depth: usize,
+        depth_left: usize,
     ) -> bool {
         if self.certificates.iter().any(|root| root.der == ca.der) {
             return true;
@@ -493,12 +493,12 @@ impl Roots {
         if self.certificates.iter().any(|root| ca.is_signed_by(root)) {
             return true;
         }
-        depth > 0
-            && intermediates.iter().enumerate().any(|(at, candidate)| {
+        depth_left > 0
+            && intermediates.iter().enumerate().any(|(index, candidate)| {
                 candidate.der != ca.der && ca.is_signed_by(candidate) && {
                     let mut rest = intermediates.to_vec();
-                    rest.remove(at);
-                    self.trusts_ca_within(candidate, &rest, depth - 1)
+                    rest.remove(index);
+                    self.trusts_ca_within(candidate, &rest, depth_left - 1)
                 }
             })
     }

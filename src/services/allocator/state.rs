@@ -1,4 +1,4 @@
-//! The allocator's state machine: store changes in, updates out.
+//! The allocator's state machine: it observes store changes and plans the writes that allocate.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(super) struct State {
     /// Incremented whenever the claims of an object change.
     revision: u64,
     /// Claims of the plan being computed; empty outside [`State::plan`].
-    tentative: Vec<Claim>,
+    tentative_claims: Vec<Claim>,
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
@@ -46,7 +46,7 @@ pub(super) struct State {
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     new_tasks: BTreeMap<String, TaskInput>,
     /// The claims of each task that [`awaits_start`].
-    accepted_tasks: HashMap<String, Vec<Claim>>,
+    awaiting_start: HashMap<String, Vec<Claim>>,
 }
 
 impl State {
@@ -123,18 +123,19 @@ impl State {
                 }
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
-                Some(Key::Start(id)) => self.plan_start(id),
+                Some(Key::Start(id)) => self.plan_standalone_start(id),
                 Some(Key::Task(id)) => self.plan_task(id),
                 None => break,
             });
         }
-        for claim in std::mem::take(&mut self.tentative) {
+        for claim in std::mem::take(&mut self.tentative_claims) {
             self.ledger.remove(&claim);
         }
         updates
     }
 
-    /// Requeues the objects that may have conflicted with an update that turned out to be stale.
+    /// Requeues the objects that wait for a specific address or a port, which a planned update may
+    /// have claimed before it was discarded as stale.
     pub(crate) fn retry_conflicts(&mut self) {
         let waits = self.queue.conditions();
         let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
@@ -198,7 +199,7 @@ impl State {
         match object {
             AnyObject::Network(network) if network::is_allocated(network) => {
                 self.ledger.insert_network(network);
-                self.wake_network_dependents(network);
+                self.on_network_allocated_or_removed(network);
             }
             AnyObject::Network(network) => {
                 self.unallocated.insert(
@@ -230,7 +231,7 @@ impl State {
                 }
             }
             AnyObject::Task(task) if awaits_start(task) => {
-                self.accepted_tasks.insert(id(), claims(object));
+                self.awaiting_start.insert(id(), claims(object));
                 self.queue.push(Key::Start(id()));
             }
             AnyObject::Task(task) => match TaskInput::of(task) {
@@ -250,7 +251,7 @@ impl State {
         match object {
             AnyObject::Network(network) => {
                 self.ledger.remove_network(id, now);
-                self.wake_network_dependents(network);
+                self.on_network_allocated_or_removed(network);
             }
             AnyObject::Node(_) => {
                 self.nodes.remove(id);
@@ -269,13 +270,12 @@ impl State {
         if let Some((id, _)) = self.new_tasks.remove_entry(id) {
             self.queue.remove(&Key::Task(id));
         }
-        if let Some((id, _)) = self.accepted_tasks.remove_entry(id) {
+        if let Some((id, _)) = self.awaiting_start.remove_entry(id) {
             self.queue.remove(&Key::Start(id));
         }
     }
 
-    /// Queues the objects that depend on a network that was allocated or removed.
-    fn wake_network_dependents(&mut self, network: &Network) {
+    fn on_network_allocated_or_removed(&mut self, network: &Network) {
         self.unallocated.remove(&network.id);
         self.queue.wake(&Wait::Networks);
         let is_ingress = network::is_ingress(network);
@@ -286,8 +286,8 @@ impl State {
         }
     }
 
-    /// Returns the capacity conditions that are met, and how many waiters each can serve. Waking no
-    /// more than that keeps a release cheap however many tasks are waiting.
+    /// Returns each wait for a free address that can now be met, with the number of free addresses.
+    /// Waking only that many objects keeps freeing an address cheap, even if many tasks wait.
     fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
         // Capacity conditions sort first.
         let counts = self.queue.conditions().map_while(|wait| {
@@ -344,7 +344,7 @@ impl State {
     /// Attaches a node to each network independently, so that a full network blocks no other.
     fn plan_node(&mut self, id: String) -> Option<Update> {
         let mut keep = self.nodes.get(&id)?.clone();
-        let current = keep.len();
+        let old_count = keep.len();
         let mut missing = self.ledger.networks_of_node(&id);
         keep.retain(|(id, address)| {
             missing.contains(id) && can_keep_address(&self.ledger, id, address)
@@ -357,7 +357,7 @@ impl State {
                 Err(blocked) => self.park(Key::Node(id.clone()), blocked),
             }
         }
-        (keep.len() < current || !add.is_empty()).then_some(Update::Node { id, keep, add })
+        (keep.len() < old_count || !add.is_empty()).then_some(Update::Node { id, keep, add })
     }
 
     fn plan_service(&mut self, id: String) -> Option<Update> {
@@ -424,8 +424,8 @@ impl State {
     }
 
     /// Starts a standalone container's task once its node is attached to the task's network.
-    fn plan_start(&mut self, id: String) -> Option<Update> {
-        for claim in self.accepted_tasks.get(&id)? {
+    fn plan_standalone_start(&mut self, id: String) -> Option<Update> {
+        for claim in self.awaiting_start.get(&id)? {
             if let Claim::NodeAttachment {
                 node_id,
                 network_id,
@@ -452,7 +452,7 @@ impl State {
         let result = allocate(&mut planner);
         let claims = planner.into_claims();
         if result.is_ok() {
-            self.tentative.extend(claims);
+            self.tentative_claims.extend(claims);
         } else {
             claims.iter().for_each(|claim| self.ledger.remove(claim));
         }

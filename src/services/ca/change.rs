@@ -10,7 +10,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::signer::{LoadError, external_ca, external_urls, signer_of};
+use super::signer::{LoadError, external_ca, external_urls, load_local_signer};
 use crate::api::types::{CaConfig, Cluster, RootCa as StoredRoot, RootRotation};
 use crate::identity::SecurityConfig;
 use crate::identity::clock::unix_secs;
@@ -19,7 +19,7 @@ use crate::identity::keys::ca_key::CaKeyError;
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::private_key::PrivateKey;
 use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
-use crate::services::keys::root_key::keys_of;
+use crate::services::keys::root_key::ca_keys_mut;
 
 /// Minimum remaining lifetime of an operator-supplied root.
 const REMAINING_LIFETIME_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -107,7 +107,7 @@ fn encrypt_keys(
     security: &SecurityConfig,
 ) -> Result<StoredRoot, ChangeError> {
     let passphrases = security.ca_passphrases();
-    for key in keys_of(&mut root) {
+    for key in ca_keys_mut(&mut root) {
         *key = passphrases.protect_new(key)?.to_vec();
     }
     Ok(root)
@@ -231,7 +231,7 @@ impl Planner<'_> {
             ..self.stored.clone()
         };
         let passphrases = self.security.ca_passphrases();
-        signer_of(&current, passphrases, Duration::ZERO, self.now)
+        load_local_signer(&current, passphrases, Duration::ZERO, self.now)
     }
 
     fn urls(&self, root: &[u8]) -> Vec<String> {
@@ -291,7 +291,7 @@ impl Planner<'_> {
             .map_err(|error| cross_sign_error(&error))?;
         let certificate = root.roots().certificates().first();
         let certificate = certificate.ok_or_else(|| cross_sign_error(&RootCaError::NoRoots))?;
-        let signed = authority.sign_root(certificate, &request).await;
+        let signed = authority.cross_sign(certificate, &request).await;
         let signed = signed.map_err(|error| cross_sign_error(&error))?;
         // Check that nodes that trust the current root will accept the new signer.
         let parts = RootCaParts {

@@ -1,4 +1,4 @@
-//! The signer that the cluster object describes.
+//! The signer of node certificates, built from the cluster object's CA settings.
 //!
 //! External CAs for the issuing root take precedence over the cluster's own key. The certificates
 //! that they issue are verified before use. If a node would reject one, the reason is logged and
@@ -49,7 +49,6 @@ impl SignerConfig {
     }
 }
 
-/// Returns a copy of the stored root without its join tokens.
 pub fn without_tokens(root: Option<&StoredRoot>) -> StoredRoot {
     StoredRoot {
         join_tokens: None,
@@ -65,7 +64,8 @@ pub fn desired_root(root: &StoredRoot) -> &[u8] {
     }
 }
 
-/// Returns the external CA URLs for `root`. An entry without a certificate refers to `current`.
+/// Returns the usable URLs of the external CAs that sign for the PEM `root`. A spec without a
+/// certificate signs for `current`, the cluster's current root.
 pub fn external_urls(specs: &[ExternalCaSpec], current: &[u8], root: &[u8]) -> Vec<String> {
     let root = normalize_bundle(root);
     let is_for_root = |spec: &&ExternalCaSpec| {
@@ -86,7 +86,6 @@ pub struct Signer {
     external: Option<ExternalCa>,
 }
 
-/// A signing failure.
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
     /// The request may succeed on retry.
@@ -99,7 +98,7 @@ pub enum SignError {
 impl Signer {
     pub fn load(config: &SignerConfig, security: &SecurityConfig) -> Result<Signer, LoadError> {
         let now = security.clock().now();
-        let root = signer_of(
+        let root = load_local_signer(
             &config.root,
             security.ca_passphrases(),
             config.node_lifetime,
@@ -120,7 +119,6 @@ impl Signer {
         Ok(Signer { root, external })
     }
 
-    /// Returns whether an external CA signs.
     pub fn is_external(&self) -> bool {
         self.external.is_some()
     }
@@ -156,7 +154,7 @@ impl Signer {
                 }
             })?;
         let bundle = [&normalize_bundle(&issued), self.root.intermediates_pem()].concat();
-        // The certificate's validity may start after `now`.
+        // The CA signed after `now`, so the certificate may not have been valid yet at `now`.
         self.verify_issued(&bundle, &public_key, names, now + start.elapsed())
             .map_err(|reason| {
                 SignError::Transient(format!(
@@ -214,7 +212,7 @@ pub fn external_ca(
 
 /// Loads the local signer from the stored root. During a rotation the new key signs, and its
 /// cross-signed certificate is the intermediate.
-pub fn signer_of(
+pub fn load_local_signer(
     root: &StoredRoot,
     passphrases: &CaPassphrases,
     node_lifetime: Duration,

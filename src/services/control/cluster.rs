@@ -28,7 +28,7 @@ use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
 use crate::services::keys::kek_rotation;
-use crate::services::keys::root_key::keys_of;
+use crate::services::keys::root_key::ca_keys_mut;
 use crate::services::members::engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, StoreObject as _, Tx};
@@ -202,7 +202,7 @@ fn check_engines(tx: &Tx) -> ControlResult<()> {
 
 /// Rejects encrypted CA keys while a Docker Engine could become the leader.
 fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
-    if keys_of(&mut root).any(|key| ca_key::is_encrypted(key))
+    if ca_keys_mut(&mut root).any(|key| ca_key::is_encrypted(key))
         && let Some(id) = engine_manager(&tx.find(By::Role(NodeRole::Manager))?)
     {
         return Err(ControlError::precondition(format!(
@@ -264,7 +264,7 @@ fn rotate_tokens(
 fn redacted(cluster: &Cluster) -> Cluster {
     let spec = cluster.spec.clone().map(without_signing_ca);
     let root_ca = cluster.root_ca.clone().map(|mut root_ca| {
-        keys_of(&mut root_ca).for_each(Vec::clear);
+        ca_keys_mut(&mut root_ca).for_each(Vec::clear);
         root_ca
     });
     let has_pool = !cluster.default_address_pool.is_empty();

@@ -11,7 +11,7 @@ use crate::storage::{By, Tx};
 
 pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
     let stored = cluster.root_ca().ca_cert.as_slice();
-    RootCa::from_roots(stored, time::system()).map_err(|error| {
+    RootCa::from_roots(stored, time::system_now()).map_err(|error| {
         ControlError::Internal(format!(
             "cannot load the cluster's root certificate: {error}"
         ))

@@ -37,7 +37,7 @@ impl ControlService {
         };
         let secret = self.update(|tx| create_named(tx, secret)).await?;
         Ok(Response::new(CreateSecretResponse {
-            secret: Some(redacted(&secret)),
+            secret: Some(without_data(&secret)),
         }))
     }
 
@@ -50,7 +50,7 @@ impl ControlService {
             let secret = tx.get::<Secret>(id)?;
             let secret = secret.ok_or_else(|| ControlError::not_found("secret", id))?;
             Ok(GetSecretResponse {
-                secret: Some(redacted(&secret)),
+                secret: Some(without_data(&secret)),
             })
         })
         .await
@@ -78,7 +78,7 @@ impl ControlService {
         };
         let secret = self.update(update).await?;
         Ok(Response::new(UpdateSecretResponse {
-            secret: Some(redacted(&secret)),
+            secret: Some(without_data(&secret)),
         }))
     }
 
@@ -113,7 +113,7 @@ impl Scan for ListSecretsRequest {
         tx.try_each(names.union(), |secret: Arc<Secret>| {
             let matches = labels_match(&filters.labels, Some(&secret.spec().annotations().labels));
             if matches && !secret.internal {
-                emit(redacted(&secret))?;
+                emit(without_data(&secret))?;
             }
             Ok(())
         })
@@ -183,8 +183,7 @@ fn check_spec(spec: &SecretSpec) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns a copy without the data.
-fn redacted(secret: &Secret) -> Secret {
+fn without_data(secret: &Secret) -> Secret {
     let spec = secret.spec.as_ref().map(|spec| SecretSpec {
         annotations: spec.annotations.clone(),
         data: Vec::new(),
@@ -204,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_or_driver_is_required() {
+    fn spec_needs_a_named_driver_or_data_below_500_kib() {
         let spec = |bytes: usize, driver: Option<&str>| SecretSpec {
             annotations: Some(Annotations {
                 name: "name".into(),

@@ -236,7 +236,7 @@ impl ActiveTerm {
         let updated_at = node.meta().updated_at.as_ref();
         let down_for = updated_at
             .and_then(time::to_system)
-            .and_then(|updated_at| time::system().duration_since(updated_at).ok())
+            .and_then(|updated_at| time::system_now().duration_since(updated_at).ok())
             .unwrap_or_default();
         self.settings.node_down_period.saturating_sub(down_for)
     }

@@ -2,8 +2,8 @@
 //! placement, lists a service's updates and rebalances services.
 //!
 //! Each response is computed from one store view and the leader's scheduler state, using the
-//! scheduler's own filters. Only rebalancing writes to the store. Concurrency and the length of all
-//! lists are bounded.
+//! scheduler's own filters. Only rebalancing writes to the store. The number of concurrent
+//! requests and the length of each list in a response are limited.
 
 mod rebalance;
 mod service;
@@ -35,8 +35,7 @@ use crate::storage::{ProposeError, ReadTx, Store, StoreError};
 
 pub use text::amount;
 
-/// Number of requests served concurrently.
-const CONCURRENCY_MAX: usize = 2;
+const CONCURRENT_REQUESTS_MAX: usize = 2;
 
 /// The gRPC service. Cheap to clone.
 #[derive(Clone)]
@@ -69,7 +68,7 @@ impl Explainer {
         Explainer {
             store,
             scheduler,
-            permits: Arc::new(Semaphore::new(CONCURRENCY_MAX)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX)),
         }
     }
 
@@ -78,7 +77,7 @@ impl Explainer {
     }
 
     pub async fn task(&self, request: ExplainTaskRequest) -> ControlResult<ExplainTaskResponse> {
-        self.explain(move |context| {
+        self.run_with_context(move |context| {
             let id = required(&request.task_id)?;
             let task = fetch::<Task>(context.view, "task", id)?;
             Ok(ExplainTaskResponse {
@@ -92,7 +91,7 @@ impl Explainer {
         &self,
         request: ExplainServiceRequest,
     ) -> ControlResult<ExplainServiceResponse> {
-        self.explain(move |context| {
+        self.run_with_context(move |context| {
             let id = required(&request.service_id)?;
             let service = fetch::<Service>(context.view, "service", id)?;
             service::explain(context, &service)
@@ -108,12 +107,12 @@ impl Explainer {
         let spec =
             spec.map_err(|error| ControlError::invalid(format!("invalid service spec: {error}")))?;
         control::check_service_spec(&spec)?;
-        self.explain(move |context| simulate::run(context, spec))
+        self.run_with_context(move |context| simulate::run(context, spec))
             .await
     }
 
     pub async fn updates(&self, request: ListUpdatesRequest) -> ControlResult<ListUpdatesResponse> {
-        self.explain(move |context| {
+        self.run_with_context(move |context| {
             let id = required(&request.service_id)?;
             fetch::<Service>(context.view, "service", id)?;
             let resource = context.view.get::<Resource>(id)?;
@@ -126,15 +125,15 @@ impl Explainer {
     }
 
     pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planned = self.explain(move |context| {
+        let planned = self.run_with_context(move |context| {
             if request.drain_node_id.is_empty() {
                 rebalance::plan(context, &request)
             } else {
                 rebalance::plan_drain(context, &request)
             }
         });
-        let (mut response, ready) = planned.await?;
-        let started = rebalance::begin(&self.store, ready).await?;
+        let (mut response, ready_moves) = planned.await?;
+        let started = rebalance::begin(&self.store, ready_moves).await?;
         response.in_progress += started.len() as u64;
         response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);
         response
@@ -144,7 +143,7 @@ impl Explainer {
     }
 
     /// Runs `f` on the blocking pool, within the concurrency limit.
-    async fn explain<R: Send + 'static>(
+    async fn run_with_context<R: Send + 'static>(
         &self,
         f: impl FnOnce(&ExplainContext<'_>) -> ControlResult<R> + Send + 'static,
     ) -> ControlResult<R> {

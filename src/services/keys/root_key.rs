@@ -1,9 +1,9 @@
 //! Rotation of the root CA's key encryption key (KEK): the passphrase that encrypts the CA key in
 //! the cluster object.
 //!
-//! The rotation runs at the start of each leadership term and on `RootKey.Protect`. A single
+//! KEK rotation runs at the start of each leadership term and on `RootKey.Protect`. A single
 //! transaction reads the key, applies [`CaPassphrases::protect`] and writes it back, so it cannot
-//! undo a concurrent root change. The new key of a root rotation is covered too.
+//! undo a concurrent root change. During a root CA rotation, it re-encrypts both CA keys.
 //!
 //! A Docker Engine leader cannot sign with an encrypted key, so a plaintext key is not encrypted
 //! while an Engine is a manager. Engines are recognized by their node description.
@@ -56,8 +56,8 @@ impl RootKeyService {
         RootKeyServer::new(self.clone())
     }
 
-    /// Re-encrypts the key with this manager's passphrase and returns whether it changed. Must run
-    /// on the leader.
+    /// Re-encrypts the key with this manager's passphrase, or decrypts it if only a previous
+    /// passphrase is set. Returns whether the stored key changed. Must run on the leader.
     pub async fn protect(&self) -> Result<bool, RootKeyError> {
         let passphrases = self.security.ca_passphrases().clone();
         if let Err(error) = passphrases.reload() {
@@ -67,7 +67,7 @@ impl RootKeyService {
             return Ok(false);
         }
         let cluster_id = self.security.current().cluster_id().to_owned();
-        let change = move |tx: &mut Tx| protect(tx, &cluster_id, &passphrases);
+        let change = move |tx: &mut Tx| reencrypt_keys(tx, &cluster_id, &passphrases);
         let changed = self.store.update(change).await?;
         if changed {
             let protection = self.state().protection;
@@ -123,7 +123,7 @@ impl RootKey for RootKeyService {
 
 /// Re-encrypts the current CA key and, during a root rotation, the new one. Returns whether either
 /// changed.
-fn protect(
+fn reencrypt_keys(
     tx: &mut Tx,
     cluster_id: &str,
     passphrases: &CaPassphrases,
@@ -140,7 +140,7 @@ fn protect(
         tracing::warn!("root CA passphrase is set, but the CA is external");
     }
     let (mut changed, mut was_plain) = (false, false);
-    for key in keys_of(root).filter(|key| !key.is_empty()) {
+    for key in ca_keys_mut(root).filter(|key| !key.is_empty()) {
         let protected = passphrases.protect(key).map_err(key_error)?;
         if protected.as_slice() != key.as_slice() {
             was_plain |= passphrases.protection(key).map_err(key_error)? == Protection::Plain;
@@ -161,7 +161,7 @@ fn protect(
 }
 
 /// Returns the current CA key and, during a rotation, the new one.
-pub fn keys_of(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
+pub fn ca_keys_mut(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
     let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
     [Some(&mut root.ca_key), next].into_iter().flatten()
 }
@@ -212,7 +212,7 @@ mod tests {
             cluster.unwrap().unwrap().root_ca.clone().unwrap()
         }
 
-        async fn change(&self, change: impl FnOnce(&mut RootCa) + Send + 'static) {
+        async fn update_root(&self, change: impl FnOnce(&mut RootCa) + Send + 'static) {
             let id = self.cluster.id.clone();
             let update = move |tx: &mut Tx| -> Result<(), StoreError> {
                 let mut cluster = Cluster::clone(&tx.get::<Cluster>(&id)?.unwrap());
@@ -282,14 +282,14 @@ mod tests {
         assert_eq!(fixture.root(), before);
 
         fixture
-            .change(|root| root.ca_key = b"garbage".to_vec())
+            .update_root(|root| root.ca_key = b"garbage".to_vec())
             .await;
         let error = service.protect().await.unwrap_err().to_string();
         let id = &fixture.cluster.id;
         let expected = format!("invalid PEM-encoded private key inside of cluster {id}");
         assert_eq!(error, expected);
         assert_eq!(service.state().protection, "unusable");
-        fixture.change(|root| root.ca_key.clear()).await;
+        fixture.update_root(|root| root.ca_key.clear()).await;
         assert!(!service.protect().await.unwrap());
         assert_eq!(service.state().protection, "none");
         let id = fixture.cluster.id.clone();
@@ -308,7 +308,7 @@ mod tests {
             ..Default::default()
         };
         fixture
-            .change(|root| root.root_rotation = Some(rotation))
+            .update_root(|root| root.root_rotation = Some(rotation))
             .await;
         let service = fixture.service("a", "");
         assert!(service.protect().await.unwrap());
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(passphrases.protection(&next), Ok(Protection::Current));
 
         fixture
-            .change(|root| root.root_rotation.as_mut().unwrap().ca_key = b"garbage".to_vec())
+            .update_root(|root| root.root_rotation.as_mut().unwrap().ca_key = b"garbage".to_vec())
             .await;
         let before = fixture.root();
         assert!(fixture.service("b", "a").protect().await.is_err());

@@ -1,7 +1,7 @@
 //! Supervision of the services that run only on the leader.
 //!
-//! A [`Term`] lasts from winning leadership until losing it, and the next one starts only after all
-//! its services have stopped. Services start in list order, each after the previous one has loaded
+//! A [`Term`] is one run of these services, not a raft term. The next one starts only after all
+//! of them have stopped. Services start in list order, each after the previous one has loaded
 //! its state, and stop in reverse order. A service that fails, panics or returns early ends the
 //! term, so a leader never runs with only some of its services.
 //!
@@ -29,16 +29,16 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed for a cancelled service to return, within the manager's ten-second shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The context of one period of leadership.
+/// The context of one run of the leader services.
 #[derive(Clone)]
 pub struct Term {
-    /// Raft term of this leadership.
+    /// The raft term. Several runs share it if a service fails and this node remains leader.
     pub raft_term: u64,
     pub store: Store,
     pub cluster_id: String,
     /// This node's ID.
     pub node_id: String,
-    /// Cancelled on leadership loss or shutdown. Services must then return promptly.
+    /// Cancelled when the term ends, for any reason. Services must then return promptly.
     pub cancel: CancellationToken,
 }
 
@@ -75,7 +75,6 @@ pub enum TermEnd {
     },
 }
 
-/// One started service of a term.
 struct RunningService {
     name: &'static str,
     cancel: CancellationToken,

@@ -3,7 +3,7 @@
 //! A [`Reconciler`] is a state machine that loads from a consistent view, observes later changes in
 //! log order, and plans work for the discrepancies it finds. The work runs in transactions that
 //! reread their inputs, so stale decisions are harmless. [`drive`] connects a reconciler to the
-//! store, the clock and the term.
+//! store, the clock and the leadership term. A *pass* plans and performs one unit of work.
 //!
 //! At most one unit of work is in flight. Events are consumed meanwhile, so large writes do not
 //! make the subscription lag. Missed events and failed writes cause a [`Reconciler::load`], which
@@ -105,12 +105,10 @@ const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The reason the event loop returned.
 enum LoopExit {
-    /// The term is over.
     TermEnded,
     /// Events were missed.
     Lagged,
-    /// A write failed.
-    Failed(StoreError),
+    StoreFailed(StoreError),
 }
 
 /// Runs a reconciler until the term ends.
@@ -138,7 +136,7 @@ pub async fn drive<R: Reconciler>(
             LoopExit::Lagged => {
                 debug!(service = reconciler.name(), "missed events; reloading");
             }
-            LoopExit::Failed(failure) => {
+            LoopExit::StoreFailed(failure) => {
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
                 }
@@ -244,7 +242,7 @@ impl EventsSince {
     }
 }
 
-/// Work that takes at most this long is followed by no cooldown.
+/// Only a pass that takes longer than this is followed by a cooldown.
 const COOLDOWN_THRESHOLD: Duration = Duration::from_millis(5);
 
 const COOLDOWN_MAX: Duration = Duration::from_millis(50);
@@ -287,8 +285,8 @@ async fn event_loop<R: Reconciler>(
             () = term.cancel.cancelled() => return Ok(LoopExit::TermEnded),
             event = events.recv() => match event {
                 Ok(batch) => reconciler.observe(&batch, Now::system()),
-                Err(RecvError::Lagged(_)) => return drain(term, in_flight).await,
-                Err(RecvError::Closed) => return Ok(LoopExit::Failed(StoreError::Closed)),
+                Err(RecvError::Lagged(_)) => return finish_work_after_lag(term, in_flight).await,
+                Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
             },
             outcome = finished(&mut in_flight) => {
                 in_flight = None;
@@ -300,7 +298,7 @@ async fn event_loop<R: Reconciler>(
                         }
                         reconciler.settle(outcome, Now::system());
                     }
-                    Err(failure) => return Ok(LoopExit::Failed(failure)),
+                    Err(failure) => return Ok(LoopExit::StoreFailed(failure)),
                 }
             }
             () = stalled(&term.store), if in_flight.is_some() && !R::WAITS_ON_NETWORK => {
@@ -334,7 +332,7 @@ async fn finished<O>(
 
 /// Waits for in-flight work before a reload. Its proposals may not be visible in a view yet and
 /// must not be repeated.
-async fn drain<O>(
+async fn finish_work_after_lag<O>(
     term: &Term,
     mut in_flight: Option<BoxFuture<'static, Result<O, StoreError>>>,
 ) -> anyhow::Result<LoopExit> {
@@ -344,7 +342,7 @@ async fn drain<O>(
     tokio::select! {
         () = term.cancel.cancelled() => Ok(LoopExit::TermEnded),
         outcome = finished(&mut in_flight) => {
-            Ok(outcome.map_or_else(LoopExit::Failed, |_| LoopExit::Lagged))
+            Ok(outcome.map_or_else(LoopExit::StoreFailed, |_| LoopExit::Lagged))
         }
     }
 }
@@ -389,21 +387,21 @@ pub async fn read<R: Send + 'static>(
         .unwrap_or_else(|failure| Err(StoreError::Disk(format!("read was interrupted: {failure}"))))
 }
 
-/// Adds one change to a batch. An error specific to the object is logged as "cannot `what`" and
+/// Adds one change to a batch. An error specific to the object is logged as "cannot `action`" and
 /// yields `Ok(None)`. Other errors fail the batch.
 pub(crate) async fn update_item<R: Send>(
     batch: &mut Batch,
-    what: &'static str,
+    action: &'static str,
     id: &str,
     change: impl FnOnce(&mut Tx) -> Result<R, StoreError> + Send,
 ) -> Result<Option<R>, StoreError> {
-    skip_object_error(batch.update(change).await, what, id)
+    skip_object_error(batch.update(change).await, action, id)
 }
 
 /// Applies [`update_item`] to many items with fewer acquisitions of the writer lock.
 pub(crate) async fn update_items<I, R>(
     batch: &mut Batch,
-    what: &'static str,
+    action: &'static str,
     items: &[I],
     change: impl FnMut(&mut Tx, &I) -> Result<R, StoreError> + Send,
 ) -> Result<Vec<Option<R>>, StoreError>
@@ -413,37 +411,36 @@ where
 {
     let results = batch.update_each(items, change).await?;
     let results = items.iter().zip(results);
-    let results = results.map(|(item, result)| skip_object_error(result, what, item.as_ref()));
+    let results = results.map(|(item, result)| skip_object_error(result, action, item.as_ref()));
     results.collect()
 }
 
 /// Logs and skips errors that concern only one object.
 fn skip_object_error<R>(
     result: Result<R, StoreError>,
-    what: &str,
+    action: &str,
     id: &str,
 ) -> Result<Option<R>, StoreError> {
     match result {
         Err(failure) if concerns_one_object(&failure) => {
-            error!(id, %failure, "cannot {what}");
+            error!(id, %failure, "cannot {action}");
             Ok(None)
         }
         result => result.map(Some),
     }
 }
 
-/// Items per batch in [`update_in_batches`]: the number of changes at which the store splits batches.
+/// Equal to the number of changes at which the store splits a batch.
 const ITEMS_PER_BATCH: usize = 200;
 
-/// Maximum in-flight batches of [`update_in_batches`].
-const BATCHES_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
 /// Runs one transaction per item in pipelined batches, to avoid waiting for an fsync after each
 /// batch. Returns each item with its result, or `None` if that item alone failed.
 pub(crate) async fn update_in_batches<I, R>(
     store: &Store,
     items: Vec<I>,
-    what: &'static str,
+    action: &'static str,
     apply: impl Fn(&mut Tx, &I) -> Result<R, StoreError> + Clone + Send + Sync,
 ) -> Result<Vec<(I, Option<R>)>, StoreError>
 where
@@ -454,10 +451,10 @@ where
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         let items: Vec<I> = items.by_ref().take(ITEMS_PER_BATCH).collect();
-        batches.push(run_batch(store.batch(), items, what, apply.clone()));
+        batches.push(run_batch(store.batch(), items, action, apply.clone()));
     }
     let results: Vec<Vec<_>> = stream::iter(batches)
-        .buffered(BATCHES_MAX)
+        .buffered(BATCHES_IN_FLIGHT_MAX)
         .try_collect()
         .await?;
     Ok(results.into_iter().flatten().collect())
@@ -466,14 +463,14 @@ where
 async fn run_batch<I, R>(
     mut batch: Batch,
     items: Vec<I>,
-    what: &'static str,
+    action: &'static str,
     apply: impl Fn(&mut Tx, &I) -> Result<R, StoreError> + Send + Sync,
 ) -> Result<Vec<(I, Option<R>)>, StoreError>
 where
     I: AsRef<str> + Send + Sync,
     R: Send,
 {
-    let results = self::update_items(&mut batch, what, &items, apply).await?;
+    let results = self::update_items(&mut batch, action, &items, apply).await?;
     batch.commit().await?;
     Ok(items.into_iter().zip(results).collect())
 }
@@ -692,6 +689,7 @@ mod tests {
         (&mut fixture.loaded).await.expect("loaded");
         fixture.store.hold();
         let mut entries = Vec::new();
+        // 21 entries of 500 changes exceed `QUEUE_CHANGES_MAX`, which is 10,000.
         for entry in 0..21 {
             let store = fixture.store.store();
             entries.push(tokio::spawn(async move {
@@ -723,7 +721,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_work_ends_term() {
+    async fn stalled_work_fails_the_loop() {
         let mut fixture = start();
         (&mut fixture.loaded).await.expect("loaded");
         fixture.store.hold();

@@ -122,7 +122,7 @@ impl Checks<'_> {
     }
 
     fn quorum(&mut self) {
-        let group = self.facts.group();
+        let group = self.facts.raft_status();
         let Quorum {
             voters,
             reachable,
@@ -147,7 +147,7 @@ impl Checks<'_> {
     fn members(&mut self) {
         let facts = self.facts;
         for member in facts
-            .group()
+            .raft_status()
             .members
             .iter()
             .filter(|member| !member.learner)
@@ -161,7 +161,7 @@ impl Checks<'_> {
                     message += " and may be locked";
                     fix += ", then `swarmctl unlock`";
                 }
-                if facts.group().leader_raft_id != 0 {
+                if facts.raft_status().leader_raft_id != 0 {
                     fix += &format!("; if it is lost for good, `swarmctl node demote {id}`");
                 }
                 self.add("manager_unreachable", WARNING, name, message, fix);
@@ -184,7 +184,7 @@ impl Checks<'_> {
                        `swarmd --rejoin --join-addr ADDRESS`, naming a manager of the other side";
             self.add("split_brain", CRITICAL, CLUSTER, message, fix);
         }
-        if facts.states_differ() {
+        if facts.consistency_check_failed() {
             let fix = "find the diverged manager with `swarmctl cluster status` on the leader, and \
                        restart it with `swarmd --rejoin`";
             self.add(
@@ -268,7 +268,7 @@ impl Checks<'_> {
         }
         let interval = backups.interval_seconds as i64;
         let age = manager
-            .backup_age()
+            .backup_age_secs()
             .unwrap_or(manager.status.uptime_seconds as i64);
         if interval > 0 && age > interval.saturating_mul(2).max(10 * MINUTE) {
             let (age, interval) = (format_duration(age), format_duration(interval));
@@ -306,7 +306,7 @@ impl Checks<'_> {
 
     /// Reports down nodes, except drained ones, whose absence is planned, and unreachable managers.
     fn nodes(&mut self) {
-        let members = &self.facts.group().members;
+        let members = &self.facts.raft_status().members;
         for (id, node) in &self.facts.workload.nodes {
             let is_reported = members
                 .iter()

@@ -45,7 +45,7 @@ impl From<ManagerFacts> for Manager {
 
 impl Manager {
     /// Returns the seconds since the latest complete backup began.
-    pub(crate) fn backup_age(&self) -> Option<i64> {
+    pub(crate) fn backup_age_secs(&self) -> Option<i64> {
         let last = self.status.backups.as_ref()?.last_unix_seconds;
         (last > 0).then(|| self.now.saturating_sub(last))
     }
@@ -76,12 +76,17 @@ impl Facts {
     }
 
     /// Returns the leader's view of the raft group if it is known, or else the local one.
-    pub fn group(&self) -> &StatusResponse {
+    pub fn raft_status(&self) -> &StatusResponse {
         &self.leader().unwrap_or(&self.local).status
     }
 
     pub fn quorum(&self) -> Quorum {
-        let voters = || self.group().members.iter().filter(|member| !member.learner);
+        let voters = || {
+            self.raft_status()
+                .members
+                .iter()
+                .filter(|member| !member.learner)
+        };
         Quorum {
             voters: voters().count(),
             reachable: voters().filter(|member| member.reachable).count(),
@@ -89,8 +94,8 @@ impl Facts {
         }
     }
 
-    /// Returns the number of committed entries that a member of [`Facts::group`] lacks. It is
-    /// unknown until the member has responded to the current leader.
+    /// Returns the number of committed entries that `member`, from [`Facts::raft_status`], lacks.
+    /// It is unknown until the member has responded to the current leader.
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         let commit = self.leader()?.status.commit_index;
         (member.match_index > 0).then(|| commit.saturating_sub(member.match_index))
@@ -98,12 +103,12 @@ impl Facts {
 
     /// Returns whether the leader's last consistency check failed. The result is ignored once a
     /// checked member has left, because replacing the diverged member is the remedy.
-    pub fn states_differ(&self) -> bool {
+    pub fn consistency_check_failed(&self) -> bool {
         let report = self
             .leader()
             .and_then(|leader| leader.status.consistency.as_ref());
         let is_member = |id| {
-            self.group()
+            self.raft_status()
                 .members
                 .iter()
                 .any(|member| member.raft_id == id)

@@ -152,7 +152,7 @@ impl Gauges {
         self.set(
             "swarm_manager_states_differ",
             "1 on the leader if managers hold different states",
-            facts.states_differ(),
+            facts.consistency_check_failed(),
         )?;
         let lags = self.family(
             "swarm_raft_follower_lag_entries",

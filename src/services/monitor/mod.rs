@@ -245,7 +245,7 @@ impl Monitoring for Collector {
     ) -> Result<Response<DiagnoseResponse>, Status> {
         let facts = self.cluster_facts().await;
         let unchecked = facts
-            .group()
+            .raft_status()
             .members
             .iter()
             .filter(|member| member.reachable && facts.manager(&member.node_id).is_none());

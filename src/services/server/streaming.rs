@@ -1,8 +1,8 @@
 //! Server streams that hold no buffer between messages.
 //!
 //! tonic keeps one buffer per stream, of at least 8 KiB and as large as the largest message sent.
-//! Every node has three streams open for days, and one assignment set can have megabytes, so these
-//! methods bypass the generated server and free each message once it is written. Paged lists also
+//! Every node has three streams open for days, and one assignment set can be megabytes, so those
+//! streams bypass the generated server and free each message once it is written. Paged lists also
 //! bypass it: they send several messages, but their methods are declared as unary.
 
 use std::convert::Infallible;
@@ -69,7 +69,7 @@ fn respond<T: Message + 'static>(
     response: Response<impl Stream<Item = Result<T, Status>> + Send + 'static>,
 ) -> http::Response<Body> {
     let (metadata, messages, _) = response.into_parts();
-    // The first status becomes the trailers, after which the body is not polled again.
+    // The first `Err` becomes the trailers and ends the body, so success is sent as an `Err` too.
     let frames = messages
         .map(|message| encode(&message?))
         .chain(stream::once(ready(Err(Status::ok("")))))

@@ -1,4 +1,5 @@
 //! Comparison cases for reading, updating, rolling back and removing services, and for their tasks.
+//! They use services that earlier cases created, such as `e5` and `c5` in `create_service.rs`.
 
 use super::calls::{Case, LastObjects, MISSING_ID, case};
 use super::specs::*;
@@ -125,6 +126,7 @@ fn update(
     .retry_conflicts()
 }
 
+/// Like `update`, but sends an outdated version.
 fn stale_update(
     name: &'static str,
     service: &'static str,

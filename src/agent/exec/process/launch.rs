@@ -68,7 +68,7 @@ fn spawn_shim(shared: &ExecutorState, request: &[u8]) -> io::Result<LaunchRespon
     let (mut ours, theirs) = UnixStream::pair()?;
     let shim = &shared.config.shim;
     let child = Spawn {
-        name: Some("swarmd-shim".into()),
+        arg0: Some("swarmd-shim".into()),
         args: shim.args.iter().map(Into::into).collect(),
         env: shim.env.clone(),
         stdin: Stdio::from(OwnedFd::from(theirs)),

@@ -176,7 +176,7 @@ fn expand_templates(
 ) -> Result<ContainerSpec, TaskError> {
     let mut container = container.clone();
     let mut expander = Expander::new(context);
-    template::visit(&mut container, |_, text| match expander.expand(text) {
+    template::map_fields(&mut container, |_, text| match expander.expand(text) {
         Ok(Some(text)) => Ok(text),
         Ok(None) => Err(rejected(format!(
             "template {text:?} uses unsupported syntax"

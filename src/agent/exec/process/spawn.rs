@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 use rustix::process::{Resource, Rlimit};
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
-static OPEN_FILES_AT_START: OnceLock<Rlimit> = OnceLock::new();
+static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
 
 /// Raises the soft limit on open files to the hard limit. A manager needs a connection per node,
 /// and the usual limit is 1024. Children get the original limit.
@@ -28,13 +28,13 @@ pub fn raise_open_files_limit() {
     };
     match rustix::process::setrlimit(Resource::Nofile, raised) {
         Ok(()) => {
-            OPEN_FILES_AT_START.get_or_init(|| original);
+            ORIGINAL_NOFILE_LIMIT.get_or_init(|| original);
         }
         Err(error) => eprintln!("Warning: cannot raise the limit on open files: {error}"),
     }
 }
 
-/// The separation of a child from its parent.
+/// The way in which a child is shielded from signals meant for its parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detach {
     /// A new process group.
@@ -86,7 +86,6 @@ impl ResourceLimit {
         RESOURCES.iter().any(|(name, _)| *name == resource)
     }
 
-    /// Converts the limit for `setrlimit`.
     fn to_rlimit(&self) -> io::Result<(Resource, Rlimit)> {
         let entry = RESOURCES.iter().find(|(name, _)| *name == self.resource);
         let (_, resource) = entry.ok_or_else(|| {
@@ -108,8 +107,7 @@ impl ResourceLimit {
 pub struct Spawn {
     /// Looked up in the `PATH` of `env` if it has no slash.
     pub program: OsString,
-    /// Overrides `argv[0]`.
-    pub name: Option<OsString>,
+    pub arg0: Option<OsString>,
     pub args: Vec<OsString>,
     /// The complete environment.
     pub env: Vec<(OsString, OsString)>,
@@ -132,7 +130,7 @@ impl Spawn {
     pub fn new(program: impl Into<OsString>) -> Spawn {
         Spawn {
             program: program.into(),
-            name: None,
+            arg0: None,
             args: Vec::new(),
             env: Vec::new(),
             dir: None,
@@ -154,13 +152,13 @@ impl Spawn {
         command.stdin(self.stdin);
         command.stdout(self.stdout);
         command.stderr(self.stderr);
-        if let Some(name) = &self.name {
+        if let Some(name) = &self.arg0 {
             command.arg0(name);
         }
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
         }
-        let open_files = OPEN_FILES_AT_START.get();
+        let open_files = ORIGINAL_NOFILE_LIMIT.get();
         let limits = open_files.map(|limit| Ok((Resource::Nofile, Rlimit { ..*limit })));
         let limits = limits
             .into_iter()
@@ -241,6 +239,7 @@ impl ChildSetup {
         // A change of user clears the parent-death signal, so this comes last.
         if let Some(parent) = self.parent {
             rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+            // The parent may have died before the signal was set.
             if rustix::process::getppid() != Some(parent) {
                 return Err(io::Error::from_raw_os_error(libc::ECHILD));
             }

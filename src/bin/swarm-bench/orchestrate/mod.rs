@@ -45,13 +45,13 @@ enum Workload {
     Wide,
     /// Start 2,000 small services with overlays, ports and secrets: 5,000 tasks on 100 nodes
     Mix,
-    /// Create and list latency with up to 5,000 services on one overlay
+    /// Latency of creating and listing services, with up to 5,000 on one overlay
     Services,
     /// 10,000 idle nodes, then a manager crash and restart
     Crowd,
     /// Start 1,000,000 tasks on 10,000 nodes
     Million,
-    /// Schedule a task after killing the leader of three managers, with 100,000 tasks on 1,000 nodes
+    /// Kill the leader of three managers, then schedule a task: 100,000 tasks on 1,000 nodes
     NewLeader,
     /// `swarmctl config ls` with 100 MB of configs
     ConfigList,
@@ -89,7 +89,7 @@ pub struct OrchestrateArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     #[arg(default_value = "lifecycle,step,node-failure,overlay,dense,wide,mix")]
     work: Vec<Workload>,
-    /// Factor for the default sizes
+    /// Multiply the default sizes by this factor
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
     /// Number of tasks, instead of the workload's default

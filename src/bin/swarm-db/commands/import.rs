@@ -190,7 +190,11 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
 }
 
 fn check_certificate(roots: &[u8], certificate: &[u8]) -> anyhow::Result<()> {
-    RootCa::from_roots(roots, time::system())?.verify(certificate, time::system(), false)?;
+    RootCa::from_roots(roots, time::system_now())?.verify(
+        certificate,
+        time::system_now(),
+        false,
+    )?;
     Ok(())
 }
 

@@ -14,13 +14,11 @@ use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_stat
 
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
-/// The most names listed in one finding.
-const NAMES_MAX: usize = 50;
+const NAMES_SHOWN_MAX: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Information only.
     Note,
     /// Blocks the migration unless it is forced.
     Risk,
@@ -39,7 +37,9 @@ pub struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (shown, rest) = self.objects.split_at(self.objects.len().min(NAMES_MAX));
+        let (shown, rest) = self
+            .objects
+            .split_at(self.objects.len().min(NAMES_SHOWN_MAX));
         write!(
             f,
             "{:?}: {}: {}",
@@ -60,6 +60,7 @@ pub struct Inventory {
     pub cluster: Cluster,
     pub services: Vec<Service>,
     pub volumes: Vec<String>,
+    /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
 }
 
@@ -192,7 +193,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
 fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventory) {
     let engines = state
         .engine_managers()
-        .chain(state.paired_workers())
+        .chain(state.paired_worker_engines())
         .count();
     let swarmds = state.swarmd_managers().count();
     findings.add(
@@ -205,7 +206,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         (engines < swarmds).then(|| format!("{engines} instead of {swarmds}")),
         "Pair each swarmd manager with an Engine, or promote other Engines.",
     );
-    let will_be_promoted = |id: &str| state.paired_workers().any(|engine| engine.id == id);
+    let will_be_promoted = |id: &str| state.paired_worker_engines().any(|engine| engine.id == id);
     findings.add(
         Severity::Risk,
         "swarmd occupies port 2377, which its Engine will need",
@@ -264,7 +265,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
 /// manager or to another Engine that can join first.
 fn stranded_engines(state: &State) -> Vec<String> {
     let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
-    let mut engines: Vec<_> = state.paired_workers().collect();
+    let mut engines: Vec<_> = state.paired_worker_engines().collect();
     while let Some(position) = engines
         .iter()
         .position(|engine| can_join(engine, &manager_addrs))

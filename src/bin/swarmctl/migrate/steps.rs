@@ -136,7 +136,7 @@ impl State {
         if swarmds.is_empty() {
             return steps;
         }
-        let workers: Vec<_> = self.paired_workers().map(node_name).collect();
+        let workers: Vec<_> = self.paired_worker_engines().map(node_name).collect();
         if !workers.is_empty() {
             steps.extend(self.leadership_step());
             steps.push(Step::PromoteEngines(workers));
@@ -208,7 +208,7 @@ impl State {
     }
 
     /// Returns the Engines that a revert promotes.
-    pub fn paired_workers(&self) -> impl Iterator<Item = &Node> {
+    pub fn paired_worker_engines(&self) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()
             .filter(|node| !is_manager(node) && self.is_paired(node))

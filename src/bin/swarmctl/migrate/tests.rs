@@ -66,7 +66,7 @@ fn next_step(state: &State, direction: Direction) -> String {
     state.steps(direction)[0].to_string()
 }
 
-fn findings(direction: Direction, state: &State, inventory: &Inventory) -> Vec<String> {
+fn finding_summaries(direction: Direction, state: &State, inventory: &Inventory) -> Vec<String> {
     let findings = check(direction, state, inventory).into_iter();
     findings
         .map(|finding| finding.to_string().lines().take(1).collect())
@@ -76,6 +76,7 @@ fn findings(direction: Direction, state: &State, inventory: &Inventory) -> Vec<S
 #[test]
 fn engines_are_demoted_only_when_all_are_paired() {
     let mut state = mixed_group();
+    // e1 has the manager role but is not a raft member.
     node(&mut state, "e1").manager_status = None;
     assert_eq!(next_step(&state, ToSwarmd), "demote the Engine on e1, e2");
     pair::unlink(node(&mut state, "e2"));
@@ -100,6 +101,7 @@ fn swarmd_is_demoted_only_when_all_engines_have_joined() {
 fn steps_wait_for_lagging_members() {
     let mut state = mixed_group();
     state.ensure_managers_healthy().unwrap();
+    // Add a member that has acknowledged no entries.
     state
         .local
         .as_mut()
@@ -159,7 +161,7 @@ fn force_accepts_risks_but_not_blockers() {
     node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
     assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), Risks::Accept).is_err());
     assert_eq!(
-        findings(ToSwarmd, &state, &inventory),
+        finding_summaries(ToSwarmd, &state, &inventory),
         [
             "Blocker: unreachable managers reduce the quorum margin: e2",
             "Blocker: FIPS mode is mandatory in cluster: c",
@@ -174,15 +176,16 @@ fn force_accepts_risks_but_not_blockers() {
 #[test]
 fn revert_needs_engines_with_a_free_port() {
     let (mut state, inventory) = (mixed_group(), Inventory::default());
+    // Give s1 the address of e1, with port 2377.
     node(&mut state, "s1").manager_status = node(&mut state, "e1").manager_status.clone();
     demote(node(&mut state, "e1"));
     assert_eq!(
-        findings(ToEngines, &state, &inventory),
+        finding_summaries(ToEngines, &state, &inventory),
         ["Risk: swarmd occupies port 2377, which its Engine will need: s1",]
     );
     state.nodes.retain(|node| node.id.starts_with('s'));
     assert_eq!(
-        findings(ToEngines, &state, &inventory),
+        finding_summaries(ToEngines, &state, &inventory),
         ["Blocker: fewer managers would remain: 0 instead of 2"]
     );
 }
@@ -204,7 +207,7 @@ fn revert_finds_engines_whose_join_address_would_not_respond() {
             demote(node(&mut state, id));
             pair::set_join_addr(node(&mut state, id), addr);
         }
-        let report = findings(ToEngines, &state, &Inventory::default()).concat();
+        let report = finding_summaries(ToEngines, &state, &Inventory::default()).concat();
         engines.retain(|id| report.contains(id));
         assert_eq!(engines, expected, "{join_addrs:?}");
     }

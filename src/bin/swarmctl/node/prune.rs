@@ -121,7 +121,7 @@ pub async fn run(context: &mut Context, args: PruneArgs) -> anyhow::Result<()> {
 fn down_since(node: &Node) -> Option<prost_types::Timestamp> {
     let spec = node.spec.as_ref()?;
     let is_worker = spec.desired_role() == NodeRole::Worker
-        && swarm_manager::api::pair::role(node) == NodeRole::Worker as i32
+        && swarm_manager::api::pair::effective_role(node) == NodeRole::Worker as i32
         && node.manager_status.is_none();
     if !is_worker || spec.membership() == Membership::Pending {
         return None;

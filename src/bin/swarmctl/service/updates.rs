@@ -69,10 +69,14 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Describes the task whose failure ended an update. The latest update has `position` 0.
-pub async fn failure(context: &mut Context, service_id: &str, position: usize) -> Option<String> {
+/// Describes the task whose failure ended an update. `skip` is the number of newer updates.
+pub async fn describe_failure(
+    context: &mut Context,
+    service_id: &str,
+    skip: usize,
+) -> Option<String> {
     let rows = history(context, service_id).await.ok()?;
-    rows.get(position)
+    rows.get(skip)
         .filter(|row| !row.task.is_empty())
         .map(UpdateRow::reason)
 }

@@ -112,7 +112,7 @@ fn down_retention(cluster: &Cluster) -> Option<Duration> {
 /// Returns whether the node is a worker that is down and was last updated at least `limit` ago.
 fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
     let spec = node.spec.as_ref();
-    let is_worker = crate::api::pair::role(node) == NodeRole::Worker as i32
+    let is_worker = crate::api::pair::effective_role(node) == NodeRole::Worker as i32
         && spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker);
     let is_down = node.status().state() == State::Down;
     let since = node.meta().updated_at;

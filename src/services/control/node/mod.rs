@@ -106,7 +106,7 @@ impl ControlService {
                     } else {
                         check_role(tx, &node)?;
                     }
-                    pair::preserve(&node, &mut spec);
+                    pair::preserve_record(&node, &mut spec);
                     set_version(&mut node, version);
                     node.spec = Some(spec);
                     Ok(tx.update(node)?)

@@ -107,7 +107,7 @@ async fn node_update_cannot_forge_or_drop_a_pair() {
     for request in [forged, update_request(&env, "e1", NodeSpec::default())] {
         ok(Control::update_node(&env.control, Request::new(request)).await);
     }
-    let roles = ["e1", "e2"].map(|id| pair::role(&env.get::<Node>(id).unwrap()));
+    let roles = ["e1", "e2"].map(|id| pair::effective_role(&env.get::<Node>(id).unwrap()));
     assert_eq!(roles, [Manager as i32, Worker as i32]);
 }
 

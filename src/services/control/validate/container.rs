@@ -105,7 +105,7 @@ fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<Con
     let context = Context::placeholder(&service.name, service.labels.clone());
     let mut expander = Expander::new(&context);
     let mut expanded = container.clone();
-    template::visit(&mut expanded, |field, text| match expander.expand(text) {
+    template::map_fields(&mut expanded, |field, text| match expander.expand(text) {
         Ok(expanded) => Ok(expanded.unwrap_or_else(|| text.to_owned())),
         Err(TemplateError(reason)) => Err(ControlError::InvalidArgument(format!(
             "ContainerSpec: invalid template: {reason} (in {field}; {ESCAPE_HINT})"

@@ -128,7 +128,7 @@ impl Registry {
             _ => return None,
         }
         let sessions: Vec<&SessionRecord> = entry.history.iter().collect();
-        duplicate_node::duplicate_host(&sessions, host, crate::api::time::system())
+        duplicate_node::duplicate_host(&sessions, host, crate::api::time::system_now())
     }
 
     /// Returns the next sequence number for a session request.
@@ -260,7 +260,7 @@ impl Registry {
                 entry.history.pop_front();
             }
             entry.history.push_back(SessionRecord {
-                started_at: crate::api::time::system(),
+                started_at: crate::api::time::system_now(),
                 peer,
                 ended: None,
             });
@@ -476,7 +476,7 @@ impl Registry {
         if let Presence::Registered(session) = &entry.presence {
             session.end(reason);
             if let Some(record) = entry.history.back_mut() {
-                record.ended = Some((crate::api::time::system(), reason));
+                record.ended = Some((crate::api::time::system_now(), reason));
             }
         }
     }

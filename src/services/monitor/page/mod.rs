@@ -89,7 +89,7 @@ pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
 
 /// Returns the content of `/status.json`.
 pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
-    let (local, group) = (&facts.local.status, facts.group());
+    let (local, group) = (&facts.local.status, facts.raft_status());
     let findings = checks::evaluate(facts).into_iter().map(|finding| {
         json!({
             "check": finding.check,
@@ -139,7 +139,7 @@ fn backup_json(manager: &Manager) -> Option<Value> {
     let backups = manager.status.backups.as_ref()?;
     let interval = backups.interval_seconds as i64;
     Some(json!({
-        "age": manager.backup_age().map(format_duration),
+        "age": manager.backup_age_secs().map(format_duration),
         "interval": (interval > 0).then(|| format_duration(interval)),
         "failed": !backups.error.is_empty(),
     }))
