@@ -1,4 +1,4 @@
-//! Reads from the manager's Control service, and lookup of objects by ID, name or ID prefix.
+//! A client of the manager's Control service, with lookup of objects by ID, name or ID prefix.
 
 use std::sync::Weak;
 
@@ -57,7 +57,7 @@ macro_rules! read {
 }
 
 /// Defines the list method and the lookup method for one kind of object.
-macro_rules! readers {
+macro_rules! list_and_lookup {
     ($type:ident, $one:ident, $get:ident($get_request:ident { $id:ident }),
      $many:ident, $list:ident($list_request:ident, $module:ident)) => {
         /// Returns the objects that match `filters`.
@@ -151,36 +151,35 @@ impl Client {
         Ok(pages.await?.into_inner())
     }
 
-    /// Returns the managers and the number of all nodes.
-    pub async fn managers(&self) -> Result<(Vec<Node>, usize)> {
-        let (mut managers, mut nodes) = (Vec::new(), 0);
+    pub async fn managers_and_node_count(&self) -> Result<(Vec<Node>, usize)> {
+        let (mut managers, mut node_count) = (Vec::new(), 0);
         let mut pages = self.pages(ListNodesRequest::default()).await?;
         while let Some(page) = pages.try_next().await? {
-            nodes += page.len();
+            node_count += page.len();
             managers.extend(
                 page.into_iter()
                     .filter(|node| node.manager_status.is_some()),
             );
         }
-        Ok((managers, nodes))
+        Ok((managers, node_count))
     }
 
-    readers! { Node, node, get_node(GetNodeRequest { node_id }),
+    list_and_lookup! { Node, node, get_node(GetNodeRequest { node_id }),
     nodes, list_nodes(ListNodesRequest, list_nodes_request) }
 
-    readers! { Service, service, get_service(GetServiceRequest { service_id }),
+    list_and_lookup! { Service, service, get_service(GetServiceRequest { service_id }),
     services, list_services(ListServicesRequest, list_services_request) }
 
-    readers! { Task, task, get_task(GetTaskRequest { task_id }),
+    list_and_lookup! { Task, task, get_task(GetTaskRequest { task_id }),
     tasks, list_tasks(ListTasksRequest, list_tasks_request) }
 
-    readers! { Network, network, get_network(GetNetworkRequest { network_id }),
+    list_and_lookup! { Network, network, get_network(GetNetworkRequest { network_id }),
     networks, list_networks(ListNetworksRequest, list_networks_request) }
 
-    readers! { Secret, secret, get_secret(GetSecretRequest { secret_id }),
+    list_and_lookup! { Secret, secret, get_secret(GetSecretRequest { secret_id }),
     secrets, list_secrets(ListSecretsRequest, list_secrets_request) }
 
-    readers! { Config, config, get_config(GetConfigRequest { config_id }),
+    list_and_lookup! { Config, config, get_config(GetConfigRequest { config_id }),
     configs, list_configs(ListConfigsRequest, list_configs_request) }
 }
 

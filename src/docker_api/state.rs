@@ -11,7 +11,6 @@ use crate::services::control::DirectReader;
 /// The node that serves the API.
 #[derive(Clone, Debug, Default)]
 pub struct LocalNode {
-    /// Swarm membership and role.
     pub state: NodeState,
     /// The node ID; empty until it is known.
     pub id: String,
@@ -21,7 +20,7 @@ pub struct LocalNode {
     pub managers: Vec<Peer>,
     /// The reason why pairing with the host's Engine (see `api::pair`) failed, shown by `/info`.
     pub pairing_error: Option<String>,
-    /// A shortcut for reads while a manager runs in this process.
+    /// In-process reads that bypass gRPC. Available only while this node runs a manager.
     pub reader: Weak<DirectReader>,
 }
 
@@ -45,7 +44,7 @@ pub enum NodeState {
 
 impl NodeState {
     /// Returns the value of the `Swarm` header of `/_ping`.
-    pub fn header(&self) -> &'static str {
+    pub fn swarm_header(&self) -> &'static str {
         match self {
             NodeState::Inactive => "inactive",
             NodeState::Pending => "pending",

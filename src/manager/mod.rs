@@ -152,7 +152,7 @@ impl Manager {
             member: member.clone(),
             store: store.clone(),
             directory: directory.clone(),
-            rearm_force: config
+            rearm_force_command: config
                 .force_new_cluster
                 .then(|| OneShotFlag::ForceNewCluster.rearm_command(config.state_dir.path())),
         };

@@ -1,8 +1,8 @@
 //! The initial objects of a cluster: the cluster object with its network keys, the first manager's
 //! node, and the `ingress`, `bridge` and `host` networks.
 //!
-//! Every leader runs [`ensure_initial_objects`] at the start of its term. It creates the missing
-//! objects in one transaction, and a failure ends the term.
+//! Every leader runs [`ensure_initial_objects`] at the start of its leadership term. It creates the
+//! missing objects in one transaction, and a failure ends the term.
 
 use std::sync::Arc;
 
@@ -28,9 +28,9 @@ const TASK_HISTORY_LIMIT: i64 = 5;
 const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
 /// Lifetime of node certificates: 90 days.
 const CERTIFICATE_EXPIRY_SECONDS: i64 = 90 * 24 * 3600;
-/// Log entries between compactions, and entries kept for slow followers.
+/// Log entries between compactions.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
-const SLOW_FOLLOWER_ENTRIES: u64 = 500;
+const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 
 /// The settings of a new cluster.
 pub struct BootstrapConfig {
@@ -60,8 +60,8 @@ pub enum BootstrapError {
 /// Returns the cluster object, if there is exactly one.
 pub fn default_cluster(view: &ReadTx) -> Result<Option<Arc<Cluster>>, StoreError> {
     let mut found = view.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
-    let only = found.pop();
-    Ok(only.filter(|_| found.is_empty()))
+    let cluster = found.pop();
+    Ok(cluster.filter(|_| found.is_empty()))
 }
 
 /// Creates the cluster object, its network keys, this node and the `bridge` and `host` networks if
@@ -85,6 +85,7 @@ impl BootstrapConfig {
         Ok(is_new)
     }
 
+    /// Creates the cluster object or its missing network keys. Returns whether the cluster is new.
     fn ensure_cluster(&self, tx: &mut Tx) -> Result<bool, BootstrapError> {
         let existing = tx.find::<Cluster>(By::Name(DEFAULT_CLUSTER.to_owned()))?;
         if let Some(cluster) = existing.first() {
@@ -126,7 +127,7 @@ impl BootstrapConfig {
             raft: Some(RaftConfig {
                 snapshot_interval: SNAPSHOT_INTERVAL,
                 keep_old_snapshots: 0,
-                log_entries_for_slow_followers: SLOW_FOLLOWER_ENTRIES,
+                log_entries_for_slow_followers: LOG_ENTRIES_FOR_SLOW_FOLLOWERS,
                 heartbeat_tick: self.heartbeat_ticks,
                 election_tick: self.election_ticks,
             }),

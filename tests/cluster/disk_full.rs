@@ -101,7 +101,7 @@ async fn writes_stop_at_the_reserve_and_resume() {
             .contains(&"before".to_owned())
     );
     assert!(node.is_running());
-    disk.clear();
+    disk.remove_filler();
     wait_until_writable(&mut client, "after").await;
     assert!(node.is_running());
     let (status, _) = node.stop();
@@ -128,7 +128,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     disk.fill(0);
     node.spawn();
     node.wait_line("waiting for disk space");
-    disk.clear();
+    disk.remove_filler();
     node.wait_ready();
     let mut client = node.control().await;
     let found = config_names(&mut client).await;
@@ -156,6 +156,6 @@ fn worker_waits_for_disk_space_at_startup() {
     disk.fill(0);
     worker.spawn();
     worker.wait_line("waiting for disk space");
-    disk.clear();
+    disk.remove_filler();
     worker.wait_ready();
 }

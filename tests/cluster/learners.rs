@@ -59,7 +59,7 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
     joiner.freeze();
     create_config(&leader, "while-frozen").await;
     joiner.thaw();
-    disk.clear();
+    disk.remove_filler();
     let nodes = [leader, joiner];
     wait_converged(&nodes);
     drop(disk);

@@ -186,15 +186,15 @@ fn doctor_reports_low_disk_of_another_manager() {
     second.restart();
     let nodes = [first, second];
     wait_converged(&nodes);
-    disk.resize(600 << 20);
+    disk.resize_leaving_free(600 << 20);
     let subject = wait_findings(&nodes[0], EXIT_WARNING, &["low_disk"]).remove(0)["subject"].take();
     assert!(
         subject == "small" || subject == id_of(&nodes[1]),
         "{subject}"
     );
-    disk.resize(220 << 20);
+    disk.resize_leaving_free(220 << 20);
     wait_findings(&nodes[0], EXIT_CRITICAL, &["low_disk"]);
-    disk.resize(2 << 30);
+    disk.resize_leaving_free(2 << 30);
     wait_no_findings(&nodes[0]);
     drop(disk);
 }

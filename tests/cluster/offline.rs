@@ -1,6 +1,6 @@
 //! Offline tools never modify a state directory, even after a crash, and work on a read-only one.
 
-use crate::harness::mounts::with_read_only;
+use crate::harness::mounts::run_with_read_only_dir;
 use crate::harness::swarmd::Swarmd;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -136,7 +136,7 @@ async fn subcommands_do_not_modify_crashed_state() {
     for args in subcommands(dir, out.path()) {
         let mut command = vec![env!("CARGO_BIN_EXE_swarm-db")];
         command.extend(args.iter().map(String::as_str));
-        let Some(output) = with_read_only(&state, &command) else {
+        let Some(output) = run_with_read_only_dir(&state, &command) else {
             break;
         };
         check(&output, &args);

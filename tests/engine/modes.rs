@@ -6,7 +6,7 @@ use crate::harness::{TIMEOUT, engine_available, wait_for};
 
 /// Takes about half a minute, most of it for starting and stopping containers.
 #[test]
-fn global_services_and_jobs_run_on_every_engine() {
+fn global_service_runs_on_every_engine_and_job_completes() {
     if !engine_available() {
         return;
     }
@@ -19,8 +19,8 @@ fn global_services_and_jobs_run_on_every_engine() {
     }
     wait_for("both Engines are ready", TIMEOUT, || {
         let nodes = manager.ctl_json(&["node", "ls"]);
-        let mut ready = nodes.as_array().into_iter().flatten();
-        if ready.all(|node| node["status"] == "READY") {
+        let mut listed = nodes.as_array().into_iter().flatten();
+        if listed.all(|node| node["status"] == "READY") {
             Ok(())
         } else {
             Err(nodes.to_string())
@@ -37,7 +37,7 @@ fn global_services_and_jobs_run_on_every_engine() {
         "agent",
         &[&["--mode=global", "--update-monitor=1ms"], &sleep[..]].concat(),
     );
-    let agents = engines
+    let global_containers = engines
         .each_ref()
         .map(|engine| engine.wait_running(1, TIMEOUT));
 
@@ -53,7 +53,7 @@ fn global_services_and_jobs_run_on_every_engine() {
     let id = engines[0].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
     manager.ctl(&["node", "drain", &id]);
     engines[0].wait_running(0, TIMEOUT);
-    assert_eq!(engines[1].running(), agents[1]);
+    assert_eq!(engines[1].running(), global_containers[1]);
     manager.ctl(&["node", "activate", &id]);
     engines[0].wait_running(1, TIMEOUT);
 }

@@ -4,7 +4,7 @@
 //!
 //! - A read or rejected write can be linearized as soon as it is valid, since it affects no other
 //!   call.
-//! - A call with an unknown outcome needs a position only if it takes effect.
+//! - A call with an unknown outcome (*indeterminate*) is linearized only if it takes effect.
 //! - Values are unique, so a write that was acknowledged or observed is the only possible successor
 //!   of the value it replaced.
 //! - Unobserved writes with unknown outcomes are interchangeable, so only the earliest is tried.
@@ -20,7 +20,7 @@ pub enum Effect {
     Change(Option<Observed>),
 }
 
-/// Returns the effect of linearizing `call` when the object is in this state.
+/// Returns the effect of linearizing `call` in the state `object`, where `None` means absent.
 pub fn effect(call: &Call, object: Option<Observed>) -> Effect {
     // The resulting state, or `None` if the call must be rejected.
     let change = match (call.op, object) {
@@ -95,7 +95,7 @@ struct Calls {
     /// Writes with unknown outcomes.
     indeterminate_writes: HashMap<Precondition, Vec<Call>>,
     /// For each state, the update that is known to have replaced it.
-    next: HashMap<Observed, Op>,
+    replaced_by: HashMap<Observed, Op>,
 }
 
 impl Calls {
@@ -104,13 +104,13 @@ impl Calls {
         calls.sort_by_key(|call| call.start_ns);
         let committed = committed_values(&calls);
         let (mut mentioned, mut removed) = (HashSet::new(), HashSet::new());
-        let mut next = HashMap::new();
+        let mut replaced_by = HashMap::new();
         for call in &calls {
             match call.op {
                 Op::Update { seen, value } => {
                     mentioned.extend([seen.incarnation, seen.value]);
                     if call.outcome != OpResult::Rejected && committed.contains(&value) {
-                        next.insert(seen, call.op);
+                        replaced_by.insert(seen, call.op);
                     }
                 }
                 Op::Remove { incarnation } => {
@@ -126,7 +126,7 @@ impl Calls {
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
         let mut indeterminate_writes: HashMap<Precondition, Vec<Call>> = HashMap::new();
-        let mut seen_preconditions = HashSet::new();
+        let mut covered_preconditions = HashSet::new();
         for call in indeterminate {
             let Some(required) = precondition(&call) else {
                 continue;
@@ -134,10 +134,10 @@ impl Calls {
             let is_relevant = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
                     let was_observed = committed.contains(&value) || mentioned.contains(&value);
-                    was_observed || seen_preconditions.insert(required)
+                    was_observed || covered_preconditions.insert(required)
                 }
                 Op::Remove { incarnation } => {
-                    !removed.contains(&incarnation) && seen_preconditions.insert(required)
+                    !removed.contains(&incarnation) && covered_preconditions.insert(required)
                 }
                 Op::Read => false,
             };
@@ -148,12 +148,12 @@ impl Calls {
         Calls {
             determinate,
             indeterminate_writes,
-            next,
+            replaced_by,
         }
     }
 
     /// Returns the writes with unknown outcomes that could apply to this state.
-    fn indeterminate(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
+    fn applicable_indeterminate(&self, object: Option<Observed>) -> impl Iterator<Item = &Call> {
         let required = match object {
             None => vec![Precondition::Absent],
             Some(seen) => vec![
@@ -168,8 +168,8 @@ impl Calls {
     }
 
     /// Returns the state after a write, or `None` if it cannot be linearized here.
-    fn change(&self, call: &Call, object: Option<Observed>) -> Option<Option<Observed>> {
-        let next = object.and_then(|object| self.next.get(&object));
+    fn state_after(&self, call: &Call, object: Option<Observed>) -> Option<Option<Observed>> {
+        let next = object.and_then(|object| self.replaced_by.get(&object));
         match effect(call, object) {
             Effect::Change(after) if next.is_none_or(|next| *next == call.op) => Some(after),
             _ => None,
@@ -186,7 +186,7 @@ struct Order {
     first_unplaced: usize,
     /// Linearized calls after `first_unplaced`.
     placed_later: Vec<usize>,
-    /// Values of the unknown creates that took effect.
+    /// Values of the indeterminate creates that took effect.
     created: Vec<u64>,
 }
 
@@ -223,7 +223,7 @@ impl Order {
         }
     }
 
-    /// Linearizes all valid calls without effect, then returns the remaining candidates.
+    /// Linearizes all reads and rejected writes that are valid here, then returns `candidates`.
     fn place_read_only(&mut self, calls: &Calls) -> Option<(Vec<usize>, u64)> {
         loop {
             let (candidates, earliest_end) = self.candidates(calls)?;
@@ -243,10 +243,10 @@ impl Order {
         }
     }
 
-    /// Extends the order with an unknown write, if it is valid here.
+    /// Extends the order with an indeterminate write, if it is valid here.
     fn with_indeterminate(&self, calls: &Calls, call: &Call) -> Option<Order> {
         let mut next = self.clone();
-        next.object = calls.change(call, self.object)?;
+        next.object = calls.state_after(call, self.object)?;
         if let Op::Create { value } = call.op {
             let index = self.created.binary_search(&value).err()?;
             next.created.insert(index, value);
@@ -256,7 +256,7 @@ impl Order {
 
     fn with_determinate(&self, calls: &Calls, index: usize) -> Option<Order> {
         let mut next = self.clone();
-        next.object = calls.change(&calls.determinate[index], self.object)?;
+        next.object = calls.state_after(&calls.determinate[index], self.object)?;
         next.place(index);
         Some(next)
     }
@@ -276,7 +276,7 @@ pub fn is_linearizable(calls: &[Call]) -> bool {
         let Some((candidates, earliest_end)) = order.place_read_only(&calls) else {
             return true;
         };
-        let indeterminate = calls.indeterminate(order.object);
+        let indeterminate = calls.applicable_indeterminate(order.object);
         let indeterminate = indeterminate.filter(|call| call.start_ns <= earliest_end);
         let indeterminate = indeterminate.filter_map(|call| order.with_indeterminate(&calls, call));
         let determinate = candidates

@@ -19,15 +19,15 @@ pub fn skip(reason: &str) {
         let mut log = std::fs::File::options()
             .append(true)
             .open(path)
-            .expect("the skip log");
+            .expect("open the skip log");
         log.write_all(format!("  {test}: {reason}\n").as_bytes())
-            .expect("a write");
+            .expect("write the skip log");
     }
 }
 
 /// Runs `command` with `dir` mounted read-only in a private namespace. Returns `None` without
 /// privileges.
-pub fn with_read_only(dir: &Path, command: &[&str]) -> Option<Output> {
+pub fn run_with_read_only_dir(dir: &Path, command: &[&str]) -> Option<Output> {
     const EXIT_MOUNT_FAILED: i32 = 99;
     const EXIT_WRITABLE: i32 = 98;
     let script = "dir=\"$1\"; shift
@@ -61,7 +61,7 @@ pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Resizes the file system so that about `free` bytes are free. Faster than filling it.
-    pub fn resize(&self, free: u64) {
+    pub fn resize_leaving_free(&self, free: u64) {
         let stat = rustix::fs::statvfs(&self.0).unwrap();
         let size = (stat.f_blocks - stat.f_bfree) * stat.f_frsize + free;
         let mut mount = Command::new("mount");
@@ -73,7 +73,7 @@ impl SmallDisk {
 
     /// Mounts a tmpfs of `size`, such as `96m`. Returns `None` without privileges.
     pub fn mount(path: &Path, size: &str) -> Option<SmallDisk> {
-        std::fs::create_dir_all(path).expect("a directory");
+        std::fs::create_dir_all(path).expect("create the mount point");
         let options = format!("size={size},mode=0700");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
@@ -93,25 +93,25 @@ impl SmallDisk {
     }
 
     /// Frees the space that [`SmallDisk::fill`] took.
-    pub fn clear(&self) {
-        std::fs::remove_file(self.0.join(FILLER)).expect("the filler");
+    pub fn remove_filler(&self) {
+        std::fs::remove_file(self.0.join(FILLER)).expect("remove the filler");
     }
 }
 
 const FILLER: &str = "filler";
 
-/// Leaves `free` bytes on the file system that is mounted at `disk`.
+/// Grows a filler file until `free` bytes remain on the file system mounted at `disk`.
 pub fn fill(disk: &Path, free: u64) {
-    let stat = rustix::fs::statvfs(disk).expect("the file system");
+    let stat = rustix::fs::statvfs(disk).expect("stat the file system");
     let bytes = (stat.f_bavail * stat.f_frsize).saturating_sub(free);
     let file = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(disk.join(FILLER))
-        .expect("a file");
-    let end = file.metadata().expect("a file").len() + bytes;
+        .expect("open the filler");
+    let end = file.metadata().expect("stat the filler").len() + bytes;
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, end.max(1))
-        .expect("space");
+        .expect("grow the filler");
 }
 
 impl Drop for SmallDisk {

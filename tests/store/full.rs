@@ -138,7 +138,7 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
             index.trim().parse::<u64>().ok()
         });
         let acknowledged = indexes.max().expect("a write");
-        disk.clear();
+        disk.remove_filler();
         let member = open_member(&path, &ring);
         assert!(member.store.applied() >= acknowledged, "round {round}");
         let report = member.store.check().expect("a check");
@@ -192,7 +192,7 @@ fn key_rotation_resumes_after_full_disk() {
             assert!(keys.deks().rotation_due(), "{phase:?}: {error}");
         }
         assert!(store.check().expect("a check").is_clean(), "{phase:?}");
-        disk.clear();
+        disk.remove_filler();
         // The same manager tries again until it is done.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while keys.deks().rotation_due() {
@@ -273,7 +273,7 @@ fn snapshot_install_preserves_disk_reserve() {
         matches!(installed, Err(SnapshotError::Full)),
         "{installed:?}"
     );
-    disk.clear();
+    disk.remove_filler();
     let installed = incoming.install(&|| true).expect("space");
     assert!(installed.is_some());
     assert_eq!(store.len(Table::Config), CONFIGS);
@@ -302,7 +302,7 @@ fn startup_install_fails_until_space_is_freed() {
         let error = start().err().expect("an error").to_string();
         assert!(error.contains("free") && error.contains("space"), "{error}");
     }
-    disk.clear();
+    disk.remove_filler();
     let stores = start().expect("a start");
     assert_eq!(stores.applied.index, 5000);
     let store = swarm_manager::storage::Store::open(stores.db).expect("a store");
@@ -328,7 +328,7 @@ fn log_accepts_appends_after_space_is_freed() {
     };
     assert!(error.contains("no space left"), "{error}");
     let last = member.stores.log.last_index();
-    disk.clear();
+    disk.remove_filler();
     let next = append(&mut member).expect("space").index;
     assert_eq!(next, last + 1);
     let read = member.stores.log.entries(1, next + 1, u64::MAX);

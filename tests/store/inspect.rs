@@ -1,7 +1,7 @@
 //! `swarm-db inspect`, `ls` and `get`.
 
 use crate::member::{Member, create_node_key, files_containing, read_files, service, service_name};
-use crate::mounts::with_read_only;
+use crate::mounts::run_with_read_only_dir;
 use crate::tools::{stderr, stdout};
 use serde_json::Value;
 use std::path::Path;
@@ -99,7 +99,7 @@ fn inspect_works_on_read_only_mount() {
     create_stopped_manager(temp.path(), 3, None);
     let dir = temp.path().to_str().expect("a printable path");
     let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
-    if let Some(output) = with_read_only(temp.path(), &command) {
+    if let Some(output) = run_with_read_only_dir(temp.path(), &command) {
         assert!(output.status.success(), "{}", stderr(&output));
         assert!(stdout(&output).contains(&service_name(3)));
     }

@@ -82,6 +82,7 @@ fn claim_moves_resources_to_task() {
         try_claim(&apples, &[discrete("apple", 0)]),
         success("apple=3", "")
     );
+    // An oversized reservation of a discrete kind succeeds and gets nothing.
     assert_eq!(
         try_claim(&apples, &[discrete("apple", 4)]),
         success("apple=3", "")
@@ -90,6 +91,7 @@ fn claim_moves_resources_to_task() {
         try_claim(&oranges, &[discrete("orange", 2)]),
         success("orange=blue orange=green", "orange=red orange=orange")
     );
+    // An oversized reservation of a named kind gets all its members.
     assert_eq!(
         try_claim(&oranges, &[discrete("orange", 9)]),
         success("", "orange=red orange=orange orange=blue orange=green")

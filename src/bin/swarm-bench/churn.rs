@@ -68,7 +68,7 @@ impl Sample {
             memory_mb: manager.usage()?.rss_mb.saturating_sub(block_cache_mb),
             block_cache_mb,
             disk_mb: status.data_dir_bytes >> 20,
-            sockets: usage::open_sockets(manager.pid()?)?,
+            sockets: usage::count_sockets(manager.pid()?)?,
             objects: status.object_counts.values().sum(),
         })
     }

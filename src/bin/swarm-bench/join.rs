@@ -53,21 +53,28 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
         ("promoted", None),
     ];
     let mut rows = Vec::new();
-    for (number, (outcome, fault)) in (1..).zip(cases) {
-        eprintln!("join {number} of {}", cases.len());
+    for (joiner_number, (outcome, fault)) in (1..).zip(cases) {
+        eprintln!("join {joiner_number} of {}", cases.len());
         let link = Arc::new(ThrottledLink::new(args.mbit));
-        let (join_time, latencies) =
-            measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
+        let (ended_after, latencies) = measure(
+            &args.cluster,
+            &cluster,
+            joiner_number,
+            link,
+            state_bytes,
+            fault,
+        )
+        .await?;
         let writes = latencies.len();
         let [median, p99, max] = percentiles(latencies, [50, 99, 100]);
         match format {
             Format::Table => print_text(&format!(
-                "joiner {outcome} after {join_time:.1?}: {writes} writes, median {median:.1?}, \
+                "joiner {outcome} after {ended_after:.1?}: {writes} writes, median {median:.1?}, \
                  p99 {p99:.1?}, max {max:.1?}\n"
             ))?,
             Format::Json => rows.push(serde_json::json!({
                 "joiner": outcome,
-                "after_ms": join_time.as_millis() as u64,
+                "after_ms": ended_after.as_millis() as u64,
                 "writes": writes,
                 "median_us": median.as_micros() as u64,
                 "p99_us": p99.as_micros() as u64,
@@ -86,7 +93,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
 async fn measure(
     args: &ClusterArgs,
     cluster: &Cluster,
-    number: u8,
+    joiner_number: u8,
     link: Arc<ThrottledLink>,
     state_bytes: u64,
     fault: Option<Signal>,
@@ -99,13 +106,13 @@ async fn measure(
     joiner_args
         .flags
         .push(format!("--advertise-addr={proxy_addr}"));
-    let joiner = cluster.start_joiner(&joiner_args, number).await?;
+    let joiner = cluster.start_joiner(&joiner_args, joiner_number).await?;
     tokio::spawn(link.clone().serve(listener, joiner.addr));
 
     let started = Instant::now();
     let timeout = JOIN_TIMEOUT + 3 * link.transfer_time(state_bytes);
     let mut latencies = Vec::new();
-    let mut join_time = None;
+    let mut ended_after = None;
     loop {
         let sent_at = Instant::now();
         tokio::time::timeout(JOIN_TIMEOUT, create_config(&mut control, vec![0]))
@@ -117,23 +124,23 @@ async fn measure(
             started.elapsed() < timeout,
             "join timed out after {timeout:.0?}"
         );
-        match (join_time, fault) {
-            (Some(join_time), _) if started.elapsed() >= join_time + OBSERVATION_PERIOD => {
-                return Ok((join_time, latencies));
+        match (ended_after, fault) {
+            (Some(ended_after), _) if started.elapsed() >= ended_after + OBSERVATION_PERIOD => {
+                return Ok((ended_after, latencies));
             }
             (None, Some(signal))
                 if link.forwarded_bytes.load(Ordering::Relaxed) >= state_bytes / 2 =>
             {
                 let pid = Pid::from_raw(joiner.pid()?.try_into()?).context("invalid process ID")?;
                 kill_process(pid, signal)?;
-                join_time = Some(started.elapsed());
+                ended_after = Some(started.elapsed());
             }
             (None, None) => {
                 let members = leader.status().await?.members;
                 let is_voter = members
                     .iter()
                     .any(|member| member.addr == proxy_addr && !member.learner);
-                join_time = is_voter.then(|| started.elapsed());
+                ended_after = is_voter.then(|| started.elapsed());
             }
             _ => {}
         }
@@ -143,7 +150,7 @@ async fn measure(
 /// A TCP proxy whose connections share a limited bandwidth towards the target.
 struct ThrottledLink {
     mbit_per_second: u64,
-    /// When the bytes accepted so far will have been transmitted.
+    /// The time at which the bytes accepted so far will have been transmitted.
     busy_until: parking_lot::Mutex<Instant>,
     forwarded_bytes: AtomicU64,
 }
@@ -191,7 +198,7 @@ impl ThrottledLink {
         }
     }
 
-    /// Queues `bytes` on the link and returns when they arrive.
+    /// Queues `bytes` on the link and returns their arrival time.
     fn reserve(&self, bytes: u64) -> Instant {
         self.forwarded_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut busy_until = self.busy_until.lock();

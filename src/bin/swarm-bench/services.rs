@@ -15,7 +15,7 @@ use swarm_manager::api::types::*;
 /// The replica count of each service in a [`Stack`].
 pub const STACK_REPLICAS: [u64; 10] = [2, 3, 1, 1, 2, 4, 1, 3, 2, 6];
 const SECRETS_PER_STACK: usize = 2;
-/// Time allowed for a request that is rejected until the manager has finished other work.
+/// Time to keep retrying after a version conflict, or while a network is still in use.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a uniquely named service whose updates replace all tasks at once.
@@ -45,7 +45,6 @@ pub fn service_spec(
     }
 }
 
-/// Returns a container that has only an image.
 pub fn bare_container() -> ContainerSpec {
     ContainerSpec {
         image: "sim".to_owned(),

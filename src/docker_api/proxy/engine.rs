@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 
 use crate::docker_api::error::{Error, Result};
 
-/// Applies to our own calls, not to forwarded requests. Exceeds the Engine's 20 s join timeout.
+/// Timeout of `get` and `post`; streams have none. Exceeds the Engine's 20 s join timeout.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_JSON_BYTES: usize = 64 << 20;
 
@@ -35,7 +35,6 @@ impl Engine {
         Engine { socket }
     }
 
-    /// Returns the path of the Engine's socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
@@ -67,7 +66,7 @@ impl Engine {
         tokio::spawn(connection.with_upgrades());
 
         let client = hyper::upgrade::on(&mut request);
-        // Older clients send the socket path, which the Engine's HTTP server rejects.
+        // Older clients send the socket path as `Host`, which the Engine's HTTP server rejects.
         request
             .headers_mut()
             .insert(HOST, HeaderValue::from_static("docker"));

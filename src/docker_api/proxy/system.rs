@@ -24,7 +24,7 @@ pub async fn ping(backends: &Backends, request: Request) -> Result<Response> {
     let Ok(Ok(mut response)) = forwarded.await else {
         return backends.swarm_request(method, "/_ping").await;
     };
-    let state = HeaderValue::from_static(backends.api.state().header());
+    let state = HeaderValue::from_static(backends.api.state().swarm_header());
     response.headers_mut().insert("swarm", state);
     Ok(response)
 }

@@ -29,7 +29,7 @@ pub fn ping(cx: &Context, call: &Call) -> Response {
     let headers = [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
-        ("swarm", cx.node.borrow().state.header()),
+        ("swarm", cx.node.borrow().state.swarm_header()),
     ];
     (
         headers,
@@ -76,7 +76,7 @@ pub async fn info(cx: &Context) -> Result<Response> {
     let local = cx.node.borrow().clone();
     let read = async {
         let client = cx.client()?;
-        tokio::try_join!(client.cluster(), client.managers())
+        tokio::try_join!(client.cluster(), client.managers_and_node_count())
     };
     let cluster = with_deadline(INFO_DEADLINE, read).await;
     Ok(json(&Info {
@@ -152,7 +152,7 @@ impl Fields for Info {
         w.object("Swarm", |w| {
             w.always("NodeID", &self.local.id);
             w.always("NodeAddr", &self.local.addr);
-            w.always("LocalNodeState", &state.header().split('/').next());
+            w.always("LocalNodeState", &state.swarm_header().split('/').next());
             w.always("ControlAvailable", &matches!(state, NodeState::Manager(_)));
             w.always("Error", &error);
             w.nullable("RemoteManagers", &managers);

@@ -45,8 +45,7 @@ use crate::api::types::{NodeRole, NodeTlsInfo};
 
 /// The only protocol spoken over TLS between nodes: HTTP/2.
 pub(crate) const ALPN: &[u8] = b"h2";
-/// The protocol for external CAs.
-const HTTP1: &[u8] = b"http/1.1";
+const EXTERNAL_CA_ALPN: &[u8] = b"http/1.1";
 
 /// An error building a TLS configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -138,8 +137,9 @@ type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
 
 /// Builds verifiers that trust the roots and any intermediate in `node_chain` that they certify.
 ///
-/// Such an intermediate is the cross-signed new root during a rotation. A node that missed the end
-/// of the rotation still has only the old root, while its peers no longer send the intermediate.
+/// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
+/// that missed the end of the rotation, and so has only the old root, verify peers that no longer
+/// send the intermediate.
 fn verifiers(root: &RootCa, node_chain: &VerifiedChain) -> Result<Verifiers, TlsError> {
     let authorities = node_chain.bundle.get(1..).unwrap_or_default();
     let cross_signed = authorities
@@ -288,7 +288,7 @@ pub(super) fn external_ca_client_config(
         .with_root_certificates(roots.to_store())
         .with_client_cert_resolver(Arc::new(CurrentCredentials(credentials)));
     let mut config = with_client_defaults(config);
-    config.alpn_protocols = vec![HTTP1.to_vec()];
+    config.alpn_protocols = vec![EXTERNAL_CA_ALPN.to_vec()];
     Ok(config)
 }
 
@@ -339,7 +339,7 @@ fn with_client_defaults(mut config: ClientConfig) -> ClientConfig {
 }
 
 /// Name of the trusted bundle in a state directory's `certificates/`.
-const ROOT_NAME: &str = "swarm-root-ca.crt";
+const ROOT_FILE_NAME: &str = "swarm-root-ca.crt";
 
 /// An error loading or replacing credentials.
 #[derive(Debug, thiserror::Error)]
@@ -409,7 +409,7 @@ impl Credentials {
         &self.subject.node_id
     }
 
-    /// Returns the certificate's organization.
+    /// Returns the cluster ID, which the certificate stores as its organization.
     pub fn cluster_id(&self) -> &str {
         &self.subject.organization
     }
@@ -600,7 +600,7 @@ impl SecurityConfig {
 
 /// Returns the path of the root bundle in `dir`.
 pub fn root_path(dir: &Path) -> PathBuf {
-    dir.join(ROOT_NAME)
+    dir.join(ROOT_FILE_NAME)
 }
 
 /// Writes the root bundle verbatim.

@@ -76,7 +76,8 @@ impl Monitor<'_> {
                     })
                     .collect();
                 // Notify only on a state change, because subscribers then restart their streams.
-                std::mem::replace(&mut status.state, state).header() != status.state.header()
+                std::mem::replace(&mut status.state, state).swarm_header()
+                    != status.state.swarm_header()
             });
             tokio::select! {
                 Ok(()) = manager.changed() => {}

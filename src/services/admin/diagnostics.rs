@@ -16,7 +16,7 @@ pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
 /// The end of the warning about an unreachable manager in an autolocked cluster.
 pub const MAYBE_LOCKED_SUFFIX: &str = "unreachable, and may be locked; run `swarmctl unlock` there";
 
-/// A view of the raft group that explains why members are not taking part.
+/// A view of the raft group that warns of a split brain and of faulty or locked managers.
 #[derive(Clone)]
 pub struct Diagnostics {
     /// The local member.
@@ -27,11 +27,11 @@ pub struct Diagnostics {
     pub directory: Arc<PeerDirectory>,
     /// `--force-new-cluster` acts only once. If it is set and has acted, this is the command that
     /// enables it again.
-    pub rearm_force: Option<String>,
+    pub rearm_force_command: Option<String>,
 }
 
 impl Diagnostics {
-    fn autolock(&self) -> Option<bool> {
+    fn autolock_enabled(&self) -> Option<bool> {
         let cluster = self.store.view(default_cluster).ok()??;
         Some(cluster.spec().encryption_config().auto_lock_managers)
     }
@@ -73,7 +73,7 @@ impl Group for Diagnostics {
                 status.storage_error.as_deref()
             } else if member.reachable {
                 member.capabilities.as_ref().map(|peer| peer.fault.as_str())
-            } else if !other_side.contains(&member.addr) && self.autolock() == Some(true) {
+            } else if !other_side.contains(&member.addr) && self.autolock_enabled() == Some(true) {
                 // A locked manager has no usable TLS key, so it looks like one that is down.
                 Some(MAYBE_LOCKED_SUFFIX)
             } else {
@@ -88,7 +88,7 @@ impl Group for Diagnostics {
         }
         let voters = status.members.iter().filter(|member| !member.learner);
         let quorum = QuorumStatus::of(voters.map(|member| member.reachable));
-        if let Some(rearm) = &self.rearm_force
+        if let Some(rearm) = &self.rearm_force_command
             && warnings.is_empty()
             && status.leader.is_none()
             && !quorum.holds()

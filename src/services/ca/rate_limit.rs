@@ -10,7 +10,7 @@ use std::time::Duration;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use crate::services::server::quota::network;
+use crate::services::server::quota::rate_limit_key;
 
 /// Failures after which an address is blocked.
 pub const FAILURES_MAX: u32 = 10;
@@ -37,7 +37,7 @@ impl TokenRateLimiter {
 
     /// Returns whether `address` may present a token.
     pub fn is_allowed(&mut self, address: Option<IpAddr>, now: Instant) -> bool {
-        let key = address.map(network);
+        let key = address.map(rate_limit_key);
         match self.by_address.peek(&key) {
             Some(failures) if now.duration_since(failures.first_at) >= WINDOW => {
                 self.by_address.pop(&key);
@@ -48,7 +48,6 @@ impl TokenRateLimiter {
         }
     }
 
-    /// Records an invalid token.
     pub fn record_failure(&mut self, address: Option<IpAddr>, now: Instant) {
         let new_window = || Failures {
             first_at: now,
@@ -56,7 +55,7 @@ impl TokenRateLimiter {
         };
         let failures = self
             .by_address
-            .get_or_insert_mut(address.map(network), new_window);
+            .get_or_insert_mut(address.map(rate_limit_key), new_window);
         if now.duration_since(failures.first_at) >= WINDOW {
             *failures = new_window();
         }
@@ -100,6 +99,7 @@ mod tests {
         }
         assert!(!limiter.is_allowed(address("2001:db8::ffff"), start));
         assert!(limiter.is_allowed(address("2001:db8:0:1::1"), start));
+        // IPv4-mapped addresses share a /64, but are counted separately.
         assert!(limiter.is_allowed(address("192.0.2.3"), start));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::list::filter::{NameFilters, first_of, labels_match};
+use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::lookup::load_root_ca;
 use super::node::gc::DOWN_NODE_RETENTION_LABEL;
 use super::node::purge_expired_revocations;
@@ -61,7 +61,7 @@ impl ControlService {
         self.list(move |tx| {
             let names =
                 NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-            for cluster in tx.find::<Cluster>(first_of(names.selectors()))? {
+            for cluster in tx.find::<Cluster>(first_or_all(names.selectors()))? {
                 let annotations = cluster.spec().annotations.as_ref();
                 let name = annotations.map_or("", |annotations| &annotations.name);
                 if names.all_match(&cluster.id, name)

@@ -8,7 +8,7 @@ use prost::Message;
 use prost_types::Any;
 use tonic::{Request, Response};
 
-use super::list::filter::{NameFilters, first_of, labels_match};
+use super::list::filter::{NameFilters, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{
     ControlError, ControlResult, ControlService, fetch, fetch_for_update, present, required,
@@ -87,7 +87,7 @@ impl Scan for ListNetworksRequest {
         let request = request.into_inner();
         let filters = request.filters.unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
-        tx.try_each(first_of(names.selectors()), |network: Arc<Network>| {
+        tx.try_each(first_or_all(names.selectors()), |network: Arc<Network>| {
             if names.all_match(&network.id, network::name(&network))
                 && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
             {

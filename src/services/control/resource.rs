@@ -17,8 +17,7 @@ use crate::api::{ids, naming};
 use crate::services::records;
 use crate::storage::{By, StoreError, StoreObject, Tx};
 
-/// Maximum number of resources to name in an error.
-const LISTED_RESOURCES_MAX: usize = 10;
+const NAMES_IN_ERROR_MAX: usize = 10;
 
 impl ControlService {
     pub(super) async fn create_extension(
@@ -58,7 +57,7 @@ impl ControlService {
             reject_reserved(&kind)?;
             let resources = tx.find::<Resource>(By::Kind(kind.clone()))?;
             if !resources.is_empty() {
-                let listed = resources.iter().take(LISTED_RESOURCES_MAX);
+                let listed = resources.iter().take(NAMES_IN_ERROR_MAX);
                 let names: Vec<_> = listed.map(|resource| name_of(resource.as_ref())).collect();
                 return Err(ControlError::invalid(format!(
                     "cannot remove extension {kind}: in use by {} resource(s), including {}",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::ControlResult;
-use super::list::filter::{NameFilters, Values, enum_matches, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
 use crate::api::naming::task_name;
@@ -71,7 +71,7 @@ impl Scan for ListTasksRequest {
         let filters = request.into_inner().filters.unwrap_or_default();
         let filter = TaskFilter::new(&filters)?;
         let mut services = HashMap::new();
-        let by = match (filter.by(), filters.labels.get(STACK_LABEL)) {
+        let by = match (filter.selector(), filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
             (by, _) => by,
         };
@@ -135,14 +135,14 @@ impl<'a> TaskFilter<'a> {
         })
     }
 
-    fn by(&self) -> By {
+    fn selector(&self) -> By {
         let [by_name, by_name_prefix, by_id_prefix] = self.names.selectors();
-        first_of([
+        first_or_all([
             by_name,
             by_name_prefix,
             by_id_prefix,
-            self.services.by(By::ServiceId),
-            self.nodes.by(By::NodeId),
+            self.services.selector(By::ServiceId),
+            self.nodes.selector(By::NodeId),
         ])
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::Response;
 
-use super::list::filter::{NameFilters, Values, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::{ControlResult, ControlService, fetch, required};
 use crate::api::types::*;
 use crate::storage::By;
@@ -37,9 +37,9 @@ impl ControlService {
                 Values::new(&filters.drivers)?,
             );
             let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-            let by_group = groups.by(By::VolumeGroup);
-            let by_driver = drivers.by(By::Driver);
-            let by = first_of([by_name, by_id_prefix, by_group, by_driver, by_name_prefix]);
+            let by_group = groups.selector(By::VolumeGroup);
+            let by_driver = drivers.selector(By::Driver);
+            let by = first_or_all([by_name, by_id_prefix, by_group, by_driver, by_name_prefix]);
             for volume in tx.find::<Volume>(by)? {
                 let spec = volume.spec.clone().unwrap_or_default();
                 let annotations = spec.annotations.unwrap_or_default();
@@ -48,6 +48,7 @@ impl ControlService {
                     && groups.matches(&spec.group)
                     && driver.is_some_and(|driver| drivers.matches(&driver.name))
                     && labels_match(&filters.labels, Some(&annotations.labels));
+                // A volume without a driver fails even empty filters.
                 if !has_filters || matches {
                     found.push(Arc::unwrap_or_clone(volume))?;
                 }

@@ -33,7 +33,7 @@ pub(super) enum Stage {
     StartDelay,
     /// Being prepared or started by its agent.
     Starting,
-    /// On a node that is not ready.
+    /// On a node that is not ready or was removed.
     UnreachableNode,
     Running,
     Stopping,
@@ -97,12 +97,12 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
     match stage {
         Stage::Allocation => explain_allocation(context, task, &mut explanation)?,
         Stage::Scheduling => explain_scheduling(context, task, &mut explanation)?,
-        Stage::StartDelay => explain_delay(context, task, &mut explanation)?,
+        Stage::StartDelay => explain_start_delay(context, task, &mut explanation)?,
         Stage::Starting => explain_starting(context, task, &mut explanation),
         Stage::UnreachableNode => explain_unreachable(node, &mut explanation),
         Stage::Running => explanation.summary = "running".to_owned(),
-        Stage::Stopping => explain_stop(task, node, &mut explanation),
-        Stage::Ended => explain_end(context, task, &mut explanation)?,
+        Stage::Stopping => explain_stopping(task, node, &mut explanation),
+        Stage::Ended => explain_ended(context, task, &mut explanation)?,
     }
     if let Some(failures) = Failures::of(task) {
         explanation.summary.push_str(&format!("; {failures}"));
@@ -181,8 +181,11 @@ fn explain_scheduling(
             )
         });
         let is_serving =
-            |peer: &Arc<Task>| task::is_runnable(peer) && task::observed_state(peer) == RUNNING;
-        if lacks_capacity && let Some(old) = slot_peers(context, task)?.into_iter().find(is_serving)
+            |other: &Arc<Task>| task::is_runnable(other) && task::observed_state(other) == RUNNING;
+        if lacks_capacity
+            && let Some(old) = other_tasks_in_slot(context, task)?
+                .into_iter()
+                .find(is_serving)
         {
             explanation.help.insert(
                 0,
@@ -197,13 +200,13 @@ fn explain_scheduling(
     Ok(())
 }
 
-fn explain_delay(
+fn explain_start_delay(
     context: &ExplainContext<'_>,
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     let mut predecessor = None;
-    for other in slot_peers(context, task)? {
+    for other in other_tasks_in_slot(context, task)? {
         let node = context.view.get::<Node>(&other.node_id)?;
         if !task::is_runnable(&other) && task::may_be_running(&other, node.as_deref()) {
             predecessor = node.map(|node| (other, node));
@@ -239,8 +242,8 @@ fn explain_starting(context: &ExplainContext<'_>, task: &Task, explanation: &mut
         _ => format!("node {} is starting it: {message}", explanation.node_name),
     };
     let since = task::status_time(task);
-    let since = since.and_then(|since| time::to_std(&time::between(&since, &context.now)));
-    if since.is_some_and(|since| since >= SLOW_START_THRESHOLD) {
+    let time_in_state = since.and_then(|since| time::to_std(&time::between(&since, &context.now)));
+    if time_in_state.is_some_and(|elapsed| elapsed >= SLOW_START_THRESHOLD) {
         let name = &explanation.node_name;
         explanation
             .help
@@ -270,7 +273,7 @@ fn explain_unreachable(node: Option<&Node>, explanation: &mut TaskExplanation) {
     ));
 }
 
-fn explain_stop(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanation) {
+fn explain_stopping(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanation) {
     explanation.summary = if task::is_inactive(task) {
         "stopped before it was assigned; waiting to be deleted".to_owned()
     } else if node.is_some_and(is_ready) {
@@ -280,7 +283,7 @@ fn explain_stop(task: &Task, node: Option<&Node>, explanation: &mut TaskExplanat
     };
 }
 
-fn explain_end(
+fn explain_ended(
     context: &ExplainContext<'_>,
     task: &Task,
     explanation: &mut TaskExplanation,
@@ -293,8 +296,8 @@ fn explain_end(
     if !explanation.error.is_empty() {
         summary.push_str(&format!(": {}", explanation.error));
     }
-    let peers = slot_peers(context, task)?.into_iter();
-    let successor = peers
+    let others = other_tasks_in_slot(context, task)?.into_iter();
+    let successor = others
         .filter(|other| other.desired_state <= COMPLETE)
         .max_by_key(|other| task::creation_key(other));
     match successor {
@@ -311,15 +314,14 @@ fn explain_end(
     Ok(())
 }
 
-/// Returns the other tasks of the task's slot.
-fn slot_peers(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
+fn other_tasks_in_slot(context: &ExplainContext<'_>, task: &Task) -> ControlResult<Vec<Arc<Task>>> {
     let Some(service) = context.view.get::<Service>(&task.service_id)? else {
         return Ok(Vec::new());
     };
     let slot = SlotKey::of(task, &service);
-    let mut peers = slot.tasks(|by| context.view.find::<Task>(by))?;
-    peers.retain(|other| other.id != task.id);
-    Ok(peers)
+    let mut others = slot.tasks(|by| context.view.find::<Task>(by))?;
+    others.retain(|other| other.id != task.id);
+    Ok(others)
 }
 
 fn state_name(state: i32) -> String {

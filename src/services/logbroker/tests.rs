@@ -14,6 +14,7 @@ use crate::api::types::{
 use crate::storage::testutil::TestStore;
 
 type Client = BoxStream<'static, Result<SubscribeLogsMessage, Status>>;
+/// A node's stream of requests to start or stop publishing logs.
 type Listener = BoxStream<'static, Result<SubscriptionMessage, Status>>;
 
 struct Fixture {
@@ -114,7 +115,7 @@ fn line(subscription_id: &str, node: &str, text: &str) -> PublishLogsMessage {
     }
 }
 
-async fn next(listener: &mut Listener) -> SubscriptionMessage {
+async fn next_request(listener: &mut Listener) -> SubscriptionMessage {
     listener.next().await.unwrap().unwrap()
 }
 
@@ -157,12 +158,12 @@ async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
         .collect();
     for client in clients {
         assert_eq!(read_to_end(client).await, expected);
-        assert!(next(&mut listeners[0]).await.close);
+        assert!(next_request(&mut listeners[0]).await.close);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn partial_logs_end_with_every_reason() {
+async fn incomplete_stream_ends_with_error_listing_all_causes() {
     let fixture = Fixture::new(&["n1", "n3", "n4"]).await;
     fixture.add_task("t", "", TaskState::Pending).await;
     let [mut healthy, mut crashing, _silent] = ["n1", "n3", "n4"].map(|node| fixture.listen(node));
@@ -174,12 +175,12 @@ async fn partial_logs_end_with_every_reason() {
         },
         false,
     );
-    let id = next(&mut healthy).await.id;
+    let id = next_request(&mut healthy).await.id;
     fixture
         .publish("n1", vec![line(&id, "n1", "hello")])
         .await
         .unwrap();
-    next(&mut crashing).await;
+    next_request(&mut crashing).await;
     drop(crashing);
     let warning = "Unknown: node n2 is not available, node n3 disconnected unexpectedly, \
                    node n4 did not respond, task t has not been scheduled";
@@ -204,8 +205,8 @@ async fn cancelled_publisher_ends_the_stream() {
         fixture.listen("n1"),
         fixture.subscribe(web_selector(), false),
     );
-    let batches =
-        stream::iter([Ok(line(&next(&mut listener).await.id, "n1", "a"))]).chain(stream::pending());
+    let batches = stream::iter([Ok(line(&next_request(&mut listener).await.id, "n1", "a"))])
+        .chain(stream::pending());
     assert!(
         fixture
             .broker
@@ -223,10 +224,11 @@ async fn cancelled_publisher_ends_the_stream() {
 async fn node_may_reconnect_after_a_leader_change() {
     let fixture = Fixture::new(&["n1"]).await;
     let client = fixture.subscribe(web_selector(), false);
+    // The broker is new, as after a leader change, and the node connects within the grace period.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (old, mut new) = (fixture.listen("n1"), fixture.listen("n1"));
     drop(old);
-    let id = next(&mut new).await.id;
+    let id = next_request(&mut new).await.id;
     fixture
         .publish("n1", vec![line(&id, "n1", "a")])
         .await
@@ -241,13 +243,13 @@ async fn follow_reaches_new_nodes_until_the_client_leaves() {
         fixture.listen("n2"),
         fixture.subscribe(web_selector(), true),
     );
-    let request = next(&mut fixture.listen("n1")).await;
+    let request = next_request(&mut fixture.listen("n1")).await;
     assert!(listener.next().now_or_never().is_none());
     fixture.add_task("t", "n2", TaskState::Assigned).await;
-    assert_eq!(next(&mut listener).await, request);
-    assert_eq!(next(&mut fixture.listen("n1")).await, request);
+    assert_eq!(next_request(&mut listener).await, request);
+    assert_eq!(next_request(&mut fixture.listen("n1")).await, request);
     drop(client);
-    assert!(next(&mut listener).await.close);
+    assert!(next_request(&mut listener).await.close);
 }
 
 #[tokio::test(start_paused = true)]
@@ -257,7 +259,7 @@ async fn invalid_batches_are_rejected() {
         fixture.listen("n1"),
         fixture.subscribe(web_selector(), true),
     );
-    let id = next(&mut listener).await.id;
+    let id = next_request(&mut listener).await.id;
     for (node, batches, code) in [
         ("n1", vec![line("", "n1", "x")], Code::InvalidArgument),
         ("n1", vec![line("other", "n1", "x")], Code::NotFound),
@@ -290,7 +292,7 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
         fixture.subscribe(web_selector(), true),
     );
     let batch = line(
-        &next(&mut listener).await.id,
+        &next_request(&mut listener).await.id,
         "n1",
         &"x".repeat(BUFFER_BYTES / 4),
     );
@@ -302,7 +304,8 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
     };
     let (published, ()) = tokio::join!(fixture.publish("n1", vec![batch; 40]), reading);
     published.unwrap();
-    assert!(next(&mut listener).await.close);
+    assert!(next_request(&mut listener).await.close);
+    // Three batches are still buffered. With their overhead, a fourth did not fit.
     assert_eq!(
         read_to_end(client).await[3..],
         ["ResourceExhausted: the client read nothing for 10s"]
@@ -315,7 +318,7 @@ async fn reconnected_node_does_not_repeat_lines() {
     let client = fixture.subscribe(web_selector(), true);
     // Within one stream, equal timestamps are different lines.
     for times in [&[1, 2, 2][..], &[1, 2, 2, 3]] {
-        let id = next(&mut fixture.listen("n1")).await.id;
+        let id = next_request(&mut fixture.listen("n1")).await.id;
         let lines = times.iter().map(|&seconds: &i64| {
             let mut batch = line(&id, "n1", &seconds.to_string());
             batch.messages[0].timestamp = Some(prost_types::Timestamp { seconds, nanos: 0 });

@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 use crate::runtime::blocking;
 
 /// The lifetime of a value, as a multiple of the time that it took to compute.
-const REUSE_FACTOR: u32 = 9;
+const LIFETIME_FACTOR: u32 = 9;
 
 /// A value whose recomputation takes at most a tenth of one core, however large the cluster is and
 /// however many clients poll it.
@@ -27,13 +27,13 @@ impl<T: Clone + Send + 'static> Cache<T> {
         {
             return value.clone();
         }
-        // The task owns the lock, so cancelled requests cannot start concurrent computations.
+        // The closure owns the lock, so cancelled requests cannot start concurrent computations.
         blocking(move || {
             let start = Instant::now();
             let value = compute();
             *entry = Some((
                 value.clone(),
-                Instant::now() + start.elapsed() * REUSE_FACTOR,
+                Instant::now() + start.elapsed() * LIFETIME_FACTOR,
             ));
             value
         })

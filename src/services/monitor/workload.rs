@@ -129,7 +129,7 @@ impl Workload {
                 .services
                 .insert(service.id.clone(), service_facts(view, service, now)?);
         }
-        for ((service_id, _), lost) in view.lost_tasks()? {
+        for ((service_id, _), lost) in view.running_on_down_nodes()? {
             if let Some(service) = workload.services.get_mut(service_id) {
                 service.running = service.running.saturating_sub(*lost);
             }

@@ -21,7 +21,7 @@ const SHARES: usize = 4;
 pub enum Holder {
     /// A node with a certificate, by its ID.
     Node(String),
-    /// An anonymous caller, by source address; see [`network`].
+    /// An anonymous caller, by source address; see [`rate_limit_key`].
     Address(IpAddr),
 }
 
@@ -32,14 +32,14 @@ impl Holder {
             Some(subject) => Some(Holder::Node(subject.node_id.clone())),
             None => {
                 let address = connection.remote_addr?.ip();
-                Some(Holder::Address(network(address)))
+                Some(Holder::Address(rate_limit_key(address)))
             }
         }
     }
 }
 
 /// Normalizes an address for rate limiting. IPv6 is cut to the /64, which one host may own.
-pub fn network(address: IpAddr) -> IpAddr {
+pub fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let [a, b, c, d, ..] = address.segments();

@@ -1,6 +1,6 @@
 //! Property test of the updater's invariants under random operator actions, slow and failing
-//! tasks, node changes and leader changes. Events also occur in the middle of passes. A failure
-//! prints the event log and its seed, which `SWARM_TEST_SEED` replays.
+//! tasks, node changes and leader changes. Events also occur during reconciliation passes. A
+//! failure prints the event log and the seed; set `SWARM_TEST_SEED` to replay it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::services::orchestrator::updater::{is_dirty, is_paused};
 use crate::services::testutil::{Agents, World, objects, scaled};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-const MONITOR: Duration = Duration::from_secs(10);
-const STEPS: usize = 120;
+const MONITOR_PERIOD: Duration = Duration::from_secs(10);
+const STEPS_LIMIT: usize = 120;
 
 struct Simulation {
     seed: u64,
@@ -35,7 +35,7 @@ struct Simulation {
     start_first: bool,
     /// Tasks that the manager has told to run.
     started: HashSet<String>,
-    /// Slots in which a task of the given `force_update` has run for the monitor period.
+    /// The slot and generation (`force_update`) of each task that has run for the monitor period.
     passed_monitoring: HashSet<(SlotKey, u64)>,
     was_complete: bool,
     /// Nodes that have changed since the leader services were last idle. The updater may have
@@ -49,7 +49,7 @@ impl Simulation {
         let start_first = rng.random_bool(0.5);
         let config = UpdateConfig {
             parallelism: rng.random_range(0..3),
-            monitor: Some(time::from_std(MONITOR)),
+            monitor: Some(time::from_std(MONITOR_PERIOD)),
             failure_action: [
                 FailureAction::Pause,
                 FailureAction::Rollback,
@@ -109,7 +109,7 @@ impl Simulation {
         self.changed_nodes.insert(id.to_owned());
     }
 
-    /// Returns true if an agent on a live node has the task.
+    /// Returns true if the task is assigned, has not terminated, and its node is not down.
     fn is_active(&self, task: &Task) -> bool {
         (ASSIGNED..=RUNNING).contains(&task::observed_state(task))
             && self
@@ -147,12 +147,12 @@ impl Simulation {
             }
             13 => self.set_node(node, State::Disconnected, Availability::Active),
             14 => self.set_node(node, State::Ready, Availability::Pause),
-            _ => self.report_some(),
+            _ => self.report_random_task_states(),
         }
         if self.rng.random_bool(0.5) {
             for _ in 0..self.rng.random_range(1..10) {
                 self.world.turn();
-                self.check();
+                self.check_invariants();
             }
             return;
         }
@@ -161,7 +161,7 @@ impl Simulation {
     }
 
     /// Lets a random subset of the tasks start, stop or fail.
-    fn report_some(&mut self) {
+    fn report_random_task_states(&mut self) {
         for task in self.world.tasks() {
             if !self.is_active(&task) || self.rng.random_bool(0.4) {
                 continue;
@@ -180,7 +180,7 @@ impl Simulation {
         let until = self.world.elapsed + duration;
         for _ in 0..10_000 {
             let busy = self.world.turn();
-            self.check();
+            self.check_invariants();
             if busy {
                 continue;
             }
@@ -197,7 +197,7 @@ impl Simulation {
         assert!(holds, "{}seed {}: {violation}", self.world.trace, self.seed);
     }
 
-    fn check(&mut self) {
+    fn check_invariants(&mut self) {
         let service = self.service();
         let state = service.update_status.as_ref().map(|status| status.state());
         let complete = matches!(
@@ -207,7 +207,7 @@ impl Simulation {
         let just_completed = complete && !self.was_complete;
         self.was_complete = complete;
 
-        let limit = if self.start_first { 2 } else { 1 };
+        let tasks_per_slot_max = if self.start_first { 2 } else { 1 };
         let mut slots: BTreeMap<SlotKey, Vec<Arc<Task>>> = BTreeMap::new();
         for task in self.world.tasks() {
             slots
@@ -216,12 +216,15 @@ impl Simulation {
                 .push(task);
         }
         for (key, tasks) in slots {
-            let live: Vec<_> = tasks
+            let runnable: Vec<_> = tasks
                 .iter()
                 .filter(|task| task::is_runnable(task))
                 .collect();
-            self.require(live.len() <= limit, "too many tasks in a slot");
-            for task in live {
+            self.require(
+                runnable.len() <= tasks_per_slot_max,
+                "too many tasks in a slot",
+            );
+            for task in runnable {
                 if task.desired_state == RUNNING && self.started.insert(task.id.clone()) {
                     let others = tasks.iter().filter(|other| {
                         other.id != task.id
@@ -229,28 +232,28 @@ impl Simulation {
                             && self.is_active(other)
                     });
                     self.require(
-                        others.count() < limit,
+                        others.count() < tasks_per_slot_max,
                         "task started before its predecessor stopped",
                     );
                 }
-                let generation = (key.clone(), task.spec.as_ref().unwrap().force_update);
+                let slot_generation = (key.clone(), task.spec.as_ref().unwrap().force_update);
                 if task::observed_state(task) == RUNNING
-                    && task::time_in_state(task, self.world.now().wall) >= MONITOR
+                    && task::time_in_state(task, self.world.now().wall) >= MONITOR_PERIOD
                 {
-                    self.passed_monitoring.insert(generation.clone());
+                    self.passed_monitoring.insert(slot_generation.clone());
                 }
                 self.require(
                     task::observed_state(task) != ASSIGNED
                         || task.status.as_ref().unwrap().err.is_empty(),
                     "stale scheduling error",
                 );
-                if just_completed && !self.may_be_skipped(&key) {
+                if just_completed && !self.updater_may_skip(&key) {
                     self.require(
                         !is_dirty(&service, task, None),
                         "completed with an outdated task",
                     );
                     self.require(
-                        self.passed_monitoring.contains(&generation),
+                        self.passed_monitoring.contains(&slot_generation),
                         "completed before the monitor period",
                     );
                 }
@@ -258,7 +261,7 @@ impl Simulation {
         }
     }
 
-    fn may_be_skipped(&self, slot: &SlotKey) -> bool {
+    fn updater_may_skip(&self, slot: &SlotKey) -> bool {
         self.changed_nodes.contains(&slot.node_id)
             || self
                 .world
@@ -266,9 +269,9 @@ impl Simulation {
                 .is_some_and(|node| task::is_paused(&node))
     }
 
-    /// Checks liveness: once nodes and tasks are healthy, all work ends without operator action,
+    /// Checks that once nodes and tasks are healthy, all work ends without operator action,
     /// and a further update reaches every slot.
-    fn finish(&mut self) {
+    fn check_liveness(&mut self) {
         for id in NODES {
             let node: Node = self.world.get(id).unwrap();
             // A needless write could mask a lost wakeup.
@@ -324,9 +327,9 @@ fn invariants_hold_under_random_events() {
     for seed in first..first + scaled(1_000) as u64 {
         let mut simulation = Simulation::new(seed);
         // Later events can mask a lost wakeup, so short runs matter too.
-        for _ in 0..simulation.rng.random_range(1..STEPS) {
+        for _ in 0..simulation.rng.random_range(1..STEPS_LIMIT) {
             simulation.step();
         }
-        simulation.finish();
+        simulation.check_liveness();
     }
 }

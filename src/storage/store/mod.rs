@@ -186,12 +186,12 @@ impl ReadTx {
     }
 
     /// Counts the tasks last reported running on a node that is down. The result is cached.
-    pub(crate) fn lost_tasks(&self) -> Result<&summary::LostTasks, StoreError> {
-        let cached = &self.state.summary.lost_tasks;
+    pub(crate) fn running_on_down_nodes(&self) -> Result<&summary::RunningOnDownNodes, StoreError> {
+        let cached = &self.state.summary.running_on_down_nodes;
         if let Some(lost) = cached.get() {
             return Ok(lost);
         }
-        let mut lost = summary::LostTasks::new();
+        let mut lost = summary::RunningOnDownNodes::new();
         for node_id in self.down_node_ids()? {
             for (_, task) in self.task_digests(By::NodeId(node_id.clone()))? {
                 let count = lost

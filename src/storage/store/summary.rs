@@ -30,7 +30,7 @@ use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::tables::{self, NameRule, records};
 
 /// Numbers of tasks last reported running on a down node, by service ID and job iteration.
-pub(crate) type LostTasks = BTreeMap<(String, Option<u64>), u64>;
+pub(crate) type RunningOnDownNodes = BTreeMap<(String, Option<u64>), u64>;
 
 /// The names and counts at one applied index.
 #[derive(Clone, Default)]
@@ -50,7 +50,7 @@ pub(crate) struct Summary {
     /// changes.
     down_node_ids: Arc<OnceLock<Vec<String>>>,
     /// Like `down_node_ids`, and also reset when a task on a down node changes.
-    pub(super) lost_tasks: Arc<OnceLock<LostTasks>>,
+    pub(super) running_on_down_nodes: Arc<OnceLock<RunningOnDownNodes>>,
     /// Shared by all states, since it only grows.
     id_filter: Arc<IdBloomFilter>,
 }
@@ -130,7 +130,7 @@ impl Summary {
             || change.change.old.as_ref().is_some_and(is_down_node)
         {
             self.down_node_ids = Arc::default();
-            self.lost_tasks = Arc::default();
+            self.running_on_down_nodes = Arc::default();
         }
         if self.may_be_lost(&change.change.object)
             || change
@@ -139,7 +139,7 @@ impl Summary {
                 .as_ref()
                 .is_some_and(|old| self.may_be_lost(old))
         {
-            self.lost_tasks = Arc::default();
+            self.running_on_down_nodes = Arc::default();
         }
         self.apply_names(change, dirty);
         if change.table() == Table::Task {

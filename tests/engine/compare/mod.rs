@@ -1,9 +1,9 @@
 //! A differential test of the Control API against a Docker Engine manager.
 //!
 //! Two fresh single-node clusters receive the same calls. Status codes and responses must match,
-//! apart from IDs, times, addresses and the listed differences.
+//! apart from IDs, times, addresses and the entries of `DIFFERENCES`.
 //!
-//! `UpdateSecret` and `UpdateConfig` without a spec are omitted because they crash the Engine.
+//! No case calls `UpdateSecret` or `UpdateConfig` without a spec, because that crashes the Engine.
 
 mod calls;
 mod cluster;
@@ -80,9 +80,14 @@ async fn compare(case: &Case, engine: &Side, ours: &Side) -> Option<String> {
     if their_code != our_code || (theirs.is_ok() && theirs.ok() != ours.ok()) {
         return Some(format!("{}: differs:{details}", case.name));
     }
-    let text = case.expected_error?;
-    let both_match = texts.iter().all(|message| message.contains(text));
-    (!both_match).then(|| format!("{}: both errors must contain {text:?}:{details}", case.name))
+    let expected = case.expected_error?;
+    let both_match = texts.iter().all(|message| message.contains(expected));
+    (!both_match).then(|| {
+        format!(
+            "{}: both errors must contain {expected:?}:{details}",
+            case.name
+        )
+    })
 }
 
 #[tokio::test]

@@ -26,12 +26,12 @@ use crate::harness::pair::{self, Pair};
 const COMMANDS: &str = include_str!("../../data/docker-api/commands.txt");
 const DIFFERENCES: &str = include_str!("../../data/docker-api/differences.txt");
 /// JSON objects with arbitrary keys, which are not compared.
-const MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
+const FREE_FORM_MAPS: [&str; 4] = [".Labels", ".Options", ".Containers", ".Services"];
 
 /// One line for each distinct route, status and response field seen from a server.
 type Observations = Arc<Mutex<BTreeSet<String>>>;
 
-fn lines(file: &str) -> impl Iterator<Item = &str> {
+fn content_lines(file: &str) -> impl Iterator<Item = &str> {
     file.lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
@@ -54,7 +54,7 @@ fn cli_sees_the_same_behaviour_as_on_an_engine() {
     });
     let expected = reference.join().unwrap();
 
-    let intended = regex::RegexSet::new(lines(DIFFERENCES)).unwrap();
+    let intended = regex::RegexSet::new(content_lines(DIFFERENCES)).unwrap();
     let side = |line| {
         if actual.contains(line) {
             "swarmd"
@@ -70,7 +70,8 @@ fn cli_sees_the_same_behaviour_as_on_an_engine() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Runs all commands against the server at `socket`.
+/// Runs all commands against the server at `socket`. Returns the observations, plus a line for each
+/// unexpected exit code.
 fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
     let observations = Observations::default();
     let scratch = tempfile::tempdir().unwrap();
@@ -82,12 +83,12 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
     runtime.spawn(axum::serve(listener, router).into_future());
 
     let mut failures = Vec::new();
-    for line in lines(&COMMANDS.replace("\\\n", "")) {
+    for line in content_lines(&COMMANDS.replace("\\\n", "")) {
         if line == "restart" {
             restart();
             continue;
         }
-        let (code, script) = line.split_once(' ').unwrap();
+        let (expected_code, script) = line.split_once(' ').unwrap();
         let output = Command::new("timeout")
             .args(["120", "sh", "-c", script])
             .env("DOCKER_HOST", format!("unix://{}", proxy.display()))
@@ -95,7 +96,7 @@ fn observe(socket: &Path, mut restart: impl FnMut()) -> BTreeSet<String> {
             .current_dir(STACKS)
             .output()
             .unwrap();
-        if output.status.code() != code.parse().ok() {
+        if output.status.code() != expected_code.parse().ok() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let stderr = stderr.trim().lines().last().unwrap_or_default();
             // Only differing lines are reported. The socket path makes the line differ even if both
@@ -127,7 +128,7 @@ async fn forward(request: Request, target: PathBuf, observations: Observations) 
     let route = format!("{route} {} ", head.status.as_u16());
     observations.lock().insert(route.clone());
     let record = move |bytes: &[u8]| match serde_json::from_slice(bytes) {
-        // Lists and single objects share their shape.
+        // Record the items of a list as if each had been returned on its own.
         Ok(Value::Array(items)) => items
             .iter()
             .for_each(|item| record_shape(item, &route, &observations)),
@@ -160,7 +161,7 @@ fn record_shape(value: &Value, path: &str, observations: &Observations) {
                 .for_each(|item| record_shape(item, &format!("{path}[]"), observations));
             "array"
         }
-        Value::Object(_) if MAPS.iter().any(|map| path.ends_with(map)) => "map",
+        Value::Object(_) if FREE_FORM_MAPS.iter().any(|map| path.ends_with(map)) => "map",
         Value::Object(members) => {
             for (key, member) in members {
                 record_shape(member, &format!("{path}.{key}"), observations);

@@ -32,7 +32,7 @@ use crate::storage::files;
 type InFlight<T> = Shared<BoxFuture<'static, Result<T, TaskError>>>;
 
 pub(crate) struct ProcessController {
-    shared: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     task: Arc<Task>,
     workspace: Workspace,
     /// An error if the task cannot run here. Such a task may still need to be stopped and removed.
@@ -49,7 +49,7 @@ pub(crate) struct ProcessController {
 
 impl ProcessController {
     pub(crate) fn new(
-        shared: Arc<ExecutorState>,
+        executor: Arc<ExecutorState>,
         task: Arc<Task>,
         workspace: Workspace,
         plan: Result<Plan, TaskError>,
@@ -58,7 +58,7 @@ impl ProcessController {
             .as_ref()
             .map_or(Vec::new(), |plan| plan.warnings.clone());
         ProcessController {
-            shared,
+            executor,
             task,
             workspace,
             plan,
@@ -75,7 +75,7 @@ impl ProcessController {
         self.plan.as_ref().map_err(Clone::clone)
     }
 
-    fn check_open(&self) -> Result<(), TaskError> {
+    fn check_not_closed(&self) -> Result<(), TaskError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(TaskError::Closed);
         }
@@ -83,24 +83,24 @@ impl ProcessController {
     }
 
     async fn prepare(&self) -> Result<(), TaskError> {
-        self.check_open()?;
+        self.check_not_closed()?;
         // Concurrent preparations would write the same files.
         wait_for_in_flight(&self.preparation).await;
         if !matches!(self.workspace.phase()?, Phase::NotStarted) {
             return Err(TaskError::AlreadyPrepared);
         }
         let plan = self.plan()?.clone();
-        let dependencies = self.shared.dependencies.restricted(self.task.clone());
+        let dependencies = self.executor.dependencies.restricted(self.task.clone());
         let payloads = payload::payloads(&plan, &dependencies)?;
-        if payloads.iter().any(|payload| payload.sensitive) && !self.shared.roots.on_tmpfs {
+        if payloads.iter().any(|payload| payload.sensitive) && !self.executor.roots.on_tmpfs {
             return Err(TaskError::fatal(
                 "process executor: secrets require a tmpfs for task files (--task-tmpfs)",
             ));
         }
         let workspace = self.workspace.clone();
-        let strict = self.shared.config.strictness.strict_limits;
+        let strict = self.executor.config.strictness.strict_limits;
         let preparation =
-            spawn_shared(move || prepare_workspace(&workspace, &plan, &payloads, strict));
+            spawn_in_flight(move || prepare_workspace(&workspace, &plan, &payloads, strict));
         *self.preparation.lock() = Some(preparation.clone());
         let warnings = preparation.await?;
         let mut all_warnings = self.plan()?.warnings.clone();
@@ -110,7 +110,7 @@ impl ProcessController {
     }
 
     async fn start(&self) -> Result<(), TaskError> {
-        self.check_open()?;
+        self.check_not_closed()?;
         let started_here = match self.workspace.phase()? {
             Phase::NotStarted => {
                 wait_for_in_flight(&self.preparation).await;
@@ -143,14 +143,14 @@ impl ProcessController {
             let mut launch = self.launch.lock();
             match &*launch {
                 Some(in_flight) => in_flight.clone(),
-                None => launch.insert(self.new_launch()?).clone(),
+                None => launch.insert(self.spawn_launch()?).clone(),
             }
         };
         let response = launch.await;
         *self.launch.lock() = None;
         match response? {
             LaunchResponse::Started => Ok(true),
-            // For example, a previous agent exited during a start that has not finished yet.
+            // For example, a shim spawned before the agent restarted is still starting the task.
             LaunchResponse::AlreadyClaimed
                 if matches!(self.workspace.phase()?, Phase::NotStarted) =>
             {
@@ -169,17 +169,17 @@ impl ProcessController {
         }
     }
 
-    fn new_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
+    fn spawn_launch(&self) -> Result<InFlight<LaunchResponse>, TaskError> {
         let plan = self.plan()?.clone();
-        let (shared, task) = (self.shared.clone(), self.task.clone());
+        let (executor, task) = (self.executor.clone(), self.task.clone());
         let workspace = self.workspace.clone();
-        Ok(spawn_shared(move || {
-            launch::launch(&shared, &workspace, &task, &plan)
+        Ok(spawn_in_flight(move || {
+            launch::launch(&executor, &workspace, &task, &plan)
         }))
     }
 
     async fn wait(&self) -> Result<(), TaskError> {
-        self.check_open()?;
+        self.check_not_closed()?;
         let health = self.plan.as_ref().ok().and_then(|plan| plan.health.clone());
         let exit_state = match health {
             None => self.workspace.exited().await?,
@@ -194,7 +194,7 @@ impl ProcessController {
 
     /// Signals the shim and waits for the exit. `SIGTERM` stops gracefully and `SIGUSR1` kills.
     async fn stop(&self, signal: Signal) -> Result<(), TaskError> {
-        self.check_open()?;
+        self.check_not_closed()?;
         wait_for_in_flight(&self.preparation).await;
         wait_for_in_flight(&self.launch).await;
         self.workspace.stop(signal).await.map(|_| ())
@@ -248,34 +248,34 @@ impl ProcessController {
     /// Runs health checks until the task is healthy. Fails if it becomes unhealthy.
     async fn wait_until_healthy(&self, health: &HealthCheck) -> Result<(), TaskError> {
         let mut tracker = HealthTracker::new(health);
-        self.check_until(health, &mut tracker, Some(HealthState::Healthy))
+        self.run_health_checks(health, &mut tracker, Some(HealthState::Healthy))
             .await
     }
 
     /// Runs health checks until the task becomes unhealthy.
     async fn monitor_health(&self, health: &HealthCheck) -> Result<(), TaskError> {
         let mut tracker = HealthTracker::new(health);
-        // The task is running, so it has already passed a check.
+        // `start` has already waited for a successful check.
         tracker.observe(true, Duration::ZERO);
-        self.check_until(health, &mut tracker, None).await
+        self.run_health_checks(health, &mut tracker, None).await
     }
 
     /// Runs health checks until the task reaches `goal`. Stops the task and fails if it becomes
     /// unhealthy.
-    async fn check_until(
+    async fn run_health_checks(
         &self,
         health: &HealthCheck,
         tracker: &mut HealthTracker,
         goal: Option<HealthState>,
     ) -> Result<(), TaskError> {
         loop {
-            let age = || {
+            let uptime = || {
                 self.started_at
                     .lock()
                     .map_or(Duration::MAX, |at| at.elapsed())
             };
-            tokio::time::sleep(tracker.next_delay(health, age())).await;
-            let check_age = age();
+            tokio::time::sleep(tracker.next_delay(health, uptime())).await;
+            let uptime_at_check = uptime();
             let success = match check::run(self.health_check_command(health)?, health.timeout).await
             {
                 Ok(success) => success,
@@ -284,7 +284,7 @@ impl ProcessController {
                     continue;
                 }
             };
-            let state = tracker.observe(success, check_age);
+            let state = tracker.observe(success, uptime_at_check);
             if Some(state) == goal {
                 return Ok(());
             }
@@ -308,13 +308,13 @@ impl ProcessController {
             .split_first()
             .ok_or_else(|| TaskError::fatal("process executor: empty health check"))?;
         let env = launch::environment(
-            &self.shared,
+            &self.executor,
             &self.workspace,
             &self.task,
             plan,
             &self.ports(),
         );
-        let ids = resolve_user(plan)?;
+        let user_ids = resolve_user(plan)?;
         Ok(Spawn {
             args: args.iter().map(Into::into).collect(),
             env: env
@@ -322,7 +322,7 @@ impl ProcessController {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             dir: Some(launch::working_dir(&self.workspace, plan)),
-            ids,
+            ids: user_ids,
             cgroups: cgroup::task_cgroups(&self.workspace.id)
                 .iter()
                 .filter_map(|group| cgroup::open_procs(group).ok())
@@ -375,13 +375,14 @@ fn prepare_workspace(
     payloads: &[Payload],
     strict_limits: bool,
 ) -> Result<Vec<String>, TaskError> {
-    let ids = resolve_user(plan)?;
+    let user_ids = resolve_user(plan)?;
     let context = |action: &'static str| move |error: io::Error| classify_io_error(action, &error);
     workspace
         .control
         .create()
         .map_err(context("create the task's control directory"))?;
-    make_task_dir(&workspace.dir, ids.as_ref()).map_err(context("create the task's directory"))?;
+    make_task_dir(&workspace.dir, user_ids.as_ref())
+        .map_err(context("create the task's directory"))?;
     for payload in payloads {
         write_payload(workspace, payload).map_err(|error| {
             classify_io_error(
@@ -414,15 +415,15 @@ fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {
 }
 
 /// Creates the task directory, accessible only to the task's user.
-fn make_task_dir(dir: &std::path::Path, ids: Option<&UserIds>) -> io::Result<()> {
+fn make_task_dir(dir: &std::path::Path, user_ids: Option<&UserIds>) -> io::Result<()> {
     files::create_directory(dir, 0o700)?;
     for kind in [Kind::Secret, Kind::Config] {
         let files = dir.join(format!("{}s", kind.name()));
         files::create_directory(&files, 0o755)?;
         fs::set_permissions(&files, fs::Permissions::from_mode(0o755))?;
     }
-    if let Some(ids) = ids {
-        std::os::unix::fs::chown(dir, Some(ids.uid), Some(ids.gid))?;
+    if let Some(user_ids) = user_ids {
+        std::os::unix::fs::chown(dir, Some(user_ids.uid), Some(user_ids.gid))?;
     }
     Ok(())
 }
@@ -446,7 +447,7 @@ fn write_payload(workspace: &Workspace, payload: &Payload) -> io::Result<()> {
 }
 
 /// Spawns blocking work that continues even if the returned future is dropped.
-fn spawn_shared<T: Clone + Send + Sync + 'static>(
+fn spawn_in_flight<T: Clone + Send + Sync + 'static>(
     work: impl FnOnce() -> Result<T, TaskError> + Send + 'static,
 ) -> InFlight<T> {
     let in_flight = tokio::spawn(blocking(work));
@@ -454,7 +455,6 @@ fn spawn_shared<T: Clone + Send + Sync + 'static>(
     result.boxed().shared()
 }
 
-/// Waits for any in-flight work.
 async fn wait_for_in_flight<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
     let in_flight = work.lock().clone();
     if let Some(in_flight) = in_flight {
@@ -467,7 +467,7 @@ async fn wait_for_in_flight<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
 impl Controller for ProcessController {
     /// Does nothing: only the desired state of a task can change.
     fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(std::future::ready(self.check_open()))
+        Box::pin(std::future::ready(self.check_not_closed()))
     }
 
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {

@@ -16,7 +16,7 @@ pub struct Usage {
     /// User and system time since the process started.
     pub cpu: Duration,
     pub rss_mb: u64,
-    /// The peak since the process started or since [`reset_peak`].
+    /// The peak since the process started or since [`reset_peak_rss`].
     pub peak_rss_mb: u64,
 }
 
@@ -37,14 +37,12 @@ impl Usage {
     }
 }
 
-/// Resets a process's peak RSS.
-pub fn reset_peak(pid: u32) -> anyhow::Result<()> {
+pub fn reset_peak_rss(pid: u32) -> anyhow::Result<()> {
     let path = format!("/proc/{pid}/clear_refs");
     fs::write(&path, RESET_PEAK).with_context(|| format!("cannot write {path}"))
 }
 
-/// Counts a process's sockets.
-pub fn open_sockets(pid: u32) -> anyhow::Result<u64> {
+pub fn count_sockets(pid: u32) -> anyhow::Result<u64> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?;
     let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
     Ok(targets
@@ -54,8 +52,8 @@ pub fn open_sockets(pid: u32) -> anyhow::Result<u64> {
 
 /// Sums user and system time (fields 14 and 15). Field 2, the name, may contain spaces.
 fn cpu_time(stat: &str) -> Option<Duration> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace().skip(11);
+    let (_, from_field_3) = stat.rsplit_once(')')?;
+    let mut fields = from_field_3.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     Some(Duration::from_millis(

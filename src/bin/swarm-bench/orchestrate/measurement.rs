@@ -69,7 +69,7 @@ impl Stopwatch {
         let last_index = last_index(testbed.leader()).await?;
         let mut usage_by_pid = HashMap::new();
         for manager in &testbed.cluster.managers {
-            usage::reset_peak(manager.pid()?)?;
+            usage::reset_peak_rss(manager.pid()?)?;
             usage_by_pid.insert(manager.pid()?, manager.usage()?);
         }
         Ok(Stopwatch {

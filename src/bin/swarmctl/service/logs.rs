@@ -69,10 +69,10 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
             }
             selector.service_ids.push(service.id);
         }
-        Err(error) => selector.task_ids.push(
+        Err(service_error) => selector.task_ids.push(
             resolve::task(context, &args.target)
                 .await
-                .map_err(|_| error)?
+                .map_err(|_| service_error)?
                 .id,
         ),
     }
@@ -83,16 +83,16 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
         since: args.since,
     };
     let mut reader = LogReader::new(context.channel.clone(), selector, options);
-    let mut labels: HashMap<String, String> = HashMap::new();
+    let mut prefixes: HashMap<String, String> = HashMap::new();
     while let Some(messages) = reader.next().await? {
         for mut message in messages {
             let source = message.context.take().unwrap_or_default();
-            if !labels.contains_key(&source.task_id) {
-                labels.insert(source.task_id.clone(), label(context, &source).await);
+            if !prefixes.contains_key(&source.task_id) {
+                prefixes.insert(source.task_id.clone(), line_prefix(context, &source).await);
             }
             let result = match context.format {
                 Format::Json => print_json(&source, &message),
-                Format::Table => print_line(&args, &labels[&source.task_id], &message),
+                Format::Table => print_line(&args, &prefixes[&source.task_id], &message),
             };
             match result {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
@@ -103,8 +103,8 @@ pub async fn run(context: &mut Context, args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `TASK@NODE`, with IDs for objects that no longer exist.
-async fn label(context: &mut Context, source: &LogContext) -> String {
+/// Returns `TASK@NODE`, with IDs instead of names if a lookup fails or is disabled.
+async fn line_prefix(context: &mut Context, source: &LogContext) -> String {
     let (mut task, mut node) = (source.task_id.clone(), source.node_id.clone());
     if !context.no_resolve {
         if let Ok(found) = resolve::task(context, &task).await {
@@ -117,7 +117,7 @@ async fn label(context: &mut Context, source: &LogContext) -> String {
     format!("{task}@{node}")
 }
 
-fn print_line(args: &Args, label: &str, message: &LogMessage) -> io::Result<()> {
+fn print_line(args: &Args, line_prefix: &str, message: &LogMessage) -> io::Result<()> {
     let mut line = Vec::new();
     if args.timestamps {
         write!(
@@ -127,7 +127,7 @@ fn print_line(args: &Args, label: &str, message: &LogMessage) -> io::Result<()> 
         )?;
     }
     if !args.raw {
-        write!(line, "{label} | ")?;
+        write!(line, "{line_prefix} | ")?;
     }
     line.extend(&message.data);
     if !args.raw && !line.ends_with(b"\n") {

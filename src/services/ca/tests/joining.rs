@@ -1,4 +1,4 @@
-//! Root download, issuance and renewal over the network.
+//! Root CA download, and certificate issuance and renewal, over the network.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -177,8 +177,11 @@ async fn failed_join_does_not_block_joining_another_cluster() {
     let (first, second) = (ListeningCa::new().await, ListeningCa::new().await);
     let dir = tempfile::tempdir().unwrap();
     let digest = first.authority.cluster.root.digest();
-    let wrong = JoinToken::generate(digest, false).unwrap();
-    first.join(dir.path(), wrong.as_str()).await.unwrap_err();
+    let wrong_secret = JoinToken::generate(digest, false).unwrap();
+    first
+        .join(dir.path(), wrong_secret.as_str())
+        .await
+        .unwrap_err();
     assert!(dir.path().join("certificates/swarm-root-ca.crt").exists());
     let joined = second.join(dir.path(), &second.worker_token).await.unwrap();
     assert_eq!(joined.current().cluster_id(), second.authority.cluster.id);
@@ -187,9 +190,10 @@ async fn failed_join_does_not_block_joining_another_cluster() {
 // Certificates are backdated, so a small skew is tolerated. A large one fails immediately and
 // reports both times.
 #[tokio::test]
-async fn join_with_clock_skew() {
+async fn join_tolerates_only_small_clock_skew() {
     let remote = ListeningCa::new().await;
     const MINUTE: i64 = 60;
+    // Certificates last 90 days. The "20" in the messages is the start of a year.
     for (offset_secs, expected_error) in [
         (-3 * MINUTE, None),
         (30 * MINUTE, None),
@@ -249,7 +253,7 @@ async fn changed_root_bundle_invalidates_old_digest() {
 }
 
 #[tokio::test]
-async fn failed_request_reports_reason() {
+async fn renewal_of_deleted_node_reports_reason() {
     let remote = ListeningCa::new().await;
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
@@ -271,13 +275,13 @@ async fn failed_request_reports_reason() {
 }
 
 /// A manager that is unreachable on the second dial.
-struct FailsOnce {
+struct FailsSecondDial {
     address: Address,
     dials: AtomicU32,
     failed: Notify,
 }
 
-impl join::Managers for FailsOnce {
+impl join::Managers for FailsSecondDial {
     fn pick(&self, _remote_only: bool) -> Option<Address> {
         if self.dials.fetch_add(1, Ordering::Relaxed) != 1 {
             return Some(self.address.clone());
@@ -292,7 +296,7 @@ impl join::Managers for FailsOnce {
 #[tokio::test]
 async fn retried_join_creates_one_node() {
     let mut remote = ListeningCa::new().await;
-    let managers = Arc::new(FailsOnce {
+    let managers = Arc::new(FailsSecondDial {
         address: Address::tcp(&remote.address),
         dials: AtomicU32::new(0),
         failed: Notify::new(),
@@ -308,6 +312,7 @@ async fn retried_join_creates_one_node() {
     let joining = tokio::spawn(async move {
         join::obtain_certificate(&*source, &trusted, &credential, &Clock::system()).await
     });
+    // Interrupt the join once its node object exists, so that it dials again.
     nodes.recv().await.unwrap();
     authority.stop().await;
     managers.failed.notified().await;
@@ -393,10 +398,10 @@ async fn renewal_repeats_until_expected_role_is_issued() {
     drop(failed);
     assert_eq!(security.current().role(), Role::Worker);
 
-    let promoted = |node: &mut Node| node.role = NodeRole::Manager as i32;
+    let promote = |node: &mut Node| node.role = NodeRole::Manager as i32;
     let authority = &remote.authority;
     authority
-        .change_node(security.current().node_id(), promoted)
+        .change_node(security.current().node_id(), promote)
         .await;
     let mut credentials = security.subscribe();
     let manager = credentials.wait_for(|credentials| credentials.role() == Role::Manager);

@@ -33,19 +33,19 @@ impl<'a> Values<'a> {
         self.values.is_empty()
     }
 
-    /// Returns whether `value` equals one of the values.
+    /// Returns whether the filter is empty or contains `value`.
     pub fn matches(&self, value: &str) -> bool {
         self.is_empty() || self.set.contains(value)
     }
 
-    /// Returns whether `value` starts with one of the values.
+    /// Returns whether the filter is empty or contains a prefix of `value`.
     pub fn matches_prefix(&self, value: &str) -> bool {
         self.is_empty() || self.values.iter().any(|prefix| value.starts_with(prefix))
     }
 
-    /// Returns a selector for objects that match any of the values.
-    pub fn by(&self, selector: impl Fn(String) -> By) -> Option<By> {
-        any_of(self.values.iter().cloned().map(selector))
+    /// Returns a selector for objects that match any of the values, or `None` if there are none.
+    pub fn selector(&self, by: impl Fn(String) -> By) -> Option<By> {
+        any_of(self.values.iter().cloned().map(by))
     }
 }
 
@@ -69,11 +69,11 @@ pub fn any_of(alternatives: impl Iterator<Item = By>) -> Option<By> {
 }
 
 /// Returns the first selector that is set, or one for all objects.
-pub fn first_of<const N: usize>(selectors: [Option<By>; N]) -> By {
+pub fn first_or_all<const N: usize>(selectors: [Option<By>; N]) -> By {
     selectors.into_iter().flatten().next().unwrap_or(By::All)
 }
 
-/// Matches an enum filter. Unknown numbers match nothing.
+/// Returns whether the filter is empty or contains `value`. Unknown enum numbers are not an error.
 pub fn enum_matches(filter: &[i32], value: i32) -> bool {
     filter.is_empty() || filter.contains(&value)
 }
@@ -119,9 +119,9 @@ impl<'a> NameFilters<'a> {
     /// Returns the selectors in order of precedence.
     pub fn selectors(&self) -> [Option<By>; 3] {
         [
-            self.names.by(By::Name),
-            self.name_prefixes.by(By::NamePrefix),
-            self.id_prefixes.by(By::IdPrefix),
+            self.names.selector(By::Name),
+            self.name_prefixes.selector(By::NamePrefix),
+            self.id_prefixes.selector(By::IdPrefix),
         ]
     }
 

@@ -61,8 +61,8 @@ impl LeaderService for NodeGc {
     }
 }
 
-/// Removes nodes whose registration timeout or down retention has expired at `now`, and purges
-/// expired certificate revocations that did not fit into the cluster object.
+/// Removes nodes whose registration timeout or down-node retention has expired at `now`. Also
+/// purges expired revocations among those that overflowed from the cluster object.
 pub(crate) async fn sweep(
     store: &Store,
     membership: &dyn MembershipView,
@@ -76,7 +76,7 @@ pub(crate) async fn sweep(
     let (mut nodes, cluster) = found?;
     let down_retention = cluster.as_deref().and_then(down_retention);
     let is_stale = |node: &Node| {
-        never_registered(node, now)
+        registration_timed_out(node, now)
             || down_retention.is_some_and(|limit| is_expired_worker(node, limit, now))
     };
     nodes.retain(|node| is_stale(node) && members::of_node(&members, &node.id).is_none());
@@ -120,14 +120,13 @@ fn is_expired_worker(node: &Node, limit: Duration, now: Timestamp) -> bool {
     is_worker && is_down && down_for.is_some_and(|seconds| seconds >= limit.as_secs())
 }
 
-/// Returns whether the node has tasks that should be running.
 fn has_runnable_tasks(tx: &Tx, node_id: &str) -> ControlResult<bool> {
     let tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
     let mut desired = tasks.iter().map(|task| task.desired_state);
     Ok(desired.any(|state| state <= TaskState::Running as i32))
 }
 
-fn never_registered(node: &Node, now: Timestamp) -> bool {
+fn registration_timed_out(node: &Node, now: Timestamp) -> bool {
     let created = node.meta().created_at;
     let created = created.map_or(now.seconds, |created| created.seconds);
     let is_accepted = node.spec().membership() == Membership::Accepted;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::list::filter::{NameFilters, any_of, enum_matches, first_of, labels_match};
+use super::list::filter::{NameFilters, any_of, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{
     ControlService, METADATA_FORCE, fetch, fetch_for_update, known_enum, present, required,
@@ -180,7 +180,7 @@ impl Scan for ListNodesRequest {
             by_role,
             by_membership,
         ];
-        tx.try_each(first_of(by), |node: Arc<Node>| {
+        tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
             let node = if merged {
                 pairs::merge(tx, &members, node)?

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tonic::{Request, Response};
 
 use super::error::{ControlError, ControlResult};
-use super::list::filter::{NameFilters, Values, first_of, labels_match};
+use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::has_ingress;
 use super::task::runtime_name;
@@ -97,8 +97,8 @@ impl Scan for ListServicesRequest {
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
         let runtimes = Values::new(&filters.runtimes)?;
         let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
-        let by_runtime = runtimes.by(By::Runtime);
-        let by = first_of([by_name, by_name_prefix, by_id_prefix, by_runtime]);
+        let by_runtime = runtimes.selector(By::Runtime);
+        let by = first_or_all([by_name, by_name_prefix, by_id_prefix, by_runtime]);
         tx.try_each(by, |service: Arc<Service>| {
             let annotations = service.spec().annotations.as_ref();
             let runtime = || runtime_name(service.spec().task.as_ref());

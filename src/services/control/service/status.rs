@@ -43,8 +43,13 @@ impl ControlService {
 /// Counts a service's tasks without decoding them, using the store's task summaries (digests) for
 /// jobs and its per-state counters otherwise.
 fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
-    let lost = tx.lost_tasks()?;
-    let lost = |iteration| lost.get(&(id.to_owned(), iteration)).copied().unwrap_or(0);
+    let on_down_nodes = tx.running_on_down_nodes()?;
+    let on_down_nodes = |iteration| {
+        on_down_nodes
+            .get(&(id.to_owned(), iteration))
+            .copied()
+            .unwrap_or(0)
+    };
     let service = tx.get::<Service>(id)?;
     let spec = service.as_ref().and_then(|service| service.spec.as_ref());
     let mode = spec.and_then(|spec| spec.mode.as_ref());
@@ -58,13 +63,13 @@ fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
         count_job(tx, &mut status, mode, iteration.index)?;
         status.running_tasks = status
             .running_tasks
-            .saturating_sub(lost(Some(iteration.index)));
+            .saturating_sub(on_down_nodes(Some(iteration.index)));
         return Ok(status);
     }
     let tasks = tx.task_counts_of_service(id);
     status.running_tasks = tasks
         .observed(TaskState::Running)
-        .saturating_sub(lost(None));
+        .saturating_sub(on_down_nodes(None));
     status.desired_tasks = match mode {
         Some(Mode::Replicated(mode)) => mode.replicas,
         Some(Mode::Global(_)) => {

@@ -47,7 +47,7 @@ pub(super) struct FakeMembership {
     pub members: Mutex<Option<Vec<Member>>>,
     pub read_authority: Mutex<Result<ReadFrom, ProposeError>>,
     /// The arguments of each `set_force_removal` call, in order.
-    pub forced: Mutex<Vec<(u64, bool)>>,
+    pub force_removal_calls: Mutex<Vec<(u64, bool)>>,
 }
 
 impl MembershipView for FakeMembership {
@@ -56,12 +56,12 @@ impl MembershipView for FakeMembership {
     }
 
     fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        let authority = self.read_authority.lock().clone();
-        Box::pin(async move { authority })
+        let read_from = self.read_authority.lock().clone();
+        Box::pin(async move { read_from })
     }
 
     fn set_force_removal(&self, raft_id: u64, force: bool) {
-        self.forced.lock().push((raft_id, force));
+        self.force_removal_calls.lock().push((raft_id, force));
     }
 }
 
@@ -75,7 +75,7 @@ impl Fixture {
         let group = Arc::new(FakeMembership {
             members: Mutex::new(Some(Vec::new())),
             read_authority: Mutex::new(Ok(ReadFrom::Leader)),
-            forced: Mutex::default(),
+            force_removal_calls: Mutex::default(),
         });
         let authority = TestCluster::new();
         let security = authority.node("manager", Role::Manager).security;
@@ -212,10 +212,10 @@ pub(super) fn job(name: &str) -> ServiceSpec {
     }
 }
 
-pub(super) fn port(number: u32, mode: port_config::PublishMode) -> PortConfig {
+pub(super) fn port(published: u32, mode: port_config::PublishMode) -> PortConfig {
     PortConfig {
         target_port: 80,
-        published_port: number,
+        published_port: published,
         publish_mode: mode as i32,
         ..Default::default()
     }

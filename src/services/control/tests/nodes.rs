@@ -119,17 +119,17 @@ async fn demotion_keeps_the_quorum() {
     set_members(&[(1, true), (2, true), (3, false)]);
     assert_eq!(demote(&env, "m1").await, no_quorum);
     assert_eq!(demote(&env, "m2").await, no_quorum);
-    assert!(env.group.forced.lock().is_empty());
+    assert!(env.group.force_removal_calls.lock().is_empty());
     // Force skips the check. A failed update clears the force flag again.
     let old = Some(Version { index: 1 });
     let rejected = force_demotion(&env, "m2", old).await;
     assert_ne!(rejected, "OK", "the version is stale");
     assert_eq!(
-        std::mem::take(&mut *env.group.forced.lock()),
+        std::mem::take(&mut *env.group.force_removal_calls.lock()),
         [(2, true), (2, false)]
     );
     assert_eq!(force_demotion(&env, "m2", None).await, "OK");
-    assert_eq!(*env.group.forced.lock(), [(2, true)]);
+    assert_eq!(*env.group.force_removal_calls.lock(), [(2, true)]);
     let promote = |spec: &mut NodeSpec| spec.desired_role = Manager as i32;
     assert_eq!(update_spec(&env, "m2", promote).await, "OK");
     assert_eq!(demote(&env, "m3").await, "OK");

@@ -34,7 +34,7 @@ fn rename(spec: &mut ServiceSpec) {
     spec.annotations = named("other");
 }
 
-const STALE: Option<Version> = Some(Version { index: 98_765 });
+const WRONG_VERSION: Option<Version> = Some(Version { index: 98_765 });
 
 #[tokio::test]
 async fn scaling_keeps_the_previous_spec() {
@@ -50,6 +50,7 @@ async fn scaling_keeps_the_previous_spec() {
     assert_eq!(updated.update_status, None);
     assert_eq!(*env.get::<Service>(&created.id).unwrap(), updated);
 
+    // The same request now has an outdated version. The error reports both versions.
     let conflict = Control::update_service(&env.control, Request::new(request.clone())).await;
     let status = conflict.unwrap_err();
     assert_eq!(status.message(), "update out of sequence");
@@ -79,8 +80,8 @@ async fn invalid_updates_are_rejected() {
     let env = Fixture::new();
     let id = env.create(replicated_spec("web")).await.id;
     let request_with = |change: fn(&mut ServiceSpec)| request(&env, &id, change);
-    let stale = |request| UpdateServiceRequest {
-        service_version: STALE,
+    let with_wrong_version = |request| UpdateServiceRequest {
+        service_version: WRONG_VERSION,
         ..request
     };
     let unchanged = || request_with(|_| {});
@@ -125,7 +126,7 @@ async fn invalid_updates_are_rejected() {
             "InvalidArgument: service mode must be set",
         ),
         (
-            stale(request_with(|_| {})),
+            with_wrong_version(request_with(|_| {})),
             "Unknown: update out of sequence",
         ),
         (
@@ -133,7 +134,7 @@ async fn invalid_updates_are_rejected() {
             "Unimplemented: renaming services is not supported",
         ),
         (
-            stale(request_with(rename)),
+            with_wrong_version(request_with(rename)),
             "Unimplemented: renaming services is not supported",
         ),
         (
@@ -206,7 +207,7 @@ async fn deprecated_networks_can_only_be_migrated() {
 }
 
 #[tokio::test]
-async fn rollback() {
+async fn rollback_swaps_current_and_previous_spec() {
     let env = Fixture::new();
     let id = env.create(replicated_spec("web")).await.id;
     let rollback_request = || UpdateServiceRequest {
@@ -313,8 +314,8 @@ async fn every_update_of_a_job_is_a_new_iteration() {
 async fn job_rollback_starts_a_new_iteration() {
     let env = Fixture::new();
     let id = env.create(job("job")).await.id;
-    let other = request(&env, &id, |spec| task_mut(spec).force_update += 1);
-    assert_eq!(update(&env, other).await, "OK");
+    let forced_update = request(&env, &id, |spec| task_mut(spec).force_update += 1);
+    assert_eq!(update(&env, forced_update).await, "OK");
     let rollback_request = UpdateServiceRequest {
         rollback: Rollback::Previous as i32,
         ..request(&env, &id, |_| {})

@@ -218,7 +218,10 @@ async fn running_count_follows_the_node_state() {
 #[tokio::test]
 async fn cached_count_of_lost_tasks_follows_tasks_and_nodes() {
     let env = Fixture::new();
-    let lost = || -> u64 { env.store.view(|tx| tx.lost_tasks().unwrap().values().sum()) };
+    let lost = || -> u64 {
+        env.store
+            .view(|tx| tx.running_on_down_nodes().unwrap().values().sum())
+    };
     env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
     assert_eq!(lost(), 0);
     env.put([node("n1", NodeRole::Worker, node_status::State::Down)])

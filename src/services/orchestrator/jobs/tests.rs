@@ -31,12 +31,12 @@ fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
 
 /// Returns the slots that get a task now.
 fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
-    let count = progress.vacancies(job).expect("a possible state");
+    let count = progress.vacancies(job).expect("no excess slots");
     progress.lowest_free_slots(count)
 }
 
 #[test]
-fn a_job_gets_as_many_tasks_as_may_run() {
+fn lowest_free_slots_are_filled_up_to_the_job_limits() {
     let job = job(10, 30);
     let slots = |from: u64, to: u64| -> Vec<u64> { (from..to).collect() };
     assert_eq!(slots_to_fill(&mut progress([]), &job), slots(0, 10));
@@ -66,12 +66,12 @@ fn a_job_gets_as_many_tasks_as_may_run() {
 
 #[test]
 fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
-    let full = || (0..5).map(|slot| (slot, COMPLETE, RUNNING));
-    let failure = progress(full())
+    let five_running = || (0..5).map(|slot| (slot, COMPLETE, RUNNING));
+    let failure = progress(five_running())
         .vacancies(&job(10, 4))
-        .expect_err("impossible");
+        .expect_err("more slots than completions");
     assert!(failure.to_string().contains("underflow"), "{failure}");
-    assert_eq!(progress(full()).vacancies(&job(2, 10)), Ok(0));
+    assert_eq!(progress(five_running()).vacancies(&job(2, 10)), Ok(0));
     assert_eq!(progress([]).vacancies(&job(0, 10)), Ok(0));
 }
 
@@ -84,12 +84,13 @@ fn progress_tracks_slot_changes() {
     progress.set(3, Some(SlotState::Failed));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(2));
     assert_eq!(progress.lowest_free_slots(3), [2, 4, 5]);
+    // Setting the same state twice counts once.
     progress.set(2, Some(SlotState::Active));
     progress.set(2, Some(SlotState::Active));
     assert_eq!(progress.vacancies(&job(3, 6)), Ok(1));
 }
 
-fn task(id: &str, desired: i32, observed: i32, policy: RestartCondition) -> Arc<Task> {
+fn task(id: &str, desired: i32, observed: i32, restart: RestartCondition) -> Arc<Task> {
     Arc::new(Task {
         id: id.to_owned(),
         service_id: "job".to_owned(),
@@ -98,7 +99,7 @@ fn task(id: &str, desired: i32, observed: i32, policy: RestartCondition) -> Arc<
         meta: Some(Meta::default()),
         spec: Some(TaskSpec {
             restart: Some(RestartPolicy {
-                condition: policy as i32,
+                condition: restart as i32,
                 ..RestartPolicy::default()
             }),
             ..TaskSpec::default()
@@ -123,6 +124,7 @@ fn slot_state_is_derived_from_tasks() {
     let classify =
         |tasks: &[Arc<Task>]| slot_state(tasks, &service, &mut RestartHistory::default());
     assert_eq!(classify(&[]), None);
+    // A failure leaves the slot free (`None`), unless the restart policy forbids another attempt.
     let failed = || task("a", SHUTDOWN, FAILED, Any);
     assert_eq!(classify(&[failed()]), None);
     assert_eq!(

@@ -21,7 +21,7 @@ pub struct HealthFlags {
     /// Consecutive failures after which the task is unhealthy
     #[arg(long)]
     health_retries: Option<i32>,
-    /// Time after the start in which failures do not count
+    /// Initial period during which failed checks do not count
     #[arg(long, value_parser = parse_duration)]
     health_start_period: Option<prost_types::Duration>,
     /// Time between two checks during the start period

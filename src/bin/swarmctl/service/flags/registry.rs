@@ -17,8 +17,8 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         "docker.io" => "https://index.docker.io/v1/",
         other => other,
     };
-    let home = || std::env::home_dir().unwrap_or_default().join(".docker");
-    let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(home, PathBuf::from);
+    let default_dir = || std::env::home_dir().unwrap_or_default().join(".docker");
+    let dir = std::env::var_os("DOCKER_CONFIG").map_or_else(default_dir, PathBuf::from);
     let path = dir.join("config.json");
     let error_context = || {
         format!(
@@ -30,7 +30,7 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(error_context)?,
     };
-    Ok(lookup(&config, server)
+    Ok(find_credentials(&config, server)
         .with_context(error_context)?
         .map(|mut auth| {
             auth["serveraddress"] = server.into();
@@ -38,14 +38,14 @@ pub fn credentials(image: &str) -> Result<Option<String>> {
         }))
 }
 
-fn lookup(config: &[u8], server: &str) -> Result<Option<Value>> {
+fn find_credentials(config: &[u8], server: &str) -> Result<Option<Value>> {
     let config: Value = serde_json::from_slice(config)?;
     let helper = config["credHelpers"][server]
         .as_str()
         .or(config["credsStore"].as_str());
     if let Some(helper) = helper.filter(|name| !name.is_empty()) {
         let program = format!("docker-credential-{helper}");
-        return run_helper(&program, server).context(program);
+        return run_credential_helper(&program, server).context(program);
     }
     let auths = &config["auths"];
     let entry = auths
@@ -62,7 +62,7 @@ fn lookup(config: &[u8], server: &str) -> Result<Option<Value>> {
     ))
 }
 
-fn run_helper(program: &str, server: &str) -> Result<Option<Value>> {
+fn run_credential_helper(program: &str, server: &str) -> Result<Option<Value>> {
     let mut child = Command::new(program)
         .arg("get")
         .stdin(Stdio::piped())

@@ -58,7 +58,7 @@ impl FakeGroup {
         self.leadership.send_replace(Leadership::Leader { term: 3 });
     }
 
-    fn add_member(&self, raft_id: u64, addr: &str, reachable: bool) {
+    fn put_member(&self, raft_id: u64, addr: &str, reachable: bool) {
         let member = Member {
             raft_id,
             node_id: format!("node{raft_id}"),
@@ -114,7 +114,7 @@ struct Recorder {
     behavior: Arc<Mutex<Behavior>>,
 }
 
-/// A body of fixed frames that can stay open afterwards.
+/// A body that yields `frames` from last to first, and can stay open afterwards.
 struct FakeBody {
     frames: Vec<Frame<Bytes>>,
     keep_open: bool,
@@ -279,7 +279,7 @@ async fn leader_and_follower() -> (TestCluster, Manager, Manager) {
     let leader = Manager::start(&cluster, 1).await;
     let follower = Manager::start(&cluster, 2).await;
     leader.group.become_leader();
-    follower.group.add_member(1, &leader.address, true);
+    follower.group.put_member(1, &leader.address, true);
     follower.group.set_leader(Some(1));
     (cluster, leader, follower)
 }
@@ -307,7 +307,7 @@ async fn forwarded_calls_keep_caller_identity() {
         received.caller.remote_addr.unwrap().ip().to_string(),
         "127.0.0.1"
     );
-    assert_eq!(received.bytes, 5 + 3, "one message");
+    assert_eq!(received.bytes, 5 + 3, "the gRPC prefix and one message");
 
     let session = dispatcher.session(SessionRequest::default()).await.unwrap();
     let mut messages = session.into_inner();
@@ -321,6 +321,7 @@ async fn forwarded_calls_keep_caller_identity() {
         .await
         .unwrap();
     let received = leader.next_request().await;
+    // Three empty messages, each with its 5-byte gRPC prefix.
     assert_eq!(
         (received.caller.node_id.as_str(), received.bytes),
         ("worker", 15)
@@ -368,7 +369,8 @@ async fn anonymous_callers_have_separate_buffer_quota() {
         .header("content-type", "application/grpc")
         .body(Body::new(body))
         .unwrap();
-    let outsider = tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
+    let anonymous_caller =
+        tokio::spawn(async move { channel.ready().await.unwrap().call(request).await });
     let buffered = || body::ANONYMOUS_KIB_MAX - follower.proxy.anonymous_buffered.available();
     let arrived = async {
         while buffered() < 2 * 1024 {
@@ -383,7 +385,7 @@ async fn anonymous_callers_have_separate_buffer_quota() {
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
-    outsider.abort();
+    anonymous_caller.abort();
 }
 
 /// Starts `count` requests of almost 4 MiB that never complete. Each task returns its status.
@@ -426,21 +428,21 @@ async fn leader_bounds_incomplete_requests() {
     let clock = leader.node.security.clock().clone();
     let anonymous = connect::TransportSecurity::unverified(&clock).unwrap();
     let address = connect::Address::tcp(&leader.address);
-    let outsider = connect::connect(&address, anonymous).await.unwrap();
+    let anonymous_caller = connect::connect(&address, anonymous).await.unwrap();
     let worker = leader.dial(&cluster.node("worker", Role::Worker)).await;
     // A removed manager can still call methods that need no certificate.
     let removed = leader.dial(&cluster.node("removed", Role::Manager)).await;
     let join = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
-    let mut partial = Vec::new();
+    let mut open_calls = Vec::new();
     for (channel, path, kib_max) in [
-        (outsider, join, body::ANONYMOUS_KIB_MAX),
+        (anonymous_caller, join, body::ANONYMOUS_KIB_MAX),
         (worker, HEARTBEAT, body::BUFFERED_KIB_MAX),
         (removed, join, body::BUFFERED_KIB_MAX),
     ] {
         let mut calls = start_incomplete_requests(&channel, path, kib_max / 4096 + 1);
         let rejected = first_status(&mut calls).await;
         assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
-        partial.push(calls);
+        open_calls.push(calls);
     }
     // Other callers still have capacity.
     assert!(leader.proxy.buffered.available() >= body::BUFFERED_KIB_MAX / 2);
@@ -454,6 +456,7 @@ async fn one_worker_cannot_exhaust_buffer_quota() {
     let (cluster, _leader, follower) = leader_and_follower().await;
     let [greedy, other] = ["greedy", "other"].map(|id| cluster.node(id, Role::Worker));
     let greedy = follower.dial(&greedy).await;
+    // One caller may hold a quarter of the quota, and each request takes 4096 KiB.
     let mut calls =
         start_incomplete_requests(&greedy, HEARTBEAT, body::BUFFERED_KIB_MAX / 4 / 4096 + 1);
     let rejected = first_status(&mut calls).await;
@@ -528,11 +531,11 @@ async fn call_is_not_forwarded_twice() {
         rejected.message(),
         "more than one redirect to leader from: 192.0.2.1:1"
     );
-    // A follower with a stale leader retries until it learns the right one.
+    // A follower that forwards to a former leader retries until it learns the right one.
     let third = Manager::start(&cluster, 3).await;
-    third.group.add_member(1, &leader.address, true);
+    third.group.put_member(1, &leader.address, true);
     third.group.set_leader(Some(1));
-    follower.group.add_member(3, &third.address, true);
+    follower.group.put_member(3, &third.address, true);
     follower.group.set_leader(Some(3));
     let call = tokio::spawn(async move { client.join(JoinRequest::default()).await });
     let group = follower.group.clone();
@@ -543,7 +546,7 @@ async fn call_is_not_forwarded_twice() {
     assert_eq!(received.caller.node_id, "node3");
 }
 
-// Control calls are local on the remote port and go to the leader from the control socket.
+// A follower forwards Control calls from its control socket, but serves those on its remote port.
 #[tokio::test]
 async fn control_socket_calls_use_manager_identity() {
     let (cluster, mut leader, mut follower) = leader_and_follower().await;
@@ -619,7 +622,7 @@ async fn call_is_retried_while_leader_is_unreachable() {
     let (cluster, mut leader, follower) = leader_and_follower().await;
     let worker = cluster.node("worker", Role::Worker);
     // A closed port.
-    follower.group.add_member(4, "127.0.0.1:1", true);
+    follower.group.put_member(4, "127.0.0.1:1", true);
     follower.group.set_leader(Some(4));
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let call = tokio::spawn(async move { dispatcher.heartbeat(heartbeat()).await });
@@ -636,7 +639,7 @@ async fn hanging_dial_is_aborted_on_leader_change() {
     // The kernel accepts connections, but no handshake follows.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    follower.group.add_member(4, &address, true);
+    follower.group.put_member(4, &address, true);
     follower.group.set_leader(Some(4));
     let dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     let calls = (0..3).map(|_| {
@@ -684,7 +687,7 @@ async fn reconnects_after_leaderless_period() {
     let (cluster, leader, follower) = leader_and_follower().await;
     let interrupted = CancellationToken::new();
     let address = tcp_relay(&leader.address, interrupted.clone()).await;
-    follower.group.add_member(1, &address, true);
+    follower.group.put_member(1, &address, true);
     let worker = cluster.node("worker", Role::Worker);
     let mut dispatcher = DispatcherClient::new(follower.dial(&worker).await);
     dispatcher.heartbeat(heartbeat()).await.unwrap();
@@ -735,7 +738,7 @@ async fn stream_ends_on_leader_change() {
     let next = messages.message();
     tokio::pin!(next);
     assert!(futures::poll!(&mut next).is_pending());
-    follower.group.add_member(3, "127.0.0.1:1", true);
+    follower.group.put_member(3, "127.0.0.1:1", true);
     follower.group.set_leader(Some(3));
     let ended = next.await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
@@ -810,7 +813,7 @@ async fn route_within(lookup: &LeaderLookup, limit: Duration) -> Result<Route, S
 async fn quorum_loss_fails_fast_and_names_missing_managers() {
     let group = FakeGroup::new(2);
     for (id, reachable) in [(1, false), (2, true), (3, false)] {
-        group.add_member(id, &format!("10.0.0.{id}:2377"), reachable);
+        group.put_member(id, &format!("10.0.0.{id}:2377"), reachable);
     }
     let lookup = lookup(&group);
     tokio::task::yield_now().await;
@@ -857,13 +860,14 @@ async fn quorum_loss_fails_fast_and_names_missing_managers() {
     assert!(start.elapsed() >= QUORUM_LOSS_DELAY);
 }
 
+/// Time without a leader after which lookups fail if the quorum is lost.
 const QUORUM_LOSS_DELAY: Duration = Duration::from_secs(3);
 
 #[tokio::test(start_paused = true)]
 async fn lookup_waits_for_ready_leader_with_address() {
     let group = FakeGroup::new(2);
     let lookup = lookup(&group);
-    // Elected, but not ready.
+    // This node is elected, but not yet ready to serve.
     group.set_leader(Some(2));
     let waiting = tokio::spawn({
         let lookup = lookup.clone();
@@ -877,7 +881,7 @@ async fn lookup_waits_for_ready_leader_with_address() {
     group.set_leader(Some(7));
     let late = route_within(&lookup, Duration::from_secs(1)).await;
     assert_eq!(late.unwrap_err().code(), Code::Unavailable);
-    group.add_member(7, "10.0.0.7:1", true);
+    group.put_member(7, "10.0.0.7:1", true);
     assert!(matches!(
         route_within(&lookup, QUORUM_LOSS_DELAY).await.unwrap(),
         Route::Leader(peer) if peer.addr == "10.0.0.7:1"

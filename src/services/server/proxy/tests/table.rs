@@ -207,7 +207,7 @@ async fn every_method_and_every_caller() {
     group.become_leader();
     let leader = layered_service(group, node.security.clone());
     let group = FakeGroup::new(2);
-    group.add_member(1, "127.0.0.1:1", true);
+    group.put_member(1, "127.0.0.1:1", true);
     group.set_leader(Some(1));
     let follower = layered_service(group, node.security.clone());
 
