@@ -13,7 +13,7 @@ use super::kind::{Entry, Kind, read};
 use crate::resolve::{self, service_name};
 use crate::service::convergence::update_state;
 use crate::service::{self, flags::container_mut, wait::WaitOptions};
-use crate::{Context, one_line};
+use crate::{Context, error_line};
 use swarm_manager::api::types::update_status::UpdateState;
 use swarm_manager::api::types::{Service, ServiceSpec};
 use swarm_manager::cli::output::print_text;
@@ -108,7 +108,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
                 "stopped at service {name}, with {index} of {} switched: {}; run `swarmctl {} \
                  rotate {}` with --resume or --rollback",
                 services.len(),
-                one_line(&error),
+                error_line(&error),
                 kind.name(),
                 args.name
             );
@@ -123,7 +123,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
     for old in removable.skip(args.keep.map_or(usize::MAX, |keep| usize::from(keep) - 1)) {
         match kind.remove(context, &old.id).await {
             Ok(_) => eprintln!("Removed {}", old.name),
-            Err(error) => eprintln!("Warning: kept {}: {}", old.name, one_line(&error)),
+            Err(error) => eprintln!("Warning: kept {}: {}", old.name, error_line(&error)),
         }
     }
     Ok(())

@@ -214,7 +214,7 @@ impl Migration<'_> {
             let reason = match attempt.context("the manager does not respond") {
                 Ok(Ok(next)) if next.as_ref() != step || next.is_none() => return Ok(next),
                 Ok(Ok(_)) => step.map_or("", Step::delay_reason).to_owned(),
-                Ok(Err(error)) | Err(error) => crate::one_line(&error),
+                Ok(Err(error)) | Err(error) => crate::error_line(&error),
             };
             ensure!(
                 started.elapsed() < timeout,
