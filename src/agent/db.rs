@@ -2,7 +2,7 @@
 //!
 //! | Column family | Key | Value |
 //! |---|---|---|
-//! | `meta` | `version`, `salt` | `1`, salt for deriving the row key |
+//! | `meta` | `version`, `salt` | `1`, salt for deriving the encryption key |
 //! | `task` | task ID | sealed protobuf `Task` without status |
 //! | `status` | task ID | sealed protobuf `TaskStatus` |
 //! | `assigned` | task ID | `0xFF` |
@@ -46,8 +46,8 @@ const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 const COMPACT_AFTER_DELETES: usize = 1000;
 /// Delay before retrying a failed status write.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum queued changes. Assignment messages are handled serially, so the queue stays short.
-const CHANGES_MAX: usize = 64;
+/// Assignment messages are handled serially, so the queue stays short.
+const QUEUED_CHANGES_MAX: usize = 64;
 
 /// A task database error.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -71,7 +71,7 @@ pub enum DbError {
     Version { found: String },
     #[error("the task database is closed")]
     Closed,
-    #[error("task database is busy: {CHANGES_MAX} changes are queued")]
+    #[error("task database is busy: {QUEUED_CHANGES_MAX} changes are queued")]
     Busy,
     #[error("task database: {0}")]
     Seal(#[from] SealError),
@@ -117,7 +117,7 @@ struct Queue {
     closing: bool,
 }
 
-/// A callback for each status after its write, even if the write failed.
+/// A callback that receives the task ID and status after each write attempt, even a failed one.
 pub type OnStatus = Arc<dyn Fn(&str, &TaskStatus) + Send + Sync>;
 
 struct Shared {
@@ -134,7 +134,7 @@ pub struct TaskDb {
 impl TaskDb {
     /// Opens the database like [`TaskDb::open`], but renames a corrupt one to `*.damaged` and
     /// starts empty. The managers resend the assignments, and the executor finds the running tasks.
-    pub fn open_or_replace(
+    pub fn open_or_quarantine(
         path: &Path,
         key: &WorkerKey,
         on_status: OnStatus,
@@ -166,7 +166,7 @@ impl TaskDb {
         });
         let writer = Writer {
             stored_ids: stored.iter().map(|stored| stored.task.id.clone()).collect(),
-            deletes: 0,
+            deletes_since_compaction: 0,
             disk,
             shared: shared.clone(),
             on_status,
@@ -184,12 +184,11 @@ impl TaskDb {
 
     /// Durably stores the changes of an assignment message.
     pub async fn assign(&self, assignments: Assignments) -> Result<(), DbError> {
-        self.change(Change::Assign(assignments)).await
+        self.submit(Change::Assign(assignments)).await
     }
 
-    /// Deletes tasks.
     pub async fn delete(&self, ids: Vec<String>) -> Result<(), DbError> {
-        self.change(Change::Delete(ids)).await
+        self.submit(Change::Delete(ids)).await
     }
 
     /// Queues a status write. Statuses of unknown tasks are dropped.
@@ -202,14 +201,14 @@ impl TaskDb {
         self.shared.wake.notify_one();
     }
 
-    async fn change(&self, change: Change) -> Result<(), DbError> {
+    async fn submit(&self, change: Change) -> Result<(), DbError> {
         let (reply, done) = oneshot::channel();
         {
             let mut queue = self.shared.queue.lock();
             if queue.closing {
                 return Err(DbError::Closed);
             }
-            if queue.changes.len() >= CHANGES_MAX {
+            if queue.changes.len() >= QUEUED_CHANGES_MAX {
                 return Err(DbError::Busy);
             }
             queue.changes.push_back((change, reply));
@@ -237,8 +236,7 @@ struct Writer {
     shared: Arc<Shared>,
     on_status: OnStatus,
     stored_ids: HashSet<String>,
-    /// Tasks deleted since the last compaction.
-    deletes: usize,
+    deletes_since_compaction: usize,
 }
 
 impl Writer {
@@ -298,7 +296,7 @@ impl Writer {
                 self.stored_ids.extend(ids);
             }
             Change::Delete(ids) => {
-                self.deletes += ids.len();
+                self.deletes_since_compaction += ids.len();
                 for id in &ids {
                     self.stored_ids.remove(id);
                 }
@@ -327,7 +325,7 @@ impl Writer {
         }
     }
 
-    /// Requeues statuses after a delay, unless newer ones have arrived.
+    /// Waits for the retry delay or new work, then requeues the statuses that are not superseded.
     fn requeue(&mut self, statuses: BTreeMap<String, TaskStatus>) {
         let mut queue = self.shared.queue.lock();
         if queue.closing {
@@ -342,9 +340,9 @@ impl Writer {
     }
 
     fn compact_if_due(&mut self) {
-        if self.deletes > COMPACT_AFTER_DELETES.max(self.stored_ids.len()) {
+        if self.deletes_since_compaction > COMPACT_AFTER_DELETES.max(self.stored_ids.len()) {
             self.disk.compact();
-            self.deletes = 0;
+            self.deletes_since_compaction = 0;
         }
     }
 }
@@ -734,7 +732,7 @@ mod tests {
             .unwrap();
         assert!(error.is_corruption(), "{error}");
         let (db, stored) =
-            TaskDb::open_or_replace(&fixture.path(), &other_key, fixture.on_status.clone())
+            TaskDb::open_or_quarantine(&fixture.path(), &other_key, fixture.on_status.clone())
                 .unwrap();
         assert!(stored.is_empty());
         assert!(fixture.dir.path().join("tasks.damaged").exists());
@@ -753,7 +751,7 @@ mod tests {
             raw.put_cf(meta, "version", "2").unwrap();
         }
         let error =
-            TaskDb::open_or_replace(&fixture.path(), &fixture.key, fixture.on_status.clone())
+            TaskDb::open_or_quarantine(&fixture.path(), &fixture.key, fixture.on_status.clone())
                 .err()
                 .unwrap();
         assert!(matches!(error, DbError::Version { .. }), "{error}");
@@ -779,6 +777,7 @@ mod tests {
             .filter(|entry| entry.path().extension().is_some_and(|ext| ext == "sst"))
             .map(|entry| entry.metadata().unwrap().len())
             .sum();
+        // A loose bound: about 80 bytes for each of the 2,400 deleted tasks.
         assert!(sst_bytes < 200_000, "{sst_bytes} bytes");
     }
 }

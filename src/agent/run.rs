@@ -216,7 +216,7 @@ async fn open_db(
     let key = config.worker_key.clone();
     let opened = blocking(move || {
         let on_status = Arc::new(move |id: &str, status: &_| reporter.put(id, status));
-        TaskDb::open_or_replace(&path, &key, on_status)
+        TaskDb::open_or_quarantine(&path, &key, on_status)
     });
     Ok(opened.await?)
 }

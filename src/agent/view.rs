@@ -23,7 +23,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Applies a session message. Absent fields keep their values.
+    /// Applies a session message. Absent fields keep their values, as do the keys if none is new.
     pub(crate) fn apply(&mut self, message: SessionMessage) {
         if let Some(node) = message.node {
             self.node = Some(Arc::new(node));
@@ -73,7 +73,10 @@ fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> boo
 }
 
 /// Compares two nodes, ignoring metadata and status.
-pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
+pub(crate) fn nodes_equal_ignoring_status(
+    one: Option<&Arc<Node>>,
+    other: Option<&Arc<Node>>,
+) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => {
             let without_status = |node: &Node| Node {
@@ -93,10 +96,10 @@ pub(crate) fn same_node(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> b
 pub enum NodeChange {
     /// The desired role changed.
     DesiredRole(NodeRole),
-    /// The observed role changed, so the certificate must be renewed.
+    /// The role that the CA issues changed, so the certificate must be renewed.
     Role(NodeRole),
     /// The managers requested a certificate renewal.
-    CertificateRotation,
+    RenewalRequested,
     /// The PEM root bundle changed.
     RootCa(Arc<Vec<u8>>),
     /// The overlay data path port changed.
@@ -125,7 +128,7 @@ pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     // Compare the whole certificate, not just its state: the view may go from one renewal request
     // straight to the next.
     if after.renewal_requested() && after.certificate() != before.certificate() {
-        changes.push(NodeChange::CertificateRotation);
+        changes.push(NodeChange::RenewalRequested);
     }
     let port = after.vxlan_port();
     if port != 0 && port != before.vxlan_port() {
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn roles_root_and_rotation_are_reported_once_each() {
+    async fn each_change_is_reported_once() {
         let sender = watch::Sender::new(ClusterView::default());
         let mut changes = NodeChanges::new(sender.subscribe());
         let worker = node(NodeRole::Worker, NodeRole::Worker);
@@ -229,7 +232,7 @@ mod tests {
             changes.next().await,
             Some(NodeChange::DesiredRole(NodeRole::Manager))
         );
-        assert_eq!(changes.next().await, Some(NodeChange::CertificateRotation));
+        assert_eq!(changes.next().await, Some(NodeChange::RenewalRequested));
         assert_eq!(changes.next().await, Some(NodeChange::VxlanPort(4789)));
         drop(sender);
         assert_eq!(changes.next().await, None);
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn same_node_ignores_status_and_metadata() {
+    fn node_comparison_ignores_status_and_metadata() {
         let one = node(NodeRole::Worker, NodeRole::Worker);
         let mut other = one.clone();
         other.status = Some(NodeStatus {
@@ -260,11 +263,14 @@ mod tests {
             ..Default::default()
         });
         other.meta = Some(Default::default());
-        assert!(same_node(
+        assert!(nodes_equal_ignoring_status(
             Some(&Arc::new(one.clone())),
             Some(&Arc::new(other.clone()))
         ));
         other.role = NodeRole::Manager as i32;
-        assert!(!same_node(Some(&Arc::new(one)), Some(&Arc::new(other))));
+        assert!(!nodes_equal_ignoring_status(
+            Some(&Arc::new(one)),
+            Some(&Arc::new(other))
+        ));
     }
 }

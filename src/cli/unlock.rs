@@ -16,7 +16,7 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Environment variable used when no flag is given.
-const VARIABLE: &str = "SWARM_UNLOCK_KEY";
+const UNLOCK_KEY_VARIABLE: &str = "SWARM_UNLOCK_KEY";
 /// Maximum input read from standard input or a command.
 const INPUT_BYTES_MAX: u64 = 4096;
 /// Timeout for `--unlock-key-command`.
@@ -27,7 +27,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct UnlockArgs {
     /// Unlock key of a locked node. Visible to other processes; prefer --unlock-key-file (default:
     /// $SWARM_UNLOCK_KEY)
-    #[arg(long, value_parser = parse_secret)]
+    #[arg(long, value_parser = accept_unvalidated)]
     unlock_key: Option<Zeroizing<String>>,
     /// File containing the unlock key, or - for standard input. With several keys, one per line,
     /// the matching one is used
@@ -36,7 +36,7 @@ pub struct UnlockArgs {
 }
 
 /// Accepts any value, because clap would echo a rejected key in its error.
-fn parse_secret(text: &str) -> Result<Zeroizing<String>, Infallible> {
+fn accept_unvalidated(text: &str) -> Result<Zeroizing<String>, Infallible> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 
@@ -52,12 +52,13 @@ impl UnlockArgs {
 }
 
 fn from_environment() -> anyhow::Result<Vec<UnlockKey>> {
-    let Some(value) = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) else {
+    let Some(value) = std::env::var_os(UNLOCK_KEY_VARIABLE).filter(|value| !value.is_empty())
+    else {
         return Ok(Vec::new());
     };
     let text = Zeroizing::new(value.into_vec());
     UnlockKey::parse_all(&String::from_utf8_lossy(&text))
-        .with_context(|| format!("cannot use ${VARIABLE}"))
+        .with_context(|| format!("cannot use ${UNLOCK_KEY_VARIABLE}"))
 }
 
 /// Reads keys from a file, or from standard input if the path is `-`.
@@ -84,7 +85,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     let mut child = Spawn {
         args: vec!["-c".into(), command.into()],
         env: std::env::vars_os()
-            .filter(|(name, _)| !is_secret(name))
+            .filter(|(name, _)| !may_hold_secret(name))
             .collect(),
         stdout: Stdio::piped(),
         stderr: Stdio::inherit(),
@@ -92,7 +93,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
     }
     .start()
     .with_context(|| format!("cannot run {flag}"))?;
-    let group = Pid::from_child(&child);
+    let process_group = Pid::from_child(&child);
     let output = child.stdout.take().context("no output to read")?;
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
@@ -102,7 +103,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
         let _ = sender.send((read.map(|_| text), child.wait()));
     });
     let Ok((text, status)) = receiver.recv_timeout(timeout) else {
-        let _ = rustix::process::kill_process_group(group, Signal::KILL);
+        let _ = rustix::process::kill_process_group(process_group, Signal::KILL);
         bail!("{flag} timed out after {} s", timeout.as_secs());
     };
     let status = status?;
@@ -112,7 +113,7 @@ fn run_with_timeout(command: &str, timeout: Duration) -> anyhow::Result<Vec<Unlo
 }
 
 /// Returns true if an environment variable must be withheld from child processes.
-fn is_secret(name: &OsStr) -> bool {
+fn may_hold_secret(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"SWARM_")
 }
 
@@ -136,6 +137,7 @@ mod tests {
         ] {
             let error = format!("{:#}", from_command(command).unwrap_err());
             assert!(error.contains(expected), "{error}");
+            // The error must not echo the rejected key.
             assert!(!error.contains("needle"), "{error}");
         }
     }

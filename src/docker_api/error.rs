@@ -12,14 +12,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// The HTTP status.
     pub status: StatusCode,
     /// The text that the CLI prints after "Error response from daemon".
     pub message: String,
 }
 
 impl Error {
-    /// Creates an error with any status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Error {
         let message = message.into();
         Error { status, message }
@@ -60,7 +58,7 @@ impl From<Status> for Error {
     /// Formats the status as grpc-go does, because clients match on that text.
     fn from(status: Status) -> Error {
         let (code, description) = (status.code(), status.message());
-        let http = match code {
+        let http_status = match code {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
                 StatusCode::BAD_REQUEST
             }
@@ -73,7 +71,7 @@ impl From<Status> for Error {
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Error::new(
-            http,
+            http_status,
             format!("rpc error: code = {code:?} desc = {description}"),
         )
     }

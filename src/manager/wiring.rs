@@ -287,7 +287,7 @@ impl MembershipView for RaftMembers {
         Group::members(&self.0)
     }
 
-    fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
+    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
         Box::pin(async {
             match self.0.confirm_leader().await {
                 Ok(_) => Ok(ReadFrom::Leader),

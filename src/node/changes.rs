@@ -43,7 +43,7 @@ impl ChangeHandler {
 
     fn apply(&self, change: NodeChange, desired: &mut Option<Role>) {
         match change {
-            NodeChange::CertificateRotation => self.renew.request(),
+            NodeChange::RenewalRequested => self.renew.request(),
             NodeChange::RootCa(roots) => self.update_roots(&roots),
             NodeChange::DesiredRole(role) => {
                 *desired = Some(role_of(role));

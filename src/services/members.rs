@@ -57,9 +57,9 @@ pub trait MembershipView: Send + Sync + 'static {
     /// Returns all members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
 
-    /// Confirms leadership, sharing one round with concurrent readers. Returns immediately on a
-    /// follower or a sole member.
-    fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
+    /// Returns the source of the next read. A leader with peers first confirms its leadership, in
+    /// a heartbeat round that concurrent readers share.
+    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>>;
 
     /// Sets whether a member may be removed even if no quorum would remain.
     fn set_force_removal(&self, raft_id: u64, force: bool);
@@ -76,7 +76,7 @@ pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
 
 /// Returns the ID of a Docker Engine among the `managers`. Features that an Engine leader would
 /// break stay off while there is one.
-pub(super) fn engine_manager(managers: &[Arc<Node>]) -> Option<String> {
+pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
     managers
         .iter()
         .find(|node| is_docker_engine(node))
@@ -113,11 +113,11 @@ mod tests {
     use super::*;
 
     fn members(reachable: &[bool]) -> Vec<Member> {
-        let member = |(at, reachable): (usize, &bool)| Member {
-            raft_id: at as u64 + 1,
-            node_id: format!("node{}", at + 1),
+        let member = |(index, reachable): (usize, &bool)| Member {
+            raft_id: index as u64 + 1,
+            node_id: format!("node{}", index + 1),
             addr: String::new(),
-            leader: at == 0,
+            leader: index == 0,
             learner: false,
             reachable: *reachable,
         };

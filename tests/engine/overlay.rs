@@ -24,8 +24,8 @@ fn start_engines(manager: &Swarmd, hosts: &[Host; 2]) -> [Engine; 2] {
     engines
 }
 
-/// Runs a web server on `host` that responds with its name and has the alias `NAME-alias`.
-fn serve(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: &str) {
+/// Creates a service on `host` that responds with `name` and has the alias `<name>-alias`.
+fn create_web_service(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: &str) {
     let flags = format!(
         "service create --name={name} --update-monitor=1ms --stop-grace-period=1ms \
          --network=name=app,alias={name}-alias --endpoint-mode={endpoint_mode} \
@@ -41,7 +41,7 @@ fn serve(manager: &Swarmd, name: &str, host: &Host, endpoint_mode: &str) {
     );
 }
 
-/// Starts the plain container `client` on the overlay, with a fixed address.
+/// Starts the standalone container `client` on the overlay, with a fixed address.
 fn start_client(engine: &Engine) {
     engine.docker(&[
         "run",
@@ -55,7 +55,7 @@ fn start_client(engine: &Engine) {
     ]);
 }
 
-fn exec(engine: &Engine, script: &str) -> Result<String, String> {
+fn exec_in_client(engine: &Engine, script: &str) -> Result<String, String> {
     stdout(engine.docker_output(&["exec", "client", "sh", "-c", script]))
 }
 
@@ -63,18 +63,18 @@ fn exec(engine: &Engine, script: &str) -> Result<String, String> {
 fn resolve(engine: &Engine, name: &str) -> String {
     let script = format!("nslookup -type=a {name}. | grep -o '10\\.9\\.0\\.[0-9]*'");
     wait_for(&format!("{name} resolves"), TIMEOUT, || {
-        exec(engine, &script)
+        exec_in_client(engine, &script)
     })
 }
 
-fn get(engine: &Engine, address: &str) -> Result<String, String> {
-    exec(engine, &format!("timeout 10 wget -qO- http://{address}/"))
+fn http_get(engine: &Engine, address: &str) -> Result<String, String> {
+    exec_in_client(engine, &format!("timeout 10 wget -qO- http://{address}/"))
 }
 
 fn assert_serves(engine: &Engine, name: &str, body: &str) {
     let address = resolve(engine, name);
     assert_eq!(
-        wait_for(&format!("{name} responds"), TIMEOUT, || get(
+        wait_for(&format!("{name} responds"), TIMEOUT, || http_get(
             engine, &address
         )),
         body
@@ -94,13 +94,14 @@ fn rendezvous_connects_engines() {
     );
     let [client_engine, _server_engine] = start_engines(&manager, &hosts);
     start_client(&client_engine);
-    serve(&manager, "web", &hosts[1], "vip");
+    create_web_service(&manager, "web", &hosts[1], "vip");
+    // Without the rendezvous, the client's Engine sees only itself.
     assert_eq!(
         client_engine.docker(&["network", "inspect", "--format={{len .Peers}}", "app"]),
         "1"
     );
 
-    // Without the rendezvous, the client's Engine sees only itself. Restart with it enabled.
+    // Restart without `--gossip=off`.
     manager.kill();
     manager.flags.pop();
     manager.restart();
@@ -108,7 +109,7 @@ fn rendezvous_connects_engines() {
     let vip = resolve(&client_engine, "web");
     assert_ne!(vip, resolve(&client_engine, "tasks.web"));
     assert_eq!(vip, resolve(&client_engine, "web-alias"));
-    serve(&manager, "db", &hosts[1], "dnsrr");
+    create_web_service(&manager, "db", &hosts[1], "dnsrr");
     assert_serves(&client_engine, "db", "db");
     assert_eq!(resolve(&client_engine, "client"), "10.9.0.200");
 
@@ -180,7 +181,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     let hosts = [lan.host(), lan.host()];
     let [client_engine, server_engine] = start_engines(&managers[0], &hosts);
     start_client(&client_engine);
-    serve(&managers[0], "web", &hosts[1], "vip");
+    create_web_service(&managers[0], "web", &hosts[1], "vip");
     assert_serves(&client_engine, "tasks.web", "web");
     let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
     let (before, containers) = (addresses(), server_engine.running());
@@ -191,7 +192,7 @@ fn traffic_survives_leader_kill_and_key_rotations() {
             .iter()
             .for_each(|node| node.set_clock(hours * 3600));
         wait_for("a key rotation", TIMEOUT, || {
-            assert_eq!(get(&client_engine, &before[0]).unwrap(), "web");
+            assert_eq!(http_get(&client_engine, &before[0]).unwrap(), "web");
             let rotated = |node: &mut Swarmd| {
                 node.read_log()
                     .iter()
@@ -203,13 +204,14 @@ fn traffic_survives_leader_kill_and_key_rotations() {
                 .ok_or_else(String::new)
         })
     };
+    // The keys rotate every 12 hours.
     let leader = rotate(&mut managers, 13);
-    serve(&managers[0], "first", &hosts[1], "dnsrr");
+    create_web_service(&managers[0], "first", &hosts[1], "dnsrr");
     assert_serves(&client_engine, "first", "first");
     managers.remove(leader).kill();
     // After the second rotation, gossip is encrypted with a key that did not exist at the start.
     rotate(&mut managers, 26);
-    serve(&managers[0], "second", &hosts[1], "dnsrr");
+    create_web_service(&managers[0], "second", &hosts[1], "dnsrr");
     assert_serves(&client_engine, "second", "second");
     assert_eq!(addresses(), before);
     assert!(server_engine.running().contains(&containers[0]));

@@ -12,10 +12,10 @@ use tempfile::TempDir;
 pub const IMAGE: &str = "busybox-test:1";
 
 /// Environment variable naming a directory with the programs of another Engine release.
-const RELEASE_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
+const ENGINE_DIR_VARIABLE: &str = "SWARM_TEST_ENGINE_DIR";
 
 fn program(name: &str) -> PathBuf {
-    match std::env::var_os(RELEASE_VARIABLE) {
+    match std::env::var_os(ENGINE_DIR_VARIABLE) {
         Some(dir) => PathBuf::from(dir).join(name),
         None => which(name).expect("an installed Docker Engine"),
     }
@@ -40,7 +40,7 @@ impl Engine {
     }
 
     fn launch(host: Option<Host>) -> Engine {
-        let dir = TempDir::with_prefix("engine-test-").expect("a temporary directory");
+        let dir = TempDir::with_prefix("engine-test-").expect("create a temporary directory");
         let mut engine = Engine {
             dir,
             child: None,
@@ -58,10 +58,10 @@ impl Engine {
             self.host.is_some() || is_isolated(),
             "the Engine would change this machine's firewall"
         );
-        // Replaces the configuration of an installed Engine.
+        // An empty configuration keeps dockerd from reading /etc/docker/daemon.json.
         let config = self.dir.path().join("daemon.json");
-        std::fs::write(&config, "{}").expect("a file");
-        let log = std::fs::File::create(self.dir.path().join("log")).expect("a log file");
+        std::fs::write(&config, "{}").expect("write daemon.json");
+        let log = std::fs::File::create(self.dir.path().join("log")).expect("create the log");
         let child = command_on(self.host.as_ref(), program("dockerd"))
             .arg("--config-file")
             .arg(config)
@@ -94,7 +94,7 @@ impl Engine {
         });
     }
 
-    /// Stops the Engine in an orderly way and starts it again.
+    /// Stops the Engine gracefully and starts it again.
     pub fn restart(&mut self) {
         self.stop();
         self.spawn();
@@ -147,7 +147,7 @@ impl Engine {
             .expect("docker runs")
     }
 
-    /// Runs `docker`, which must succeed; returns what it printed.
+    /// Runs `docker`, which must succeed, and returns its trimmed standard output.
     pub fn docker(&self, args: &[&str]) -> String {
         let output = self.docker_output(args);
         assert!(
@@ -160,7 +160,7 @@ impl Engine {
         String::from_utf8_lossy(&output.stdout).trim().to_string()
     }
 
-    /// Joins with its own address, so that several Engines can share a host. Returns the node ID.
+    /// Joins a cluster from `own_addr`, so that Engines can share a host. Returns the node ID.
     pub fn join_from(&self, own_addr: &str, token: &str, manager: &str) -> String {
         let addr_flags = ["--advertise-addr", own_addr, "--listen-addr", own_addr];
         let join = ["swarm", "join", "--token", token, manager];
@@ -177,8 +177,8 @@ impl Engine {
     }
 
     /// Waits until exactly `count` containers run and returns their IDs.
-    pub fn wait_running(&self, count: usize, limit: Duration) -> Vec<String> {
-        wait_for(&format!("{count} containers run"), limit, || {
+    pub fn wait_running(&self, count: usize, timeout: Duration) -> Vec<String> {
+        wait_for(&format!("{count} containers run"), timeout, || {
             let ids = self.running();
             if ids.len() == count {
                 Ok(ids)

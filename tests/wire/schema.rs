@@ -25,8 +25,7 @@ fn descriptors() -> Vec<FileDescriptorProto> {
     FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file
 }
 
-/// Returns the descriptors of the packages that the schema covers.
-fn described_files(schema: &Value) -> Vec<FileDescriptorProto> {
+fn descriptors_covered_by(schema: &Value) -> Vec<FileDescriptorProto> {
     let packages = schema["packages"].as_object().unwrap();
     let mut files = descriptors();
     files.retain(|file| packages.contains_key(file.package()));
@@ -74,7 +73,7 @@ fn is_map_entry(message: &DescriptorProto) -> bool {
     message.options.as_ref().is_some_and(|o| o.map_entry())
 }
 
-fn scalar_or_reference(field: &FieldDescriptorProto) -> String {
+fn field_type_name(field: &FieldDescriptorProto) -> String {
     match field.r#type() {
         Type::Message | Type::Enum => field.type_name().to_owned(),
         scalar => scalar
@@ -84,20 +83,20 @@ fn scalar_or_reference(field: &FieldDescriptorProto) -> String {
     }
 }
 
-fn field_line(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn our_field_line(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let entry = message.nested_type.iter().find(|nested| {
         is_map_entry(nested) && field.type_name().ends_with(&format!(".{}", nested.name()))
     });
     let mut line = format!("{} ", field.number());
     if let Some(entry) = entry {
-        let key = scalar_or_reference(&entry.field[0]);
-        let value = scalar_or_reference(&entry.field[1]);
+        let key = field_type_name(&entry.field[0]);
+        let value = field_type_name(&entry.field[1]);
         line += &format!("map<{key},{value}>");
     } else {
         if field.label() == Label::Repeated {
             line += "repeated ";
         }
-        line += &scalar_or_reference(field);
+        line += &field_type_name(field);
     }
     if let Some(index) = field.oneof_index {
         line += &format!(" oneof {}", message.oneof_decl[index as usize].name());
@@ -172,11 +171,11 @@ fn packages_match_schema() {
 fn messages_match_schema() {
     let schema = schema();
     let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
-    for file in described_files(&schema) {
+    for file in descriptors_covered_by(&schema) {
         each_message(file.package(), &file.message_type, &mut |name, message| {
             ours.insert(name.to_owned(), "message".to_owned());
             for field in &message.field {
-                let line = field_line(message, field);
+                let line = our_field_line(message, field);
                 ours.insert(format!("{name}.{}", field.name()), line);
             }
         });
@@ -198,7 +197,7 @@ fn messages_match_schema() {
 fn enums_match_schema() {
     let schema = schema();
     let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
-    for file in described_files(&schema) {
+    for file in descriptors_covered_by(&schema) {
         each_enum(&file, &mut |name, item| {
             for value in &item.value {
                 ours.insert(
@@ -234,7 +233,7 @@ fn method_line(
 fn services_match_schema() {
     let schema = schema();
     let (mut ours, mut theirs) = (Descriptions::new(), Descriptions::new());
-    for file in described_files(&schema) {
+    for file in descriptors_covered_by(&schema) {
         for service in &file.service {
             for method in &service.method {
                 let line = method_line(
@@ -274,7 +273,7 @@ fn each_schema_method(schema: &Value, mut visit: impl FnMut(String, &Value)) {
 
 /// The schema does not record packing, so SwarmKit's unpacked fields are listed here.
 #[test]
-fn only_known_lists_are_unpacked() {
+fn only_known_repeated_fields_are_unpacked() {
     let mut unpacked = Vec::new();
     for file in descriptors() {
         each_message(file.package(), &file.message_type, &mut |name, message| {
@@ -301,30 +300,33 @@ fn role_table_matches_schema() {
         .iter()
         .filter(|method| !method.path.starts_with("/swarmmanager."))
         .map(|method| {
-            let mut units: Vec<_> = method.roles.iter().map(|role| role.unit()).collect();
-            units.sort_unstable();
+            let mut org_units: Vec<_> = method.roles.iter().map(|role| role.unit()).collect();
+            org_units.sort_unstable();
             (
                 method.path.to_owned(),
-                format!("{units:?} insecure={}", method.insecure),
+                format!("{org_units:?} insecure={}", method.insecure),
             )
         })
         .collect();
     let mut theirs = Descriptions::new();
     each_schema_method(&schema(), |path, recorded| {
-        let mut units: Vec<_> = recorded["roles"]
+        let mut org_units: Vec<_> = recorded["roles"]
             .as_array()
             .unwrap()
             .iter()
             .map(|role| role.as_str().unwrap())
             .collect();
-        units.sort_unstable();
-        theirs.insert(path, format!("{units:?} insecure={}", recorded["insecure"]));
+        org_units.sort_unstable();
+        theirs.insert(
+            path,
+            format!("{org_units:?} insecure={}", recorded["insecure"]),
+        );
     });
     assert_same("roles", &ours, &theirs);
 }
 
 #[test]
-fn every_method_we_compile_has_a_rule() {
+fn every_method_has_an_authorization_rule() {
     let mut methods = 0;
     for file in descriptors() {
         for service in &file.service {

@@ -18,8 +18,7 @@ struct Stores {
     secrets: BTreeMap<String, Arc<Secret>>,
     configs: BTreeMap<String, Arc<Config>>,
     volumes: BTreeMap<String, Arc<VolumeAssignment>>,
-    /// Whether a complete assignment set has been received since startup.
-    complete: bool,
+    received_complete_set: bool,
 }
 
 /// All dependencies on this node.
@@ -38,7 +37,7 @@ impl Dependencies {
         stores.secrets.clear();
         stores.configs.clear();
         changes.iter().for_each(|change| stores.apply(change));
-        stores.complete = true;
+        stores.received_complete_set = true;
     }
 
     /// Applies incremental changes.
@@ -58,7 +57,7 @@ impl Dependencies {
     }
 
     /// Returns a view restricted to the references of `task`.
-    pub fn restricted(self: &Arc<Self>, task: Arc<Task>) -> TaskDependencies {
+    pub fn for_task(self: &Arc<Self>, task: Arc<Task>) -> TaskDependencies {
         TaskDependencies {
             all: self.clone(),
             task,
@@ -108,8 +107,8 @@ pub struct TaskDependencies {
 }
 
 impl TaskDependencies {
-    /// Returns a referenced secret, preferring the value that a secret driver made for this task,
-    /// which has the ID `<id>.<task ID>`.
+    /// Returns a referenced secret, preferring a secret driver's task-specific value, which is
+    /// stored as `<id>.<task ID>`.
     pub fn secret(&self, id: &str) -> Result<Arc<Secret>, TaskError> {
         let references = self.container().map_or(&[][..], |spec| &spec.secrets);
         if !references.iter().any(|reference| reference.secret_id == id) {
@@ -122,7 +121,12 @@ impl TaskDependencies {
             secret.id = id.to_owned();
             return Ok(Arc::new(secret));
         }
-        require(stores.secrets.get(id), "secret", id, stores.complete)
+        require(
+            stores.secrets.get(id),
+            "secret",
+            id,
+            stores.received_complete_set,
+        )
     }
 
     /// Returns a referenced config.
@@ -132,7 +136,12 @@ impl TaskDependencies {
             return Err(unauthorized("config", id));
         }
         let stores = self.all.0.read();
-        require(stores.configs.get(id), "config", id, stores.complete)
+        require(
+            stores.configs.get(id),
+            "config",
+            id,
+            stores.received_complete_set,
+        )
     }
 
     /// Returns a cluster volume attached to the task.
@@ -142,7 +151,12 @@ impl TaskDependencies {
             return Err(unauthorized("volume", id));
         }
         let stores = self.all.0.read();
-        require(stores.volumes.get(id), "volume", id, stores.complete)
+        require(
+            stores.volumes.get(id),
+            "volume",
+            id,
+            stores.received_complete_set,
+        )
     }
 
     fn container(&self) -> Option<&crate::api::types::ContainerSpec> {
@@ -163,11 +177,11 @@ fn require<T>(
     object: Option<&Arc<T>>,
     kind: &str,
     id: &str,
-    complete: bool,
+    received_complete_set: bool,
 ) -> Result<Arc<T>, TaskError> {
     let missing = || {
         let reason = format!("{kind} {id} not found");
-        if complete {
+        if received_complete_set {
             TaskError::Fatal(reason)
         } else {
             TaskError::Temporary(format!("{reason}: no assignments from a manager yet"))
@@ -236,7 +250,7 @@ mod tests {
     fn task_accesses_only_its_references() {
         use AssignmentAction::Update;
         let all = Dependencies::new();
-        let view = all.restricted(task());
+        let view = all.for_task(task());
         assert!(
             matches!(view.secret("s1"), Err(TaskError::Temporary(_))),
             "no assignments yet"
@@ -269,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn complete_set_replaces_and_incremental_updates() {
+    fn complete_set_drops_unlisted_secrets_and_configs_but_not_volumes() {
         use AssignmentAction::{Remove, Update};
         let all = Dependencies::new();
         let volume = Item::Volume(VolumeAssignment {

@@ -27,13 +27,13 @@ use crate::identity::tls::connect::Address;
 use crate::identity::tls::{self, SecurityConfig, SecurityError};
 
 /// Subdirectory of the state directory that holds the certificates and the node key.
-const CERTIFICATES: &str = "certificates";
+const CERTIFICATES_DIR: &str = "certificates";
 /// A CA key left by an early SwarmKit release or supplied by an operator.
 const ROOT_KEY_NAME: &str = "swarm-root-ca.key";
 /// The sealed CA key of a cluster whose object is not yet stored.
 const PENDING_ROOT_KEY_NAME: &str = ".swarm-root-ca.pending";
 /// A file that exists once the manager has raft data.
-const RAFT_FORMAT: &str = "raft/FORMAT";
+const RAFT_FORMAT_FILE: &str = "raft/FORMAT";
 /// ID prefix of clusters that require FIPS mode.
 const FIPS_PREFIX: &str = "FIPS.";
 
@@ -146,9 +146,8 @@ impl StartOptions {
     }
 }
 
-/// Returns the `certificates` directory of a state directory.
 pub fn certificates_dir(state_dir: &Path) -> PathBuf {
-    state_dir.join(CERTIFICATES)
+    state_dir.join(CERTIFICATES_DIR)
 }
 
 /// Returns whether a node certificate exists, valid or not.
@@ -163,12 +162,12 @@ pub fn has_certificate(state_dir: &Path) -> bool {
 pub(crate) async fn load_or_create(
     options: &StartOptions,
 ) -> Result<Arc<SecurityConfig>, StartError> {
-    let security = load_or_obtain(options).await?;
+    let security = load_create_or_join(options).await?;
     let passphrases = options.ca_passphrases.clone();
     Ok(Arc::new(security.with_ca_passphrases(passphrases)))
 }
 
-async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartError> {
+async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, StartError> {
     files::ensure_dir(&options.state_dir, files::PRIVATE_DIR)?;
     let dir = certificates_dir(&options.state_dir);
     let key_file = Arc::new(KeyFile::new(&dir, options.kek()));
@@ -190,7 +189,7 @@ async fn load_or_obtain(options: &StartOptions) -> Result<SecurityConfig, StartE
         _ => {}
     }
     // A new identity would overwrite the key that opens the raft data.
-    if options.state_dir.join(RAFT_FORMAT).exists() {
+    if options.state_dir.join(RAFT_FORMAT_FILE).exists() {
         return Err(StartError::RaftWithoutIdentity(options.state_dir.clone()));
     }
     match &options.join_addr {
@@ -239,7 +238,7 @@ fn load(
     let path = key_file.certificate_path();
     let dek = key_file.dek();
     let root = match dek {
-        Some(dek) if !root.can_sign() => with_pending_key(&dir, root, &dek, &options.clock)?,
+        Some(dek) if !root.can_sign() => with_pending_ca_key(&dir, root, &dek, &options.clock)?,
         _ => root,
     };
     let clock = options.clock.clone();
@@ -253,7 +252,7 @@ fn load(
 }
 
 /// Adds the sealed CA key, in case the node stopped before storing the cluster object.
-fn with_pending_key(
+fn with_pending_ca_key(
     dir: &Path,
     root: RootCa,
     dek: &Dek,
@@ -307,7 +306,7 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     let key_file = Arc::new(KeyFile::new(dir, kek));
     let dek = Dek::generate().map_err(KeyFileError::Headers)?;
     files::ensure_dir(dir, files::PUBLIC_DIR)?;
-    seal_pending_key(dir, &root, &dek)?;
+    save_pending_ca_key(dir, &root, &dek)?;
     tls::save_root(dir, root.roots_pem())?;
     key_file.set_initial_dek(dek);
     key_file.write(&pair.certificate_pem, &pair.key, None)?;
@@ -318,7 +317,7 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     )?)
 }
 
-fn seal_pending_key(dir: &Path, root: &RootCa, dek: &Dek) -> Result<(), StartError> {
+fn save_pending_ca_key(dir: &Path, root: &RootCa, dek: &Dek) -> Result<(), StartError> {
     let Some((_, key)) = root.signing_pem() else {
         return Ok(());
     };
@@ -464,6 +463,7 @@ mod tests {
             names,
             ["swarm-node.crt", "swarm-node.key", "swarm-root-ca.crt"]
         );
+        // The removal is idempotent.
         remove_pending_ca_key(&dir).unwrap();
     }
 
@@ -511,7 +511,7 @@ mod tests {
         }
         // A manager with raft data must never get a new identity.
         fs::create_dir(dir.path().join("raft")).unwrap();
-        fs::write(dir.path().join(RAFT_FORMAT), "1").unwrap();
+        fs::write(dir.path().join(RAFT_FORMAT_FILE), "1").unwrap();
         start(&dir).await.unwrap();
         fs::remove_file(path(&dir, "swarm-node.crt")).unwrap();
         let error = start(&dir).await.unwrap_err();
@@ -550,7 +550,7 @@ mod tests {
         let unlocked = load_or_create(&options).await.unwrap();
         assert_eq!(unlocked.current().node_id(), first.current().node_id());
         assert_eq!(unlocked.key_file().dek(), first.key_file().dek());
-        // A locked key also prevents creating a cluster when the root certificate is missing.
+        // Even without its root certificate, a locked node does not create a new cluster.
         fs::remove_file(path(&dir, "swarm-root-ca.crt")).unwrap();
         assert!(matches!(start(&dir).await, Err(StartError::Locked)));
     }

@@ -19,9 +19,9 @@ const TOKENS_MAX: usize = 16;
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct History {
     /// The latest expiry of any certificate that a renewal replaced, in Unix seconds. A replaced
-    /// certificate stays valid, and outlives its successor if the lifetime was shortened.
+    /// certificate stays valid, and may outlive its successor if the lifetime was shortened.
     #[prost(int64, tag = "1")]
-    pub replaced_expiry: i64,
+    pub latest_replaced_expiry: i64,
     /// Rotated join tokens, oldest first.
     #[prost(message, repeated, tag = "2")]
     tokens: Vec<RotatedToken>,
@@ -32,7 +32,7 @@ struct RotatedToken {
     #[prost(bytes = "vec", tag = "1")]
     sha256: Vec<u8>,
     #[prost(int64, tag = "2")]
-    unix_seconds: i64,
+    rotated_unix_seconds: i64,
 }
 
 impl Record for History {
@@ -54,10 +54,10 @@ impl History {
     pub(crate) fn record_replaced_certificate(tx: &mut Tx, node: &Node) -> Result<(), StoreError> {
         let mut history = History::load(tx)?;
         let expiry = certificate_not_after(node).unwrap_or_default();
-        if expiry <= history.replaced_expiry {
+        if expiry <= history.latest_replaced_expiry {
             return Ok(());
         }
-        history.replaced_expiry = expiry;
+        history.latest_replaced_expiry = expiry;
         history.store(tx)
     }
 
@@ -69,7 +69,7 @@ impl History {
         }
         history.tokens.push(RotatedToken {
             sha256: sha256(token.as_bytes()).to_vec(),
-            unix_seconds: time::now().seconds,
+            rotated_unix_seconds: time::now().seconds,
         });
         history.store(tx)
     }
@@ -81,7 +81,7 @@ impl History {
             .tokens
             .iter()
             .find(|old| same_digest(&digest, &old.sha256))?;
-        Some(rotated.unix_seconds)
+        Some(rotated.rotated_unix_seconds)
     }
 
     fn store(&self, tx: &mut Tx) -> Result<(), StoreError> {

@@ -29,7 +29,7 @@ use crate::services::ca::progress::lacks_rotation_support;
 use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
 use crate::services::keys::kek_rotation;
 use crate::services::keys::root_key::ca_keys_mut;
-use crate::services::members::engine_manager;
+use crate::services::members::find_engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, StoreObject as _, Tx};
 
@@ -203,7 +203,7 @@ fn check_engines(tx: &Tx) -> ControlResult<()> {
 /// Rejects encrypted CA keys while a Docker Engine could become the leader.
 fn check_key_encryption(tx: &Tx, mut root: RootCa) -> ControlResult<()> {
     if ca_keys_mut(&mut root).any(|key| ca_key::is_encrypted(key))
-        && let Some(id) = engine_manager(&tx.find(By::Role(NodeRole::Manager))?)
+        && let Some(id) = find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?)
     {
         return Err(ControlError::precondition(format!(
             "cannot change the root CA: manager {id} is a Docker Engine, which cannot sign with \

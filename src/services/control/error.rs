@@ -1,7 +1,7 @@
 //! Control API errors and their gRPC status codes.
 //!
 //! Clients match on SwarmKit's codes and texts. In particular, most store errors keep their text
-//! and the code Unknown, because clients compare the full rendering of `update out of sequence`.
+//! and the code Unknown, because clients match both code and text of `update out of sequence`.
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -80,7 +80,6 @@ impl ControlError {
         }
     }
 
-    /// Returns the gRPC status code.
     pub fn code(&self) -> Code {
         match self {
             ControlError::Incomplete | ControlError::InvalidArgument(_) => Code::InvalidArgument,
@@ -160,9 +159,8 @@ impl From<ControlError> for Status {
 mod tests {
     use super::*;
 
-    /// Pins the codes and texts that clients match on.
     #[test]
-    fn codes_and_texts() {
+    fn errors_keep_the_codes_and_texts_that_clients_match() {
         let text = || "reason".to_owned();
         let store = |error: StoreError| ControlError::Store(error);
         for (error, code, message) in [

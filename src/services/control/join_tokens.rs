@@ -126,7 +126,7 @@ fn create(
     request: CreateJoinTokenRequest,
     now: i64,
 ) -> ControlResult<CreateJoinTokenResponse> {
-    if let Some(id) = members::engine_manager(&tx.find(By::Role(NodeRole::Manager))?) {
+    if let Some(id) = members::find_engine_manager(&tx.find(By::Role(NodeRole::Manager))?) {
         return Err(ControlError::precondition(format!(
             "cannot create join token: manager {id} is a Docker Engine, which would reject it; \
              finish the migration first"

@@ -153,7 +153,7 @@ impl ControlService {
         &self,
         f: impl FnOnce(&ReadTx) -> ControlResult<R>,
     ) -> ControlResult<Response<R>> {
-        let from = self.members.read_authority().await?;
+        let from = self.members.prepare_read().await?;
         let (applied, result) = self.store.view(|tx| (tx.applied(), f(tx)));
         Ok(with_read_metadata(result?, applied, from))
     }
@@ -165,7 +165,7 @@ impl ControlService {
     ) -> ControlResult<Response<R>> {
         let interrupted = |_| ControlError::Internal("the list was interrupted".into());
         // Confirm leadership first, so that no permit is held while waiting for the network.
-        let from = self.members.read_authority().await?;
+        let from = self.members.prepare_read().await?;
         let permit = list::acquire(&self.lists).await?;
         let store = self.store.clone();
         let task = tokio::task::spawn_blocking(move || {
@@ -189,7 +189,7 @@ impl ControlService {
         let interrupted =
             |_| ControlError::Internal("the write was interrupted; its outcome is unknown".into());
         match task.await.map_err(interrupted)? {
-            Err(error) if error.depends_on_state() => match self.members.read_authority().await? {
+            Err(error) if error.depends_on_state() => match self.members.prepare_read().await? {
                 ReadFrom::Leader => Err(error),
                 ReadFrom::Local => Err(ProposeError::NotLeader.into()),
             },

@@ -17,7 +17,7 @@ use crate::api::admin::{ProtectRootKeyRequest, RootKeyState};
 use crate::api::types::{Cluster, Node, NodeRole, RootCa};
 use crate::identity::keys::ca_key::{CaKeyError, CaPassphrases, Protection};
 use crate::identity::{Caller, SecurityConfig};
-use crate::services::members::engine_manager;
+use crate::services::members::find_engine_manager;
 use crate::services::server::store_status;
 use crate::storage::{By, Store, StoreError, Tx};
 
@@ -152,7 +152,7 @@ fn reencrypt_keys(
         return Ok(false);
     }
     if was_plain
-        && let Some(node_id) = engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
+        && let Some(node_id) = find_engine_manager(&tx.find::<Node>(By::Role(NodeRole::Manager))?)
     {
         return Err(RootKeyError::Engine(node_id));
     }

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use super::control::{ControlResult, check_engine_promotion};
 use super::dispatcher::Dispatcher;
 use super::leader::{LeaderService, Ready, Term};
-use super::members::engine_manager;
+use super::members::find_engine_manager;
 use super::server::store_status;
 use crate::api::admin::migration_server::{Migration, MigrationServer};
 use crate::api::admin::*;
@@ -255,7 +255,7 @@ impl LeaderService for MigrationService {
         let service = self.clone();
         Box::pin(async move {
             let managers = term.store.view(|tx| tx.find(By::Role(NodeRole::Manager)))?;
-            if engine_manager(&managers).is_some()
+            if find_engine_manager(&managers).is_some()
                 && let Some(fields) = term
                     .cancel
                     .run_until_cancelled(service.unknown_fields())

@@ -1,7 +1,7 @@
 //! Restart counts per slot, which enforce `max_attempts` of the restart policy.
 //!
 //! The history is kept in memory; a new leader rebuilds it from the tasks that the reaper retains.
-//! It has one entry per slot with limited restarts, each with at most [`RESTARTS_MAX`] timestamps.
+//! Only slots whose policy limits restarts have an entry.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -13,7 +13,7 @@ use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::{Task, Version};
 
 /// Timestamps kept per slot. A policy that allows more within its window is effectively unlimited.
-const RESTARTS_MAX: usize = 10_000;
+const RESTART_TIMES_MAX: usize = 10_000;
 
 /// Restarts by slot.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ pub struct RestartRecord {
     pub spec_version: Version,
     /// The restart policy has a window.
     pub windowed: bool,
-    /// The manager stopped the task, so its successor does not count as a restart.
+    /// The task has not exited by itself, so its successor does not count as a restart.
     pub stopped_by_manager: bool,
 }
 
@@ -95,22 +95,26 @@ impl RestartHistory {
         if task.spec_version.is_some() && task.spec_version != entry.spec_version {
             return true;
         }
-        let (Some(window_ns), Some(reference)) = (window_ns(task), task::status_time(task)) else {
+        let (Some(window_ns), Some(exited_at)) = (window_ns(task), task::status_time(task)) else {
             return entry.total < attempts_max;
         };
-        let reference_ns = timestamp_nanos(&reference);
-        let since_ns = reference_ns - window_ns;
+        let exited_at_ns = timestamp_nanos(&exited_at);
+        let window_start_ns = exited_at_ns - window_ns;
         let times = &mut entry.restart_times_ns;
-        while times.front().is_some_and(|created| *created <= since_ns) {
+        while times
+            .front()
+            .is_some_and(|created| *created <= window_start_ns)
+        {
             times.pop_front();
         }
         // If the clock was set back, timestamps may be unordered or in the future.
         let created = entry.restart_times_ns.iter();
-        let within = created.filter(|created| **created > since_ns && **created < reference_ns);
+        let within =
+            created.filter(|created| **created > window_start_ns && **created < exited_at_ns);
         (within.count() as u64) < attempts_max
     }
 
-    /// Records a restart.
+    /// Records a restart, unless the policy allows unlimited ones.
     pub fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
         if task::restart_attempts_max(replacement.spec.as_ref()) == 0 {
             return;
@@ -157,7 +161,7 @@ impl RestartHistory {
         entry.total += 1;
         if windowed {
             entry.restart_times_ns.push_back(timestamp_nanos(&created));
-            if entry.restart_times_ns.len() > RESTARTS_MAX {
+            if entry.restart_times_ns.len() > RESTART_TIMES_MAX {
                 entry.restart_times_ns.pop_front();
             }
         }
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_uses_up_no_attempts() {
+    fn restarts_dated_in_the_future_do_not_count() {
         let windowed = || policy(RestartCondition::Any, 2, 10);
         let mut history = RestartHistory::default();
         for created_s in [7_200, 7_205, 100] {

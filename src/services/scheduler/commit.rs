@@ -1,7 +1,7 @@
 //! Commits scheduling decisions, revalidating the task and the node in each transaction.
 //!
-//! The task may have been told to stop or the node drained since the decision. A stale placement is
-//! rejected and returned with the current task.
+//! Since the decision, the task may have been told to stop, or the node may have been drained. Such
+//! a stale placement is rejected and returned with the current task.
 
 use std::sync::Arc;
 
@@ -37,8 +37,8 @@ pub enum DecisionKind {
     Assign(Placement),
     /// Confirm the task's preassigned node.
     Confirm(Placement),
-    /// Record why the task is pending. `node_id` is its preassigned node, if any.
-    Explain { node_id: String, reason: String },
+    /// Record why the task is pending. `node_id` is its preassigned node, or empty.
+    KeepPending { node_id: String, reason: String },
     /// Shut down a task that was told to stop before it was placed.
     ShutDown,
 }
@@ -54,7 +54,7 @@ pub struct Placement {
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum CommitResult {
-    /// The decision is stored, or was an explanation or shutdown that is no longer needed.
+    /// The decision is stored, or was a pending reason or shutdown that is no longer needed.
     Done,
     /// The placement is stale or the write failed. Holds the current task, if it still exists.
     Rejected(Option<Arc<Task>>),
@@ -97,8 +97,10 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
         DecisionKind::Confirm(placement) => edit_pending(tx, id, &placement.node_id, |task| {
             assign(task, placement, CONFIRMED_MESSAGE, now)
         })?,
-        DecisionKind::Explain { node_id, reason } => {
-            edit_pending(tx, id, node_id, |task| explain(task, reason, now))?;
+        DecisionKind::KeepPending { node_id, reason } => {
+            edit_pending(tx, id, node_id, |task| {
+                set_pending_reason(task, reason, now)
+            })?;
             return Ok(CommitResult::Done);
         }
         DecisionKind::ShutDown => {
@@ -128,7 +130,7 @@ fn is_still_valid(tx: &Tx, placement: &Placement) -> Result<bool, StoreError> {
     Ok(node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none()))
 }
 
-/// Edits a task if it is still pending and still has `node_id`.
+/// Edits a task if it is still pending and still has `node_id`, where empty means no node.
 fn edit_pending(
     tx: &mut Tx,
     id: &str,
@@ -154,8 +156,8 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
     task::is_runnable(task)
 }
 
-/// Sets the pending reason. Returns whether it changed.
-fn explain(task: &mut Task, reason: &str, now: Timestamp) -> bool {
+/// Returns whether the reason changed.
+fn set_pending_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     if status.err == reason {
         return false;

@@ -107,7 +107,7 @@ impl State {
             let reason = FilterCounts::from(filter).to_string();
             return Some(Decision {
                 task_id,
-                kind: DecisionKind::Explain { node_id, reason },
+                kind: DecisionKind::KeepPending { node_id, reason },
             });
         }
         let usage = requirements.usage(Arc::clone(&preassigned.service), preassigned.desired_state);
@@ -157,7 +157,7 @@ impl State {
         }
         for (task_id, reason) in explanations.tasks {
             let node_id = String::new();
-            let kind = DecisionKind::Explain { node_id, reason };
+            let kind = DecisionKind::KeepPending { node_id, reason };
             decisions.push(Decision { task_id, kind });
         }
     }

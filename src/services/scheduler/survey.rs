@@ -102,7 +102,7 @@ impl Trial {
                 DecisionKind::Assign(placement) | DecisionKind::Confirm(placement) => {
                     Some((decision.task_id, placement.node_id))
                 }
-                DecisionKind::Explain { .. } | DecisionKind::ShutDown => None,
+                DecisionKind::KeepPending { .. } | DecisionKind::ShutDown => None,
             });
         placed.collect()
     }

@@ -90,7 +90,7 @@ impl ProcessController {
             return Err(TaskError::AlreadyPrepared);
         }
         let plan = self.plan()?.clone();
-        let dependencies = self.executor.dependencies.restricted(self.task.clone());
+        let dependencies = self.executor.dependencies.for_task(self.task.clone());
         let payloads = payload::payloads(&plan, &dependencies)?;
         if payloads.iter().any(|payload| payload.sensitive) && !self.executor.roots.on_tmpfs {
             return Err(TaskError::fatal(

@@ -340,7 +340,7 @@ mod tests {
             ..Default::default()
         };
         let plan = plan(&task, &node, Strictness::default()).unwrap();
-        let all = payloads(&plan, &dependencies.restricted(task))?;
+        let all = payloads(&plan, &dependencies.for_task(task))?;
         assert_eq!(all.len(), 4);
         assert!(all[..2].iter().all(|secret| secret.sensitive));
         Ok(all

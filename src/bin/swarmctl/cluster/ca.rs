@@ -307,7 +307,7 @@ async fn show(context: &mut Context) -> anyhow::Result<()> {
     let validity = format_duration(config.node_cert_expiry.as_ref());
     text.push_str(&format!("Cert expiry:  {validity}\n"));
     let nodes = resolve::nodes(context).await?;
-    if let Some(first) = crate::node::first_expiry(nodes.iter()) {
+    if let Some(first) = crate::node::earliest_expiry_text(nodes.iter()) {
         text.push_str(&format!("Next expiry:  {first}\n"));
     }
     for external in &config.external_cas {

@@ -17,6 +17,7 @@ pub fn text(report: &ConsistencyReport) -> String {
                 diverged.join(", ")
             )
         }
+        // Without a majority, it is unknown which managers have diverged.
         outcome => {
             let hashes = report.members.iter().map(|member| {
                 if member.error.is_empty() {

@@ -28,7 +28,7 @@ pub enum Command {
     Status,
     /// List clusters (there is one, `default`)
     Ls {
-        /// Only IDs
+        /// Print only IDs
         #[arg(short, long)]
         quiet: bool,
     },
@@ -69,7 +69,7 @@ pub struct UpdateArgs {
     /// How long to keep failed tasks of slots removed by scaling down (default 5m)
     #[arg(long, value_parser = humantime::parse_duration)]
     failed_task_retention: Option<std::time::Duration>,
-    /// Remove workers without tasks after being down this long, such as 720h (0s disables)
+    /// Remove workers that have no tasks and have been down this long, such as 720h (0s disables)
     #[arg(long, value_parser = humantime::parse_duration)]
     down_node_retention: Option<std::time::Duration>,
     /// Validity period of node certificates, such as 2160h
@@ -93,7 +93,7 @@ pub struct UpdateArgs {
     /// Replace a join token: the old one stops working at once
     #[arg(long, value_enum)]
     rotate_join_token: Option<TokenRole>,
-    /// Lock managers: their next start needs an unlock key, which is printed
+    /// Require an unlock key whenever a manager starts, and print that key
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     autolock: Option<bool>,
     /// Replace the unlock key
@@ -144,7 +144,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
         Command::Status => status(context).await,
         Command::Ls { quiet } => list(context, quiet).await,
         Command::Inspect { cluster } => inspect(context, &cluster).await,
-        Command::Tokens => tokens(context).await,
+        Command::Tokens => print_tokens(context).await,
         Command::RotateDataKey => rotate_data_key(context).await,
         Command::RotateKek => unlock::rotate_kek(context).await,
         Command::Update(args) => {
@@ -203,7 +203,7 @@ fn status_text(status: &StatusResponse) -> String {
         .members
         .iter()
         .find(|member| member.raft_id == status.leader_raft_id && status.leader_raft_id != 0);
-    let mut pairs = vec![
+    let mut fields = vec![
         ("Cluster", status.cluster_id.clone()),
         ("Node", status.node_id.clone()),
         ("Version", status.version.clone()),
@@ -243,26 +243,26 @@ fn status_text(status: &StatusResponse) -> String {
         .map(|(table, count)| format!("{table} {count}"))
         .collect::<Vec<_>>()
         .join(", ");
-    pairs.push(("Objects", objects));
+    fields.push(("Objects", objects));
     for warning in &status.warnings {
-        pairs.push(("Warning", warning.clone()));
+        fields.push(("Warning", warning.clone()));
     }
     for part in &status.unhealthy {
-        pairs.push(("Unhealthy", format!("{}: {}", part.name, part.reason)));
+        fields.push(("Unhealthy", format!("{}: {}", part.name, part.reason)));
     }
     if status.members.iter().any(|member| member.engine) {
         let text = "Docker Engines are managers, so failover takes 10 to 20 s and some features \
                     are off; see `swarmctl migrate plan`";
-        pairs.push(("Migration", text.to_owned()));
+        fields.push(("Migration", text.to_owned()));
     }
-    if let Some(versions) = versions_text(status) {
-        pairs.push(("Upgrade", versions));
+    if let Some(versions) = version_mismatch_text(status) {
+        fields.push(("Upgrade", versions));
     }
     for member in status.members.iter().filter(|member| member.learner) {
-        pairs.push(("Learner", learner_text(status, member)));
+        fields.push(("Learner", learner_text(status, member)));
     }
     if !status.log_repair.is_empty() {
-        pairs.push((
+        fields.push((
             "Repaired",
             format!(
                 "{}; no data was lost, but check the disk",
@@ -270,27 +270,27 @@ fn status_text(status: &StatusResponse) -> String {
             ),
         ));
     }
-    if let Some(ticks) = ticks_text(status) {
-        pairs.push(("Raft ticks", ticks));
+    if let Some(ticks) = tick_mismatch_text(status) {
+        fields.push(("Raft ticks", ticks));
     }
     if let Some(data_key) = data_key_text(status) {
-        pairs.push(("Data key", data_key));
+        fields.push(("Data key", data_key));
     }
     if let Some(state) = &status.root_key
         && (state.passphrase || state.protection != "plain")
     {
-        pairs.push(("CA key", unlock::root_key_protection(state).to_owned()));
+        fields.push(("CA key", unlock::root_key_protection(state).to_owned()));
     }
     if let Some(report) = &status.consistency {
-        pairs.push(("Consistency", consistency::text(report)));
+        fields.push(("Consistency", consistency::text(report)));
     }
     if let Some(schedule) = &status.backups
         && (!schedule.directory.is_empty() || !schedule.error.is_empty())
     {
-        pairs.push(("Backups", backup::schedule_text(schedule)));
+        fields.push(("Backups", backup::schedule_text(schedule)));
     }
     let mut text = String::new();
-    for (name, value) in pairs {
+    for (name, value) in fields {
         text.push_str(&format!("{:<11} {value}\n", format!("{name}:")));
     }
     text.push('\n');
@@ -339,7 +339,7 @@ fn describe_differences<T: Ord>(
     (nodes_by_value.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
 }
 
-fn versions_text(status: &StatusResponse) -> Option<String> {
+fn version_mismatch_text(status: &StatusResponse) -> Option<String> {
     let version = |member: &MemberStatus| Some(&member.version).filter(|v| !v.is_empty()).cloned();
     let versions = describe_differences(status, version, |version| version.clone())?;
     Some(format!(
@@ -348,7 +348,7 @@ fn versions_text(status: &StatusResponse) -> Option<String> {
     ))
 }
 
-fn ticks_text(status: &StatusResponse) -> Option<String> {
+fn tick_mismatch_text(status: &StatusResponse) -> Option<String> {
     let tick = |member: &MemberStatus| Some(member.raft_tick_ms).filter(|ms| *ms > 0);
     let ticks = describe_differences(status, tick, |ms| format!("{ms} ms"))?;
     Some(format!(
@@ -410,7 +410,7 @@ fn member_cells(status: &StatusResponse, member: &MemberStatus) -> Vec<String> {
     ]
 }
 
-fn quorum_needed(status: &StatusResponse) -> usize {
+fn quorum_size(status: &StatusResponse) -> usize {
     swarm_manager::raft::quorum(voters(status).count())
 }
 
@@ -419,7 +419,7 @@ fn quorum_text(status: &StatusResponse) -> String {
     format!(
         "{reachable} of {} reachable, {} needed",
         voters(status).count(),
-        quorum_needed(status)
+        quorum_size(status)
     )
 }
 
@@ -437,7 +437,7 @@ fn no_leader_text(status: &StatusResponse) -> String {
     if missing.is_empty() {
         return "\nThere is no leader at the moment; the managers are electing one.\n".to_string();
     }
-    let (needed, total) = (quorum_needed(status), voters(status).count());
+    let (needed, total) = (quorum_size(status), voters(status).count());
     let more = needed.saturating_sub(total - missing.len());
     if more == 0 {
         return format!(
@@ -495,7 +495,7 @@ async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
     print_message("docker.swarmkit.v1.Cluster", &cluster)
 }
 
-async fn tokens(context: &mut Context) -> anyhow::Result<()> {
+async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, "default").await?;
     let tokens = cluster
         .root_ca
@@ -588,7 +588,7 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     };
     context.control.update_cluster(request).await?;
     if args.rotate_join_token.is_some() {
-        return tokens(context).await;
+        return print_tokens(context).await;
     }
     if args.autolock.is_some() || args.rotate_unlock_key {
         return unlock::print_key(context, false).await;
@@ -627,6 +627,7 @@ mod tests {
         assert!(text.contains("this node"), "{text}");
         assert!(text.contains("2 of 3 reachable, 2 needed"), "{text}");
         let line = text.lines().find(|line| line.contains("n1 ")).unwrap();
+        // The match index, then the lag behind the last index, 92.
         assert!(line.trim_end().ends_with("90     2"), "{line:?}");
         let follower = status_text(&status(&[true, true], Some(2)));
         assert!(follower.contains("n2 at 10.0.0.2:2377"), "{follower}");

@@ -28,7 +28,7 @@ pub enum Command {
         /// Role of the nodes that join with it
         #[arg(long, value_enum, default_value = "worker")]
         role: TokenRole,
-        /// How long it can be used, at most 365d
+        /// How long the token is valid, at most 365d
         #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
         expires: Duration,
         /// How many nodes may join with it; 0 for any number
@@ -75,8 +75,8 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             Ok(())
         }
         Command::Ls => list(context).await,
-        Command::Revoke { token } => {
-            for token in token {
+        Command::Revoke { token: tokens } => {
+            for token in tokens {
                 let request = RevokeJoinTokenRequest { token };
                 let revoked = context.tokens.revoke_join_token(request).await?;
                 let revoked = revoked.into_inner().token.unwrap_or_default();

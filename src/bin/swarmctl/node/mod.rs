@@ -67,7 +67,7 @@ pub enum Command {
     /// Change the availability, role, labels or name of a node
     #[command(after_help = "Example:\n  swarmctl node update --label-add zone=a db-1")]
     Update(UpdateArgs),
-    /// Remove a node that has left
+    /// Remove nodes that are down
     #[command(visible_alias = "remove")]
     Rm {
         #[arg(required = true)]
@@ -88,7 +88,7 @@ pub enum Command {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Transfer the name and labels of an old node to the rejoined one, and remove the old node
+    /// Remove an old node and give its name, labels and availability to a new one
     #[command(after_help = "Example:\n  swarmctl node replace 8hv1pmo k3x9t2a")]
     Replace(removed::ReplaceArgs),
     /// Renew node certificates now, for example before a long shutdown
@@ -155,7 +155,7 @@ enum RoleName {
 pub struct RoleArgs {
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Wait until the nodes have taken the role
+    /// Wait until the nodes have the new role
     #[arg(short, long)]
     wait: bool,
     /// Stop waiting after this time
@@ -280,8 +280,8 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
         );
     }
     let nodes = response.into_inner().try_concat().await?;
-    let own_id = own_id(context).await?;
-    let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &own_id)).collect();
+    let connected_id = connected_node_id(context).await?;
+    let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &connected_id)).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     args.print(context, rows)?;
     if args.quiet {
@@ -290,7 +290,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
     let down = nodes
         .iter()
         .filter(|node| node.status().state() == node_status::State::Down);
-    if let Some(first) = first_expiry(down)
+    if let Some(first) = earliest_expiry_text(down)
         && context.format == Format::Table
     {
         eprintln!(
@@ -308,14 +308,14 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
 }
 
 /// Returns the earliest certificate expiry of `nodes`, with the name of its node.
-pub fn first_expiry<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
+pub fn earliest_expiry_text<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
     let (expiry, name) = nodes
         .filter_map(|node| Some((certificate_not_after(node)?, node_name(node))))
         .min()?;
     Some(format!("{} ({name})", rfc3339_secs(expiry)))
 }
 
-fn row(node: &Node, own_id: &str) -> NodeRow {
+fn row(node: &Node, connected_id: &str) -> NodeRow {
     let engine = node.description().engine.clone().unwrap_or_default();
     let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
@@ -334,7 +334,7 @@ fn row(node: &Node, own_id: &str) -> NodeRow {
         },
         leader: manager.as_ref().is_some_and(|manager| manager.leader),
         address: status.addr,
-        is_self: node.id == own_id,
+        is_self: node.id == connected_id,
         role: spec.desired_role().as_str_name(),
         labels: spec.annotations.unwrap_or_default().labels,
         engine_labels: engine.labels,
@@ -381,41 +381,41 @@ async fn set_roles(
     target: NodeRole,
     force: bool,
 ) -> anyhow::Result<()> {
-    let mut alive = Vec::new();
+    let mut were_live_managers = Vec::new();
     for node in &args.nodes {
-        alive.push(is_live_manager(&resolve::node(context, node).await?));
+        were_live_managers.push(is_live_manager(&resolve::node(context, node).await?));
         let id = update_spec(context, node, force, |spec| spec.set_desired_role(target)).await?;
         print_text(&format!("{id}\n"))?;
     }
     if args.wait {
         let deadline = Instant::now() + args.timeout;
-        for (node, is_alive) in args.nodes.iter().zip(alive) {
-            await_role(context, node, is_alive, target, deadline).await?;
+        for (node, was_live_manager) in args.nodes.iter().zip(were_live_managers) {
+            wait_for_role(context, node, was_live_manager, target, deadline).await?;
         }
     }
     Ok(())
 }
 
 /// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. If
-/// the demoted node `was_alive` before the change and is still ready, also waits for its worker
-/// certificate, so that its role can be changed again.
-async fn await_role(
+/// the demoted node `was_live_manager` before the change and is still ready, also waits for its
+/// worker certificate, so that its role can be changed again.
+async fn wait_for_role(
     context: &mut Context,
     reference: &str,
-    was_alive: bool,
+    was_live_manager: bool,
     target: NodeRole,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let own_id = own_id(context).await?;
-    let mut is_own = reference == "self";
+    let connected_id = connected_node_id(context).await?;
+    let mut is_self = reference == "self";
     loop {
         let node = match resolve::node(context, reference).await {
             Ok(node) => node,
             // A demoted manager closes its control socket.
-            Err(_) if is_own && target == NodeRole::Worker => return Ok(()),
+            Err(_) if is_self && target == NodeRole::Worker => return Ok(()),
             Err(error) => return Err(error),
         };
-        is_own = node.id == own_id;
+        is_self = node.id == connected_id;
         let member = node.manager_status.as_ref();
         let reached = node.role == target as i32
             && match target {
@@ -423,8 +423,8 @@ async fn await_role(
                     member.reachability == raft_member_status::Reachability::Reachable as i32
                 }),
                 NodeRole::Worker => {
-                    let must_renew = was_alive && is_ready(&node);
-                    member.is_none() && (!must_renew || has_certificate(&node, target))
+                    let must_renew = was_live_manager && is_ready(&node);
+                    member.is_none() && (!must_renew || has_certificate_for(&node, target))
                 }
             };
         if reached {
@@ -441,14 +441,14 @@ async fn await_role(
     }
 }
 
-async fn own_id(context: &mut Context) -> anyhow::Result<String> {
+async fn connected_node_id(context: &mut Context) -> anyhow::Result<String> {
     Ok(context.status().await?.node_id)
 }
 
 /// Describes the step that a role change is waiting for.
 fn pending_step(node: &Node, target: NodeRole) -> &'static str {
     let is_member = node.manager_status.is_some();
-    match (target, has_certificate(node, target)) {
+    match (target, has_certificate_for(node, target)) {
         (NodeRole::Worker, _) if is_member => "it is still a member of the raft group",
         (_, false) if !is_ready(node) => "it is offline and cannot renew its certificate",
         (_, false) => "it has no certificate for that role yet",
@@ -475,7 +475,7 @@ fn is_live_manager(node: &Node) -> bool {
 }
 
 /// Returns true if the node's latest certificate was issued for `role`.
-fn has_certificate(node: &Node, role: NodeRole) -> bool {
+fn has_certificate_for(node: &Node, role: NodeRole) -> bool {
     let certificate = node.certificate.as_ref();
     certificate.is_some_and(|certificate| {
         let state = certificate.status().state;
@@ -533,13 +533,13 @@ pub async fn remove(
     for name in references {
         let node = resolve::node(context, name).await?;
         // Demote a manager first, except the connected one: demotion would close its socket.
-        if force && node.manager_status.is_some() && node.id != own_id(context).await? {
+        if force && node.manager_status.is_some() && node.id != connected_node_id(context).await? {
             let worker = NodeRole::Worker;
             update_spec(context, &node.id, false, |spec| {
                 spec.set_desired_role(worker)
             })
             .await?;
-            await_role(
+            wait_for_role(
                 context,
                 &node.id,
                 false,

@@ -21,8 +21,8 @@ struct ServiceRow<'a> {
     mode: String,
     running: u64,
     desired: u64,
-    /// Completed and required tasks of a job.
     completed: u64,
+    /// Number of tasks that a job must complete.
     completions: u64,
     /// State of the last update.
     update: &'static str,
@@ -64,8 +64,8 @@ pub async fn run(context: &mut Context, args: &ListArgs) -> anyhow::Result<()> {
         services: services.iter().map(|service| service.id.clone()).collect(),
     };
     let response = context.control.list_service_statuses(request).await?;
-    let pairs = services.into_iter().zip(response.into_inner().statuses);
-    let mut rows: Vec<_> = pairs
+    let with_statuses = services.into_iter().zip(response.into_inner().statuses);
+    let mut rows: Vec<_> = with_statuses
         .map(|(service, status)| row(service, &status, args))
         .collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));

@@ -244,7 +244,7 @@ async fn roll_back(context: &mut Context, reference: &str) -> anyhow::Result<Ser
     let (mut conflicts, mut first_spec) = (ConflictBackoff::default(), None);
     loop {
         let service = resolve::service(context, reference).await?;
-        // After a concurrent rollback, another one would restore the faulty spec.
+        // If the conflict was another rollback, a retry would restore the faulty spec.
         ensure!(
             *first_spec.get_or_insert_with(|| service.spec.clone()) == service.spec,
             "cannot roll back service {reference}: its spec has just changed"
@@ -271,7 +271,7 @@ async fn send_update(
     Ok(response.into_inner().service.unwrap_or_default())
 }
 
-/// Prints the IDs and warnings of services that were just written, then waits for them.
+/// Prints the IDs and warnings of services that were just written, then waits for convergence.
 async fn report_and_wait(
     context: &mut Context,
     services: &[Service],
@@ -282,11 +282,11 @@ async fn report_and_wait(
         let spec = service.spec.clone().unwrap_or_default();
         // The node count is only needed with a per-node limit.
         let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
-        let mut nodes = 0;
+        let mut node_count = 0;
         if placement.is_some_and(|placement| placement.max_replicas > 0) {
-            nodes = resolve::nodes(context).await?.len();
+            node_count = resolve::nodes(context).await?.len();
         }
-        for warning in warnings::warnings(&spec, nodes) {
+        for warning in warnings::warnings(&spec, node_count) {
             eprintln!("Warning: {warning}");
         }
     }

@@ -22,7 +22,7 @@ impl MembershipView for AlwaysLeader {
         Some(Vec::new())
     }
 
-    fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
+    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
         Box::pin(async { Ok(ReadFrom::Leader) })
     }
 

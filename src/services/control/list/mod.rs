@@ -93,7 +93,7 @@ pub(super) async fn paged<R: Scan>(
     let open = tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_lists)).await;
     let open =
         open.map_err(|_| ControlError::ResourceExhausted("too many large lists are open".into()))??;
-    let from = control.members.read_authority().await?;
+    let from = control.members.prepare_read().await?;
     let mut scanning = Some(acquire(&control.lists).await?);
     let tx = control.store.view(ReadTx::clone);
     let applied = tx.applied();

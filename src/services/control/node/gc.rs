@@ -93,8 +93,8 @@ pub(crate) async fn sweep(
                 remove(tx, &node.id, false, Some(&members), &removal).map(Some)
             })
             .await?;
-        if removed == Some(OrphanOutcome::TooMany) {
-            orphans::orphan_all(store, &node.id).await?;
+        if removed == Some(OrphanOutcome::NeedsBatches) {
+            orphans::orphan_with_retries(store, &node.id).await?;
         }
         if removed.is_some() {
             tracing::info!(node_id = node.id, "removed stale node");

@@ -144,8 +144,8 @@ impl ControlService {
                     remove(tx, id)
                 })
                 .await?;
-            if orphaned == OrphanOutcome::TooMany {
-                orphans::orphan_all(&store, id).await?;
+            if orphaned == OrphanOutcome::NeedsBatches {
+                orphans::orphan_with_retries(&store, id).await?;
             }
             Ok(())
         })
@@ -347,7 +347,7 @@ fn revocation_expiry(
             .saturating_add_unsigned(lifetime.max(DEFAULT_NODE_LIFETIME).as_secs())
     });
     Ok(prost_types::Timestamp {
-        seconds: current.max(History::load(tx)?.replaced_expiry),
+        seconds: current.max(History::load(tx)?.latest_replaced_expiry),
         nanos: 0,
     })
 }

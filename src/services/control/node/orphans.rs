@@ -3,7 +3,7 @@
 //!
 //! Tasks are orphaned in the transaction that removes the node if they fit into one log entry, and
 //! in batches afterwards if not. If the leader fails in between, [`OrphanSweep`] completes the work
-//! in the next term.
+//! in the next leadership term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(crate) enum OrphanOutcome {
     /// All live tasks were orphaned.
     All,
     /// The tasks do not fit into one entry, and none was changed.
-    TooMany,
+    NeedsBatches,
 }
 
 /// Orphans the live tasks of a node if they are few enough for one log entry.
@@ -38,10 +38,10 @@ pub(super) fn orphan_in_tx(tx: &mut Tx, node_id: &str) -> ControlResult<OrphanOu
     live.retain(|task| is_live(task));
     let bytes: usize = live.iter().map(|task| task.encoded_len()).sum();
     if live.len() > INLINE_TASKS_MAX || bytes > INLINE_BYTES_MAX {
-        return Ok(OrphanOutcome::TooMany);
+        return Ok(OrphanOutcome::NeedsBatches);
     }
     for task in live {
-        tx.update(orphan(&task))?;
+        tx.update(orphaned_copy(&task))?;
     }
     Ok(OrphanOutcome::All)
 }
@@ -58,7 +58,7 @@ pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlRe
                     && is_live(&task)
                     && tx.get::<Node>(node_id)?.is_none()
                 {
-                    tx.update(orphan(&task))?;
+                    tx.update(orphaned_copy(&task))?;
                 }
                 Ok(())
             })
@@ -69,7 +69,7 @@ pub(super) async fn orphan_in_batches(store: &Store, node_id: &str) -> ControlRe
 
 /// Calls [`orphan_in_batches`] and retries transient errors while this manager leads. The client
 /// cannot retry, because the node is already removed.
-pub(super) async fn orphan_all(store: &Store, node_id: &str) -> ControlResult<()> {
+pub(super) async fn orphan_with_retries(store: &Store, node_id: &str) -> ControlResult<()> {
     loop {
         match orphan_in_batches(store, node_id).await {
             Err(ControlError::Store(StoreError::Propose(
@@ -88,7 +88,7 @@ fn is_live(task: &Task) -> bool {
     task.status().state < TaskState::Complete as i32
 }
 
-fn orphan(task: &Task) -> Task {
+fn orphaned_copy(task: &Task) -> Task {
     Task {
         status: Some(TaskStatus {
             timestamp: Some(time::now()),
@@ -100,8 +100,8 @@ fn orphan(task: &Task) -> Task {
     }
 }
 
-/// A leader service that orphans the live tasks of missing nodes at the start of a term. It runs in
-/// the background and retries on failure.
+/// A leader service that orphans the live tasks of missing nodes at the start of a leadership term.
+/// It runs in the background and retries on failure.
 pub struct OrphanSweep;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

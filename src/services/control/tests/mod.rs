@@ -45,7 +45,7 @@ pub(super) struct Fixture {
 /// A fake raft group.
 pub(super) struct FakeMembership {
     pub members: Mutex<Option<Vec<Member>>>,
-    pub read_authority: Mutex<Result<ReadFrom, ProposeError>>,
+    pub read_from: Mutex<Result<ReadFrom, ProposeError>>,
     /// The arguments of each `set_force_removal` call, in order.
     pub force_removal_calls: Mutex<Vec<(u64, bool)>>,
 }
@@ -55,8 +55,8 @@ impl MembershipView for FakeMembership {
         self.members.lock().clone()
     }
 
-    fn read_authority(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
-        let read_from = self.read_authority.lock().clone();
+    fn prepare_read(&self) -> BoxFuture<'_, Result<ReadFrom, ProposeError>> {
+        let read_from = self.read_from.lock().clone();
         Box::pin(async move { read_from })
     }
 
@@ -74,7 +74,7 @@ impl Fixture {
         let store = TestStore::new();
         let group = Arc::new(FakeMembership {
             members: Mutex::new(Some(Vec::new())),
-            read_authority: Mutex::new(Ok(ReadFrom::Leader)),
+            read_from: Mutex::new(Ok(ReadFrom::Leader)),
             force_removal_calls: Mutex::default(),
         });
         let authority = TestCluster::new();

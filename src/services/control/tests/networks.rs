@@ -105,9 +105,11 @@ async fn create_validates_subnets() {
         ("127.1.0.0/24", "", "", "cannot be assigned"),
         ("224.0.0.0/24", "", "", "cannot be assigned"),
         ("ff02::/64", "", "", "cannot be assigned"),
+        // An all-zero IPv4 address requests any free subnet of that size.
         ("0.0.0.0/0", "", "", "ResourceExhausted"),
         ("::/0", "", "", "OK"),
         ("10.0.0.0/8", "10.0.0.0/25", "10.0.0.254", "OK"),
+        // The previous case has taken the whole default pool.
         ("10.1.0.0/16", "", "", "10.1.0.0/16 overlaps 10.0.0.0/8"),
         ("0.0.0.0/24", "", "", "no free /24 in 10.0.0.0/8"),
     ] {
@@ -125,7 +127,7 @@ async fn create_validates_subnets() {
 }
 
 #[tokio::test]
-async fn remove_rejects_networks_in_use() {
+async fn remove_rejects_predefined_networks_and_those_in_use() {
     let env = Fixture::new();
     let mut host = Network {
         id: "host".into(),
@@ -159,6 +161,7 @@ async fn remove_rejects_networks_in_use() {
         .await
         .unwrap();
     assert_eq!(remove(&env, "ingressid").await, "OK");
+    // Neither the finished task nor the removed service's replica blocks the removal.
     assert!(remove(&env, &id).await.ends_with("in use by task live"));
     env.store
         .update(|tx| tx.delete::<Task>("live"))
@@ -209,6 +212,7 @@ async fn attachments_belong_to_the_calling_node() {
         assert!(detach("n1", &id).await.starts_with("NotFound"));
     }
 
+    // Tasks without a service count as attachments.
     let ids = 0..attachment::NODE_ATTACHMENTS_MAX;
     env.put(ids.map(|id| task(&id.to_string(), "", "n1", TaskState::Running)))
         .await;

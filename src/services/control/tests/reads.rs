@@ -120,7 +120,7 @@ async fn reads_report_applied_index_and_consistency() {
     }])
     .await;
     for (authority, returned) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
-        *env.group.read_authority.lock() = Ok(authority);
+        *env.group.read_from.lock() = Ok(authority);
         let get = Request::new(GetTaskRequest {
             task_id: "t1".into(),
         });
@@ -144,7 +144,7 @@ async fn deposed_leader_fails_reads() {
         ..Default::default()
     }])
     .await;
-    *env.group.read_authority.lock() = Err(ProposeError::LostLeadership);
+    *env.group.read_from.lock() = Err(ProposeError::LostLeadership);
     let get = Request::new(GetTaskRequest {
         task_id: "t1".into(),
     });
@@ -193,7 +193,7 @@ async fn deposed_leader_returns_no_state_dependent_errors() {
     };
     let rejected = Control::remove_task(&env.control, remove()).await;
     assert_eq!(rejected.unwrap_err().code(), tonic::Code::NotFound);
-    *env.group.read_authority.lock() = Ok(ReadFrom::Local);
+    *env.group.read_from.lock() = Ok(ReadFrom::Local);
     let rejected = Control::remove_task(&env.control, remove()).await;
     let rejected = rejected.unwrap_err();
     assert!(rejected.message().ends_with("node lost leader status"));

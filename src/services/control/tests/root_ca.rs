@@ -54,7 +54,7 @@ impl Fixture {
     }
 
     /// Modifies the stored root CA without validation.
-    async fn set_root(&self, change: impl FnOnce(&mut RootCa) + Send) {
+    async fn edit_stored_root(&self, change: impl FnOnce(&mut RootCa) + Send) {
         let changed: Result<_, StoreError> = self
             .store
             .update(|tx| {
@@ -66,7 +66,7 @@ impl Fixture {
         changed.unwrap();
     }
 
-    /// Requests a signing certificate, key and external CAs, and returns the status text.
+    /// Updates the spec's signing certificate, key and external CAs, and returns the status text.
     async fn request_root(
         &self,
         certificate: &[u8],
@@ -85,7 +85,7 @@ impl Fixture {
         }
     }
 
-    /// Forces a rotation to a generated root.
+    /// Sets the `force_rotate` counter, initially 5. Changing it rotates to a generated root.
     async fn force_rotation(&self, force_rotate: u64) -> Result<Cluster, String> {
         let change = |spec: &mut ClusterSpec| {
             spec.ca_config.get_or_insert_default().force_rotate = force_rotate;
@@ -126,7 +126,7 @@ async fn invalid_roots_are_rejected() {
     let env = setup().await;
     let ((one, one_key), (two, two_key)) = (generate_root(), generate_root());
     let original = env.root();
-    let same_key = certificate_for(&original.ca_key, "500");
+    let cert_with_current_key = certificate_for(&original.ca_key, "500");
     let unreachable = [external("https://localhost:1/", &one)];
     for (certificate, key, external_cas, text) in [
         (
@@ -167,7 +167,7 @@ async fn invalid_roots_are_rejected() {
             "https://localhost:1/: cannot connect",
         ),
         (
-            &same_key,
+            &cert_with_current_key,
             &original.ca_key,
             &[],
             "Cannot update to a cert with an identical key",
@@ -186,7 +186,9 @@ async fn invalid_roots_are_rejected() {
     // An identical key is detected in a different encoding.
     let pkcs8 = PrivateKey::from_pem(&original.ca_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
-    let outcome = env.request_root(&same_key, pkcs8.as_bytes(), &[]).await;
+    let outcome = env
+        .request_root(&cert_with_current_key, pkcs8.as_bytes(), &[])
+        .await;
     assert!(outcome.contains("identical key"), "{outcome}");
 }
 
@@ -239,9 +241,12 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     let pkcs8 = PrivateKey::from_pem(&next_key).unwrap();
     let pkcs8 = pkcs8.to_pkcs8().unwrap().to_block().encode();
     assert_eq!(env.request_root(&next, pkcs8.as_bytes(), &[]).await, "OK");
-    let rekeyed = env.root().root_rotation.unwrap();
-    assert_eq!(rekeyed.ca_key, pkcs8.as_bytes());
-    assert_eq!(rekeyed.cross_signed_ca_cert, rotation.cross_signed_ca_cert);
+    let reencoded = env.root().root_rotation.unwrap();
+    assert_eq!(reencoded.ca_key, pkcs8.as_bytes());
+    assert_eq!(
+        reencoded.cross_signed_ca_cert,
+        rotation.cross_signed_ca_cert
+    );
     // The key is not also stored in the spec.
     let spec = env.get::<Cluster>("c1").unwrap().spec.clone().unwrap();
     assert!(spec.ca_config.unwrap().signing_ca_key.is_empty());
@@ -292,7 +297,8 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let options = ControlOptions::default();
     env.control = ControlService::new(env.store.store(), security, env.group.clone(), options);
     let original = passphrases.protect(&env.root().ca_key).unwrap();
-    env.set_root(|root| root.ca_key = original.to_vec()).await;
+    env.edit_stored_root(|root| root.ca_key = original.to_vec())
+        .await;
 
     let (supplied, supplied_key) = generate_root();
     env.force_rotation(6).await.unwrap();
@@ -310,7 +316,7 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
 }
 
 #[tokio::test]
-async fn roots_with_external_keys() {
+async fn root_without_a_key_needs_an_external_ca() {
     let env = setup().await;
     let original = env.root();
     let server = TestAuthority::start(&env.authority.root).await;
@@ -348,7 +354,7 @@ async fn roots_with_external_keys() {
     // For a rotation to a local root, the external CA cross-signs.
     assert_eq!(env.request_root(&next, &next_key, &current).await, "OK");
     assert_cross_signed(&env.root());
-    env.set_root(|root| *root = keyless.clone()).await;
+    env.edit_stored_root(|root| *root = keyless.clone()).await;
     server.set_behavior(Behavior::Fails(500));
     let outcome = env.request_root(&next, &next_key, &current).await;
     assert!(
@@ -359,7 +365,7 @@ async fn roots_with_external_keys() {
     );
     assert_eq!(env.root(), keyless);
 
-    // The key can be added again.
+    // Only the matching key can be added again.
     let outcome = env.request_root(&original.ca_cert, &next_key, &[]).await;
     assert!(
         outcome.starts_with("InvalidArgument: ") && outcome.contains("mismatch"),
@@ -374,7 +380,7 @@ async fn roots_with_external_keys() {
 
     // A rotation to a root without a key needs an external CA for its entire duration.
     env.force_rotation(6).await.unwrap();
-    env.set_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
+    env.edit_stored_root(|root| root.root_rotation.as_mut().unwrap().ca_key.clear())
         .await;
     let outcome = env.force_rotation(6).await.unwrap_err();
     assert!(
@@ -435,7 +441,9 @@ async fn rotation_with_old_engines_requires_force() {
     ok(Control::update_cluster(&env.control, request).await);
     let cluster = env.get::<Cluster>("c1").unwrap();
     let nodes = ["old", "new"].map(|id| Node::clone(&env.get::<Node>(id).unwrap()));
-    let pending = Progress::of(&cluster, &nodes).expect("a rotation").pending;
+    let pending = Progress::of(&cluster, &nodes)
+        .expect("a rotation is in progress")
+        .pending;
     assert!(pending[0].reason.contains("too old"), "{pending:?}");
     assert_eq!(pending.len(), 2);
 }

@@ -81,7 +81,7 @@ async fn create_validates_name_and_size() {
 }
 
 #[tokio::test]
-async fn secret_drivers() {
+async fn unnamed_or_missing_secret_driver_is_rejected() {
     let env = Fixture::new();
     for (driver, expected) in [
         ("", "InvalidArgument: secret driver must have a name"),
@@ -144,6 +144,7 @@ async fn secret_data_is_never_returned() {
     let list = Request::new(ListSecretsRequest::default());
     let secrets = ok(Control::list_secrets(&env.control, list).await).secrets;
     let ids: Vec<&str> = secrets.iter().map(|secret| secret.id.as_str()).collect();
+    // Internal secrets are not listed.
     assert_eq!(ids, ["s1"]);
     assert!(secrets[0].spec.as_ref().unwrap().data.is_empty());
 }
@@ -155,7 +156,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
     let renamed = "InvalidArgument: only updates to Labels are allowed: the name differs";
     let changed = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
                    `swarmctl secret rotate`";
-    let stale = Some(Version { index: 98_765 });
+    let wrong_version = Some(Version { index: 98_765 });
     let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
     let spec = |name: &str, data: &[u8]| SecretSpec {
         annotations: labelled(name, &[("k", "v")]),
@@ -196,7 +197,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
         (id.as_str(), current(), Some(spec("s1", &[7, 7])), changed),
         (
             id.as_str(),
-            stale,
+            wrong_version,
             Some(spec("s1", &[])),
             "Unknown: update out of sequence",
         ),
@@ -327,12 +328,12 @@ async fn removal_is_rejected_while_in_use() {
     assert_eq!(remove_config().await, in_use("config 'c1'"));
 
     let (first, last) = (&users[0], &users[1]);
-    for (service_id, name) in [(&first.0, Some(last.1)), (&last.0, None)] {
+    for (service_id, remaining) in [(&first.0, Some(last.1)), (&last.0, None)] {
         let request = Request::new(RemoveServiceRequest {
             service_id: service_id.clone(),
         });
         ok(Control::remove_service(&env.control, request).await);
-        if let Some(name) = name {
+        if let Some(name) = remaining {
             let text = "InvalidArgument: secret 's1' is in use by the following service:";
             assert_eq!(remove_secret().await, format!("{text} {name}"));
         }

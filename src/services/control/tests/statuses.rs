@@ -42,7 +42,7 @@ async fn counts_depend_on_service_mode() {
     let env = Fixture::new();
     let replicated = |replicas| Mode::Replicated(ReplicatedService { replicas });
     let global = || Mode::Global(GlobalService {});
-    let jobs = |max_concurrent| {
+    let replicated_job = |max_concurrent| {
         Mode::ReplicatedJob(ReplicatedJob {
             max_concurrent,
             total_completions: 10,
@@ -54,8 +54,8 @@ async fn counts_depend_on_service_mode() {
         service("global", global(), None),
         service("global new", global(), None),
         service("over", replicated(2), None),
-        service("job", jobs(2), Some(0)),
-        service("job again", jobs(2), Some(1)),
+        service("job", replicated_job(2), Some(0)),
+        service("job again", replicated_job(2), Some(1)),
         service("global job", Mode::GlobalJob(GlobalJob {}), Some(0)),
     ])
     .await;
@@ -158,7 +158,7 @@ async fn counts_depend_on_service_mode() {
 }
 
 #[tokio::test]
-async fn lost_and_restarting_tasks_are_desired_but_not_running() {
+async fn tasks_restarting_or_on_down_nodes_are_desired_but_not_running() {
     let env = Fixture::new();
     let mut down = crate::services::testutil::objects::node("down");
     down.status
@@ -216,17 +216,17 @@ async fn running_count_follows_the_node_state() {
 }
 
 #[tokio::test]
-async fn cached_count_of_lost_tasks_follows_tasks_and_nodes() {
+async fn cached_count_on_down_nodes_follows_task_and_node_changes() {
     let env = Fixture::new();
-    let lost = || -> u64 {
+    let on_down_nodes = || -> u64 {
         env.store
             .view(|tx| tx.running_on_down_nodes().unwrap().values().sum())
     };
     env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
-    assert_eq!(lost(), 0);
+    assert_eq!(on_down_nodes(), 0);
     env.put([node("n1", NodeRole::Worker, node_status::State::Down)])
         .await;
-    assert_eq!(lost(), 1);
+    assert_eq!(on_down_nodes(), 1);
     let orphan = |tx: &mut Tx| {
         let mut task = Task::clone(&tx.get::<Task>("t1")?.unwrap());
         task.status
@@ -235,5 +235,5 @@ async fn cached_count_of_lost_tasks_follows_tasks_and_nodes() {
         tx.update(task)
     };
     env.store.update(orphan).await.unwrap();
-    assert_eq!(lost(), 0);
+    assert_eq!(on_down_nodes(), 0);
 }

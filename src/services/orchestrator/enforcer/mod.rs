@@ -33,7 +33,7 @@ const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
 
-/// The leader service.
+/// The leader service that runs an `Enforcer`.
 #[derive(Debug, Default)]
 pub struct ConstraintEnforcer {}
 
@@ -53,7 +53,7 @@ impl LeaderService for ConstraintEnforcer {
 pub struct Enforcer {
     /// This manager's node ID, recorded in the status of evicted tasks.
     applied_by: String,
-    nodes: BTreeSet<String>,
+    changed_nodes: BTreeSet<String>,
     due: Option<Instant>,
 }
 
@@ -65,7 +65,7 @@ pub struct Pass {
 }
 
 impl Enforcer {
-    /// Creates an enforcer that runs on the node `applied_by`.
+    /// Creates an enforcer for the manager whose node ID is `applied_by`.
     pub fn new(applied_by: &str) -> Enforcer {
         Enforcer {
             applied_by: applied_by.to_owned(),
@@ -88,8 +88,8 @@ impl Reconciler for Enforcer {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.nodes = nodes.map(|node| node.id.clone()).collect();
-        self.due = (!self.nodes.is_empty()).then_some(now.instant);
+        self.changed_nodes = nodes.map(|node| node.id.clone()).collect();
+        self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
         Ok(())
     }
 
@@ -101,7 +101,7 @@ impl Reconciler for Enforcer {
             let old = change.old::<Node>();
             let changed = old.is_none_or(|old| task::attributes_changed(old, node));
             if change.action != Action::Remove && changed {
-                self.nodes.insert(node.id.clone());
+                self.changed_nodes.insert(node.id.clone());
                 self.due.get_or_insert(now.instant);
             }
         }
@@ -114,7 +114,9 @@ impl Reconciler for Enforcer {
     fn plan(&mut self, now: Now) -> Option<Pass> {
         self.due.take()?;
         Some(Pass {
-            nodes: std::mem::take(&mut self.nodes).into_iter().collect(),
+            nodes: std::mem::take(&mut self.changed_nodes)
+                .into_iter()
+                .collect(),
             applied_by: self.applied_by.clone(),
             now: now.wall,
         })

@@ -44,7 +44,7 @@ fn task(id: &str, created_s: i64, cpus: i64, assigned: Vec<GenericResource>) -> 
 }
 
 #[tokio::test]
-async fn newest_tasks_are_evicted_first_and_all_are_checked() {
+async fn older_tasks_keep_resources_and_those_that_do_not_fit_are_evicted() {
     let gpu = |names: &[&str]| -> Vec<GenericResource> {
         names
             .iter()
@@ -58,11 +58,14 @@ async fn newest_tasks_are_evicted_first_and_all_are_checked() {
     let tasks = [
         finished,
         task("old", 1, 2, gpu(&["a"])),
+        // Its GPU no longer exists.
         task("renamed", 2, 0, gpu(&["b"])),
+        // Only 2 CPUs are left. The next task still fits and takes them.
         task("large", 3, 3, Vec::new()),
         task("young", 4, 2, gpu(&["c"])),
         task("youngest", 5, 1, Vec::new()),
         task("enough", 6, 0, vec![generic::discrete("disk", 2)]),
+        // Only 1 disk is left.
         task("reduced", 7, 0, vec![generic::discrete("disk", 2)]),
     ];
     let stored: Result<(), StoreError> = store

@@ -59,13 +59,15 @@ fn events_are_batched_for_one_interval() {
     reaper.observe(&create_event(task(2, RUNNING, RUNNING)), later);
     assert_eq!(reaper.next_due(), Some(start + BATCH_INTERVAL));
     assert!(reaper.plan(later).is_none());
-    let pass = reaper.plan(at(start, BATCH_INTERVAL)).expect("a pass");
+    let pass = reaper
+        .plan(at(start, BATCH_INTERVAL))
+        .expect("a pass is due");
     assert_eq!(pass.slots.len(), 2);
     assert_eq!(reaper.next_due(), None);
 }
 
 #[test]
-fn full_batch_is_reaped_immediately() {
+fn exceeding_the_batch_limit_starts_a_pass_immediately() {
     let start = Instant::now();
     let mut reaper = Reaper::default();
     for slot in 0..BATCH_ENTRIES_MAX {
@@ -78,7 +80,7 @@ fn full_batch_is_reaped_immediately() {
     let now = at(start, Duration::from_millis(1));
     reaper.observe(&create_event(task(9999, RUNNING, RUNNING)), now);
     assert_eq!(reaper.next_due(), Some(now.instant));
-    let pass = reaper.plan(now).expect("a pass");
+    let pass = reaper.plan(now).expect("a pass is due");
     assert_eq!(pass.slots.len(), BATCH_ENTRIES_MAX + 1);
     assert_eq!(reaper.next_due(), None);
 }
@@ -110,13 +112,16 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
                 })
                 .await;
             stored.expect("create");
+            // The history limit is 0 until the cluster object is loaded.
             let mut reaper = Reaper::default();
             let now = Now::system();
             reaper.observe(&create_event(task(1, state as i32, desired)), now);
             let work = reaper
                 .plan(at(now.instant, BATCH_INTERVAL))
-                .expect("a pass");
-            let result = Reaper::perform(store.store(), work).await.expect("pass");
+                .expect("a pass is due");
+            let result = Reaper::perform(store.store(), work)
+                .await
+                .expect("the pass succeeds");
             assert!(result.overlapping.is_empty());
 
             let ended = state as i32 > RUNNING;

@@ -1,4 +1,4 @@
-//! Tests of the scheduler's model and passes.
+//! Tests of the scheduler's in-memory state and scheduling passes.
 
 mod commits;
 mod outcomes;
@@ -21,6 +21,7 @@ use crate::api::types::{
 use crate::services::orchestrator::task::{PENDING, RUNNING};
 use crate::services::testutil::objects;
 
+/// One CPU in nano-CPUs.
 const CPU: i64 = 1_000_000_000;
 
 /// Returns a ready node with CPUs and labels.
@@ -41,7 +42,7 @@ fn node(id: &str, cpus: i64, labels: &[(&str, &str)]) -> Node {
     node
 }
 
-/// Returns a pending task that reserves CPUs.
+/// Returns a pending task that reserves `cpus` and prefers to spread over the `spread` labels.
 fn task(id: &str, service_id: &str, cpus: i64, spread: &[&str]) -> Task {
     let preferences = spread.iter().map(|label| PlacementPreference {
         preference: Some(Preference::Spread(SpreadOver {
@@ -104,7 +105,7 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
             DecisionKind::Assign(placement) | DecisionKind::Confirm(placement) => {
                 placed.push((task_id, placement.node_id.to_string()));
             }
-            DecisionKind::Explain { reason, .. } => {
+            DecisionKind::KeepPending { reason, .. } => {
                 reasons.insert(task_id, reason.clone());
             }
             DecisionKind::ShutDown => {}
@@ -114,7 +115,7 @@ fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String,
 }
 
 /// Counts the placements per node.
-fn per_node(placed: &[(String, String)]) -> BTreeMap<String, usize> {
+fn count_per_node(placed: &[(String, String)]) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for (_, node_id) in placed {
         *counts.entry(node_id.clone()).or_default() += 1;

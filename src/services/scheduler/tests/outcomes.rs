@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{node, per_node, running, state, summarize, task};
+use super::{count_per_node, node, running, state, summarize, task};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Platform, Service, Task, Version, node_status};
 use crate::services::orchestrator::task::{FAILED, SHUTDOWN};
@@ -41,7 +41,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
         summarize(&state.pass(now).0).0
     };
     let counts = |placed: &[(String, String)]| -> Vec<(String, usize)> {
-        per_node(placed).into_iter().collect()
+        count_per_node(placed).into_iter().collect()
     };
     let on = |nodes: &[(&str, usize)]| -> Vec<(String, usize)> {
         let nodes = nodes.iter();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{CPU, node, per_node, running, state, summarize, task};
+use super::{CPU, count_per_node, node, running, state, summarize, task};
 use crate::api::types::{Node, Task};
 
 /// A node of a random cluster.
@@ -135,7 +135,7 @@ proptest! {
 fn counts(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
     let place = |tasks: Vec<Task>| {
         let (decisions, _) = state(nodes.clone(), tasks).pass(tokio::time::Instant::now());
-        per_node(&summarize(&decisions).0)
+        count_per_node(&summarize(&decisions).0)
     };
     let unversioned = tasks.iter().cloned().map(|task| Task {
         spec_version: None,
@@ -267,7 +267,7 @@ fn large_clusters_are_filled_evenly() {
         }
     }
     assert_eq!(placed.len(), tasks);
-    let counts = per_node(&placed);
+    let counts = count_per_node(&placed);
     assert_eq!(counts.len(), nodes);
     assert!(counts.values().all(|count| *count == 10));
     let index = state.nodes.find("n00000").expect("a node");

@@ -304,7 +304,7 @@ proptest! {
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // A new scheduler must find nothing left to place.
         let decisions = fresh.pass(now).0;
-        let placed = decisions.iter().filter(|decision| !matches!(decision.kind, DecisionKind::Explain { .. }));
+        let placed = decisions.iter().filter(|decision| !matches!(decision.kind, DecisionKind::KeepPending { .. }));
         prop_assert_eq!(placed.count(), 0);
     }
 }
