@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use swarm_manager::api::ids::new_id;
 use swarm_manager::api::types::*;
-use swarm_manager::services::allocator::Allocation;
+use swarm_manager::services::allocator::AllocatorLoop;
 use swarm_manager::services::leader::reconcile::{Now, Reconciler};
 use swarm_manager::storage::crypto::seal::{Dek, DekRing};
 use swarm_manager::storage::db::{Db, DbOptions};
@@ -22,7 +22,7 @@ const TASKS_PER_NODE: usize = 100;
 /// The allocator of one leadership term, driven step by step so that it can be timed.
 struct Leader {
     store: Store,
-    reconciler: Allocation,
+    reconciler: AllocatorLoop,
     events: Subscription,
     /// Time spent observing and planning, which excludes the store.
     allocator_time: Duration,
@@ -31,7 +31,7 @@ struct Leader {
 
 impl Leader {
     fn start(store: Store) -> Result<Leader> {
-        let mut reconciler = Allocation::default();
+        let mut reconciler = AllocatorLoop::default();
         let events = store.watch(&reconciler.interests());
         store.view(|view| reconciler.load(view, Now::system()))?;
         Ok(Leader {
@@ -53,7 +53,7 @@ impl Leader {
             let pass = self.reconciler.plan(now);
             self.allocator_time += start.elapsed();
             if let Some(pass) = pass {
-                let result = Allocation::perform(self.store.clone(), pass).await?;
+                let result = AllocatorLoop::perform(self.store.clone(), pass).await?;
                 self.reconciler.settle(result, now);
             } else if self
                 .reconciler

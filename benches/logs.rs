@@ -1,7 +1,8 @@
 //! Throughput and memory use of the log broker.
 //!
-//! Publishes 100-byte lines through a real `swarmd` over its control socket, one line per message as
-//! Engines do, and in batches as `swarmd` agents do. Goal: 50,000 lines/s in constant memory.
+//! Publishes 100-byte lines through a real `swarmd` over its control socket, first one line per
+//! message as Engines do, then in batches as `swarmd` agents do.
+//! Goal: 50,000 lines/s in constant memory.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -120,6 +121,7 @@ async fn measure(batch_lines: usize) -> Result<()> {
             manager.resident_memory()?
         );
     }
+    // Stop reading while the publisher continues, to show that the broker does not buffer it all.
     tokio::time::sleep(ROUND_TIME).await;
     println!(
         "     client stalled, resident {}",

@@ -1,7 +1,7 @@
-//! The worker of a simulated node: one state machine and one timer for all tasks, and no disk.
+//! The worker of a simulated node: one tokio task runs all its tasks, without using the disk.
 //!
-//! It uses the same request type, task state machine and reporter as the real worker. Instant steps
-//! are collapsed and only the resulting state is reported, as the real reporter does under load.
+//! It uses the same request type, task state machine and reporter as the real worker. After a run
+//! of steps that take no time, it reports only the last state, as a real worker does under load.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -86,8 +86,7 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
 struct SimTask {
     desired_state: i32,
     status: TaskStatus,
-    /// Whether the status still has to be reported.
-    changed: bool,
+    needs_report: bool,
     timeline: Timeline,
     /// The step in progress and its deadline.
     in_progress: Option<(Step, Instant)>,
@@ -97,7 +96,7 @@ struct SimTask {
 struct SimTasks {
     plan: Plan,
     tasks: HashMap<Arc<str>, SimTask>,
-    /// Step deadlines. A stale deadline is harmless, because the task checks its own.
+    /// Step deadlines. A stale entry is harmless: `SimTask::in_progress` has the real deadline.
     timers: BinaryHeap<Reverse<(Instant, Arc<str>)>>,
 }
 
@@ -108,7 +107,7 @@ impl SimTasks {
         self.timers.peek().map(|Reverse((due, _))| *due)
     }
 
-    /// Applies an assignment set and returns the removed tasks.
+    /// Applies an assignment set and returns the IDs of the removed tasks.
     fn assign(
         &mut self,
         kind: AssignmentKind,
@@ -131,13 +130,13 @@ impl SimTasks {
             });
         }
         for (id, task) in updates {
-            let id = self.put(id, &task);
+            let id = self.add_or_raise_desired(id, &task);
             self.advance(&id, now, report);
         }
         removed
     }
 
-    fn put(&mut self, id: String, task: &Task) -> Arc<str> {
+    fn add_or_raise_desired(&mut self, id: String, task: &Task) -> Arc<str> {
         if let Some((id, existing)) = self.tasks.get_key_value(id.as_str()) {
             let (id, desired) = (id.clone(), existing.desired_state.max(task.desired_state));
             if let Some(existing) = self.tasks.get_mut(&id) {
@@ -156,7 +155,7 @@ impl SimTasks {
         let id: Arc<str> = Arc::from(id);
         let task = SimTask {
             desired_state: task.desired_state,
-            changed: rejected.is_some(),
+            needs_report: rejected.is_some(),
             status: rejected.unwrap_or(status),
             timeline: plan.timeline(&id),
             in_progress: None,
@@ -186,7 +185,7 @@ impl SimTasks {
                 break;
             }
         }
-        if std::mem::take(&mut task.changed) {
+        if std::mem::take(&mut task.needs_report) {
             task.status.timestamp = Some(time::now());
             report(id, &task.status);
         }
@@ -221,7 +220,7 @@ impl SimTask {
             _ => 0,
         };
         self.status = machine::apply_result(step, &self.status, result, 0).status;
-        self.changed = true;
+        self.needs_report = true;
         let is_started = self.status.state >= TaskState::Starting as i32;
         if exit_code != 0 || (is_started && self.status.runtime_status.is_none()) {
             self.status.runtime_status = Some(RuntimeStatus::Container(ContainerStatus {

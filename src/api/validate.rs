@@ -30,7 +30,7 @@ pub fn dns_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("meta: name must be provided"));
     }
-    if !is_joined_alphanumeric(name, b"-_") {
+    if !is_alphanumeric_with_inner(name, b"-_") {
         return Err(Invalid::new("name must be valid as a DNS name component"));
     }
     if name.len() > DNS_NAME_BYTES_MAX {
@@ -44,7 +44,7 @@ pub fn secret_name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::new("name must be provided"));
     }
-    if name.len() > SECRET_NAME_BYTES_MAX || !is_joined_alphanumeric(name, b"-_.") {
+    if name.len() > SECRET_NAME_BYTES_MAX || !is_alphanumeric_with_inner(name, b"-_.") {
         return Err(Invalid::new(
             "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, \
              and the start and end character must be [a-zA-Z0-9]",
@@ -94,8 +94,8 @@ pub fn non_negative_duration(field: &str, duration: Option<&Duration>) -> Result
     Ok(nanos)
 }
 
-/// Returns true if `text` is alphanumeric apart from inner separators.
-fn is_joined_alphanumeric(text: &str, separators: &[u8]) -> bool {
+/// Returns true if `text` is alphanumeric, allowing `separators` except at either end.
+fn is_alphanumeric_with_inner(text: &str, separators: &[u8]) -> bool {
     let is_alphanumeric = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
     is_alphanumeric(bytes.first())

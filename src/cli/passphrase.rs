@@ -1,4 +1,4 @@
-//! Backup passphrase input. It comes from a file or the environment, because command lines are
+//! The backup passphrase. It comes from a file or the environment, because command lines are
 //! visible to every process on the host.
 
 use crate::identity::CaPassphrases;
@@ -10,8 +10,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use zeroize::Zeroizing;
 
-/// Environment variable used when no file is given.
-const VARIABLE: &str = "SWARM_BACKUP_PASSPHRASE";
+const PASSPHRASE_ENV: &str = "SWARM_BACKUP_PASSPHRASE";
 
 /// Passphrase options.
 #[derive(Debug, clap::Args)]
@@ -22,16 +21,17 @@ pub struct PassphraseArgs {
 }
 
 impl PassphraseArgs {
-    /// Reads the passphrase, if one was provided.
+    /// Reads the passphrase from the file if one was given, or else from the environment.
     pub fn read(&self) -> anyhow::Result<Option<Passphrase>> {
         if let Some(path) = &self.passphrase_file {
             return Ok(Some(read_passphrase(path)?));
         }
-        let Some(value) = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) else {
+        let Some(value) = std::env::var_os(PASSPHRASE_ENV).filter(|value| !value.is_empty()) else {
             return Ok(None);
         };
         let bytes = Zeroizing::new(value.into_vec());
-        let passphrase = Passphrase::new(&bytes).with_context(|| format!("cannot use ${VARIABLE}"));
+        let passphrase =
+            Passphrase::new(&bytes).with_context(|| format!("cannot use ${PASSPHRASE_ENV}"));
         passphrase.map(Some)
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Each module depends only on those listed before it:
 //!
-//! - [`clock`], [`files`]: the validity clock and atomic file writes.
+//! - [`clock`], [`files`]: the clock for certificate validity checks, and atomic file writes.
 //! - [`pki`]: PEM, private keys, certificate issuance and verification, cross-signing.
 //! - [`keys`]: the node key file, the raft data key, the unlock key and the CA key passphrase.
 //! - [`tls`]: replaceable credentials, rustls configuration and dialing.

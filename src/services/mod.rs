@@ -4,7 +4,7 @@
 //! run only on the leader: [`leader`] starts them for each term, and they rebuild their state from
 //! the store.
 //!
-//! A service becomes running tasks in stages, each of which watches the store for the output of the
+//! A Swarm service is deployed in stages, each of which watches the store for the output of the
 //! previous one. [`control`] validates and stores the spec, the [`orchestrator`] creates tasks, the
 //! [`allocator`] assigns addresses, the [`scheduler`] picks nodes, and the [`dispatcher`] sends the
 //! tasks to agents and stores the statuses they report.

@@ -43,6 +43,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     wait_for("the attachments are released", TIMEOUT, || {
         let status = manager.ctl_json(&words("network inspect --raw open"))["status"].take();
         let tasks = ctl("task ls --all --quiet");
+        // All of the /24 except its network, gateway and broadcast addresses.
         if status["subnets"][0]["free"] == 253 && tasks.trim().is_empty() {
             Ok(())
         } else {

@@ -28,6 +28,7 @@ fn container_logs_reach_the_client() {
     ]);
     let lines = manager.ctl_lines(&["service", "logs", "--follow", "--raw", "web"]);
     (1..=1000).for_each(|n| assert_eq!(lines.next(), n.to_string()));
+    // This changes nothing, but waits until the task is reported as running.
     manager.ctl(&["service", "scale", "web=1"]);
     for _ in 0..scaled(200) {
         assert_eq!(

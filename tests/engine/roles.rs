@@ -24,7 +24,7 @@ fn engine_cannot_be_promoted() {
 
 #[test]
 #[ignore = "slow; run by make test-compat"]
-fn joining_engine_managers_requires_the_flag() {
+fn swarmd_joins_engine_managers_only_if_allowed() {
     if !engine_available() {
         return;
     }
@@ -50,7 +50,7 @@ fn joining_engine_managers_requires_the_flag() {
 
 #[test]
 #[ignore = "slow; run by make test-compat"]
-fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
+fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
     if !engine_available() {
         return;
     }
@@ -66,7 +66,7 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
         "--join-token",
         &token,
     ];
-    let start_until = |failpoint| {
+    let spawn_held_at = |failpoint| {
         let mut node = Swarmd::prepare_on(&lan.host(), &[NO_EXECUTOR, &flags].concat());
         node.hold_at(failpoint);
         node.spawn();
@@ -81,9 +81,10 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
 
     // Two joiners die before they have stored the raft ID that the Engine chose.
     let [mut second, mut third] = [1, 2].map(|followers| {
-        let mut node = start_until("join::responded");
+        let mut node = spawn_held_at("join::responded");
         wait_for("the Engine adds a voter", TIMEOUT, || {
             let text = list_nodes()?.to_lowercase();
+            // This also counts "unreachable". The leader is listed as neither.
             (text.matches("reachable").count() == followers)
                 .then_some(())
                 .ok_or(text)
@@ -107,7 +108,7 @@ fn joiner_under_an_engine_resumes_but_never_reuses_a_raft_id() {
     third.restart();
 
     // A manager dies while a fourth voter joins, so there is no leader without the joiner.
-    let mut fourth = start_until("join::Snapshot");
+    let mut fourth = spawn_held_at("join::Snapshot");
     fourth.wait_line("joined the raft group");
     second.kill();
     wait_for("the Engine steps down", TIMEOUT, || {

@@ -8,7 +8,7 @@ use crate::harness::{TIMEOUT, engine_available, scale, wait_for};
 use std::time::{Duration, Instant};
 use swarm_manager::identity::UnlockKey;
 
-/// With a certificate for one hour the first renewal comes within 36 minutes.
+/// An Engine renews a one-hour certificate within 36 minutes. The rest is a safety margin.
 const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(40 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -30,7 +30,7 @@ fn wait_renewed(manager: &Swarmd, ids: &[String], before: &[(String, String)], l
         if ids.iter().zip(before).all(is_new) {
             Ok(())
         } else {
-            Err("one has its first certificate".to_owned())
+            Err("an Engine still has its old certificate".to_owned())
         }
     });
 }
@@ -82,33 +82,35 @@ impl Fixture {
         }
     }
 
-    /// Starts an operation on a follower and kills the leader. `prepare` runs before the killed
-    /// manager restarts. Returns once both Engines have registered with the new leader.
+    /// Runs `operation` on a follower, kills the leader, and restarts it once both Engines have
+    /// registered with the new leader. Asserts that the Engines were not disturbed.
     fn with_leader_crash<R>(
         &mut self,
         step: &str,
         operation: impl FnOnce(&Swarmd) -> R,
-        prepare: impl FnOnce(&mut [Swarmd], &R),
+        before_restart: impl FnOnce(&mut [Swarmd], &R),
     ) -> R {
         let started_at = Instant::now();
         let leader = leader_of(&self.managers);
-        let other = (leader + 1) % self.managers.len();
-        let version_of = |id: &String| node_version(&self.managers[other], id).expect("a version");
+        let follower = (leader + 1) % self.managers.len();
+        let version_of = |id: &String| {
+            node_version(&self.managers[follower], id).expect("read the node version")
+        };
         let versions: Vec<u64> = self.ids.iter().map(version_of).collect();
-        let result = operation(&self.managers[other]);
+        let result = operation(&self.managers[follower]);
         self.managers[leader].kill();
-        prepare(&mut self.managers, &result);
+        before_restart(&mut self.managers, &result);
         for (id, version) in self.ids.iter().zip(versions) {
-            wait_reregistered(&self.managers[other], id, version);
+            wait_reregistered(&self.managers[follower], id, version);
         }
         self.managers[leader].restart();
         wait_converged(&self.managers);
-        self.check(step);
+        self.assert_undisturbed(step);
         println!("{step}: {:?}", started_at.elapsed());
         result
     }
 
-    fn check(&self, step: &str) {
+    fn assert_undisturbed(&self, step: &str) {
         assert_eq!(
             self.engines.each_ref().map(containers),
             self.containers,
@@ -125,6 +127,7 @@ impl Fixture {
 
 fn assert_never_down(monitor: &NodeMonitor, step: &str) {
     let states = monitor.states();
+    // A new leader marks nodes as UNKNOWN until they register again.
     let is_up = |state: &String| state == "READY" || state == "UNKNOWN";
     assert!(states.iter().all(is_up), "{step}: {states:?}");
 }
@@ -133,7 +136,7 @@ fn assert_never_down(monitor: &NodeMonitor, step: &str) {
 fn write_unlock_keys(managers: &mut [Swarmd], keys: &[&str]) {
     for manager in managers {
         let path = manager.dir.path().join("unlock.key");
-        std::fs::write(&path, keys.join("\n")).expect("a file");
+        std::fs::write(&path, keys.join("\n")).expect("write the key file");
         let flag = format!("--unlock-key-file={}", path.display());
         if !manager.flags.contains(&flag) {
             manager.flags.push(flag);
@@ -143,14 +146,17 @@ fn write_unlock_keys(managers: &mut [Swarmd], keys: &[&str]) {
 
 fn unlock_key(manager: &Swarmd, args: &[&str]) -> String {
     let shown = manager.ctl_json(&[&["unlock-key"], args].concat());
-    let key = shown["unlockKey"].as_str().expect("a key").to_owned();
-    UnlockKey::parse(&key).expect("a key");
+    let key = shown["unlockKey"]
+        .as_str()
+        .expect("autolock is on")
+        .to_owned();
+    UnlockKey::parse(&key).expect("parse the unlock key");
     key
 }
 
-// The leader is killed during each rotation.
+// The leader is killed right after each rotation is requested.
 #[test]
-fn engines_go_through_every_rotation() {
+fn engines_stay_up_through_every_rotation() {
     if !engine_available() {
         return;
     }
@@ -158,20 +164,20 @@ fn engines_go_through_every_rotation() {
 
     let old = fixture.managers[0].token("worker");
     let rotate = ["cluster", "update", "--rotate-join-token", "worker"];
-    fixture.with_leader_crash("join token", |other| other.ctl(&rotate), |_, _| {});
+    fixture.with_leader_crash("join token", |follower| follower.ctl(&rotate), |_, _| {});
     assert_ne!(fixture.managers[0].token("worker"), old);
 
     let before = fixture.certificates();
     let ids = fixture.ids.clone();
     let renew = ["node", "renew", &ids[0], &ids[1]];
-    fixture.with_leader_crash("certificates", |other| other.ctl(&renew), |_, _| {});
+    fixture.with_leader_crash("certificates", |follower| follower.ctl(&renew), |_, _| {});
     wait_renewed(&fixture.managers[0], &fixture.ids, &before, TIMEOUT);
     assert_eq!(fixture.certificates()[0].1, before[0].1, "the same issuer");
 
     fixture.managers[0].ctl(&["cluster", "update", "--autolock"]);
     let first = unlock_key(&fixture.managers[0], &[]);
     write_unlock_keys(&mut fixture.managers, &[&first]);
-    let rotate = |other: &Swarmd| unlock_key(other, &["--rotate"]);
+    let rotate = |follower: &Swarmd| unlock_key(follower, &["--rotate"]);
     let second = fixture.with_leader_crash("unlock key", rotate, |managers, second| {
         write_unlock_keys(managers, &[&first, second]);
     });
@@ -179,7 +185,7 @@ fn engines_go_through_every_rotation() {
 
     let before = fixture.certificates();
     let rotate = ["ca", "rotate", "--detach"];
-    fixture.with_leader_crash("root CA", |other| other.ctl(&rotate), |_, _| {});
+    fixture.with_leader_crash("root CA", |follower| follower.ctl(&rotate), |_, _| {});
     fixture.managers[0].ctl(&["ca", "wait", "--timeout", "120s"]);
     for (old, new) in before.iter().zip(fixture.certificates()) {
         assert!(old.0 != new.0 && old.1 != new.1, "{old:?} {new:?}");
@@ -193,7 +199,7 @@ fn engines_go_through_every_rotation() {
     for id in &fixture.ids {
         wait_ready(&fixture.managers[0], id);
     }
-    fixture.check("new connections");
+    fixture.assert_undisturbed("new connections");
     // The Engines still receive assignments.
     fixture.managers[0].ctl(&["service", "rm", "web"]);
     for engine in &fixture.engines {

@@ -29,7 +29,7 @@ pub fn start_managers(managers: usize) -> Vec<Swarmd> {
     nodes
 }
 
-/// Prepares a node with a copy of this one's state directory.
+/// Prepares a node with a copy of the state directory of `node`.
 pub fn clone_node(node: &Swarmd) -> Swarmd {
     let copy = Swarmd::prepare(NO_EXECUTOR);
     let copied = Command::new("cp")
@@ -41,14 +41,14 @@ pub fn clone_node(node: &Swarmd) -> Swarmd {
     copy
 }
 
-/// Lets a single-use recovery flag, such as `rejoin`, act again on a stopped node.
+/// Lets a one-shot flag, such as `rejoin`, act again on a stopped node.
 pub fn rearm(node: &Swarmd, flag: &str) {
     let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
         .arg("rearm")
         .arg(node.state_dir())
         .arg(flag)
         .output();
-    super::stdout(output.expect("swarm-db runs")).expect("a rearmed flag");
+    super::stdout(output.expect("swarm-db runs")).expect("rearm the flag");
 }
 
 /// Returns `swarmctl cluster status` as JSON, or `null` if the manager does not respond.
@@ -57,7 +57,7 @@ pub fn status(node: &Swarmd) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// Waits for a leader and returns its index. If several claim to lead, the highest term wins.
+/// Waits for a leader and returns its position in `nodes`. Of several, the highest term wins.
 pub fn leader_of(nodes: &[Swarmd]) -> usize {
     wait_for("a leader is elected", TIMEOUT, || {
         let statuses = nodes.iter().map(status).enumerate();
@@ -147,10 +147,14 @@ pub fn wait_acknowledged(nodes: &[Swarmd]) {
 /// Reads the node ID from the node's certificate.
 pub fn id_of(node: &Swarmd) -> String {
     let certificate = std::fs::read(node.state_dir().join("certificates/swarm-node.crt"));
-    let block = swarm_manager::identity::pki::pem::first(&certificate.expect("a certificate"));
+    let block =
+        swarm_manager::identity::pki::pem::first(&certificate.expect("read the certificate"));
     let certificate =
         swarm_manager::identity::pki::cert::Certificate::from_der(&block.expect("PEM").der);
-    let subject = certificate.expect("DER").node_subject().expect("a subject");
+    let subject = certificate
+        .expect("DER")
+        .node_subject()
+        .expect("parse the subject");
     subject.node_id
 }
 
@@ -198,13 +202,16 @@ pub fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut stack = vec![dir.to_owned()];
     while let Some(dir) = stack.pop() {
-        for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
+        for entry in std::fs::read_dir(dir)
+            .expect("list the directory")
+            .flatten()
+        {
             match entry.path() {
                 path if path.is_dir() => stack.push(path),
                 // A killed node leaves sockets behind.
                 path if !path.is_file() => {}
                 path => {
-                    let bytes = std::fs::read(&path).expect("a file");
+                    let bytes = std::fs::read(&path).expect("read the file");
                     files.insert(path, bytes);
                 }
             }

@@ -1,4 +1,4 @@
-//! One `swarmd` process and the tools pointed at it.
+//! One `swarmd` process and the clients that connect to it.
 
 use super::lan::{Host, command_on};
 use super::{TIMEOUT, bounded_command, cleanup, eventually, free_port};
@@ -112,7 +112,7 @@ impl Swarmd {
         self.env.push((name, file));
     }
 
-    /// Makes threads block at a failpoint until [`Swarmd::release`].
+    /// From the next start on, makes threads block at a failpoint until [`Swarmd::release`].
     pub fn hold_at(&mut self, point: &str) {
         let file = self.hold_file();
         let value = format!("{point}:{}", file.display());
@@ -120,13 +120,13 @@ impl Swarmd {
         self.hold();
     }
 
-    /// Starts blocking at the configured failpoint.
+    /// Makes threads block again at the failpoint that was passed to `hold_at`.
     pub fn hold(&self) {
-        std::fs::write(self.hold_file(), "").expect("a file");
+        std::fs::write(self.hold_file(), "").expect("create the hold file");
     }
 
     pub fn release(&self) {
-        std::fs::remove_file(self.hold_file()).expect("a file");
+        std::fs::remove_file(self.hold_file()).expect("remove the hold file");
     }
 
     fn hold_file(&self) -> PathBuf {
@@ -136,8 +136,8 @@ impl Swarmd {
     /// Sets the offset of the node's clock from the host's.
     pub fn set_clock(&self, offset_secs: i64) {
         let next = self.dir.path().join("clock.next");
-        std::fs::write(&next, offset_secs.to_string()).expect("a file");
-        std::fs::rename(&next, self.clock_file()).expect("a file");
+        std::fs::write(&next, offset_secs.to_string()).expect("write the clock file");
+        std::fs::rename(&next, self.clock_file()).expect("write the clock file");
     }
 
     fn clock_file(&self) -> PathBuf {
@@ -153,7 +153,7 @@ impl Swarmd {
             .stderr(Stdio::piped())
             .spawn()
             .expect("swarmd starts");
-        let stderr = child.stderr.take().expect("a pipe");
+        let stderr = child.stderr.take().expect("output is piped");
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).lines().map_while(Result::ok) {
@@ -172,10 +172,10 @@ impl Swarmd {
         self.wait_any_line(&[text]);
     }
 
-    /// Waits until a log line contains one of these texts.
+    /// Like `wait_line`, for any of these texts.
     pub fn wait_any_line(&mut self, texts: &[&str]) {
         let deadline = std::time::Instant::now() + TIMEOUT;
-        let log = self.log.as_ref().expect("a started node");
+        let log = self.log.as_ref().expect("the node was started");
         loop {
             let remaining = deadline.saturating_duration_since(std::time::Instant::now());
             match log.recv_timeout(remaining) {
@@ -216,12 +216,12 @@ impl Swarmd {
     /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("a kill");
-            child.wait().expect("an exit status");
+            child.kill().expect("kill swarmd");
+            child.wait().expect("wait for swarmd");
         }
     }
 
-    /// Sends SIGTERM and returns the exit status and the shutdown time.
+    /// Sends SIGTERM and returns the exit status and how long the shutdown took.
     pub fn stop(&mut self) -> (ExitStatus, Duration) {
         let started = std::time::Instant::now();
         self.signal(rustix::process::Signal::TERM);
@@ -238,9 +238,9 @@ impl Swarmd {
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
-        let child = self.child.as_ref().expect("a running node");
+        let child = self.child.as_ref().expect("the node is running");
         let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, signal).expect("a signal");
+        rustix::process::kill_process(pid, signal).expect("signal swarmd");
     }
 
     /// Starts a stopped or newly prepared node and waits until it is ready.
@@ -249,8 +249,8 @@ impl Swarmd {
         self.wait_ready();
     }
 
-    /// Restarts a manager and waits until it responds. Its agent may take longer, because
-    /// registration is limited to three times in eight seconds.
+    /// Restarts a manager and waits until it responds. Does not wait for its agent, which the
+    /// dispatcher lets register only three times in eight seconds.
     pub fn restart_manager(&mut self) {
         self.spawn();
         super::wait_for("the manager answers", TIMEOUT, || {
@@ -264,13 +264,13 @@ impl Swarmd {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("a running node").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
     /// Waits until the node is ready (true) or exits (false).
     pub fn wait_ready_or_exit(&mut self) -> bool {
         let deadline = std::time::Instant::now() + TIMEOUT;
-        let log = self.log.as_ref().expect("a started node");
+        let log = self.log.as_ref().expect("the node was started");
         loop {
             let remaining = deadline.saturating_duration_since(std::time::Instant::now());
             match log.recv_timeout(remaining) {
@@ -291,7 +291,7 @@ impl Swarmd {
 
     /// Waits for the process to exit.
     pub fn wait_exit(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("a running node");
+        let mut child = self.child.take().expect("the node is running");
         super::wait_for("swarmd ends", TIMEOUT, || {
             child
                 .try_wait()
@@ -342,7 +342,7 @@ impl Swarmd {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{args:?}: {error}: {text}"))
     }
 
-    /// Starts a `swarmctl` command that keeps printing.
+    /// Starts a `swarmctl` command in the background, to read its output line by line.
     pub fn ctl_lines(&self, args: &[&str]) -> Lines {
         let mut child = Command::new(env!("CARGO_BIN_EXE_swarmctl"))
             .arg("--socket")
@@ -351,7 +351,7 @@ impl Swarmd {
             .stdout(Stdio::piped())
             .spawn()
             .expect("swarmctl starts");
-        let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+        let stdout = BufReader::new(child.stdout.take().expect("output is piped"));
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             stdout
@@ -406,7 +406,7 @@ impl Swarmd {
     pub fn token(&self, role: &str) -> String {
         self.ctl_json(&["cluster", "tokens"])[role]
             .as_str()
-            .expect("a token")
+            .expect("the role has a token")
             .to_string()
     }
 }

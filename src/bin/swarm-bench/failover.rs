@@ -53,7 +53,7 @@ pub async fn run(format: Format, args: FailoverArgs) -> anyhow::Result<()> {
 
 /// Returns the time from killing the leader to the next acknowledged write.
 async fn measure_outage(cluster: &mut Cluster) -> anyhow::Result<Duration> {
-    // A write through every manager proves that the one restarted by the last run is back.
+    // A write through every manager proves that the one restarted by the previous run is back.
     for manager in &cluster.managers {
         cluster
             .retry(ELECTION_TIMEOUT, async || {

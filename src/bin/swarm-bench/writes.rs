@@ -20,7 +20,7 @@ pub struct WritesArgs {
     /// Control socket of a running manager
     #[arg(short, long, env = "SWARM_SOCKET", default_value = DEFAULT_SOCKET)]
     socket: PathBuf,
-    /// Number of clients, each with one write in flight on a shared connection
+    /// Number of concurrent writes, which share one connection
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     callers: u16,
     /// Total number of writes

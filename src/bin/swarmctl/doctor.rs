@@ -11,7 +11,7 @@ use swarm_manager::api::admin::{DiagnoseRequest, Finding};
 use swarm_manager::cli::output::{Format, print_json, print_text, sanitize};
 
 pub const HELP: &str = "\
-Works on any manager, also without a quorum.
+Works on any manager, even without a quorum.
 
 Exit codes:
   0  no findings

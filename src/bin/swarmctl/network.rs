@@ -70,7 +70,7 @@ pub struct CreateArgs {
     /// Enable IPv6
     #[arg(long)]
     ipv6: bool,
-    /// Config-only network on each node to take the settings of a node-local driver from
+    /// Use the settings of this config-only network on each node (node-local drivers)
     #[arg(long, value_name = "NETWORK")]
     config_from: Option<String>,
 }
@@ -197,7 +197,7 @@ impl ListRow for NetworkRow {
 impl NetworkRow {
     fn of(network: &Network) -> NetworkRow {
         let status = network::status(network).unwrap_or_default();
-        let total = |count: fn(&SubnetStatus) -> u64| {
+        let ipv4_total = |count: fn(&SubnetStatus) -> u64| {
             let ipv4 = status
                 .subnets
                 .iter()
@@ -217,8 +217,8 @@ impl NetworkRow {
                 .unwrap_or_default()
                 .labels,
             subnets: configs.map(|config| config.subnet.clone()).collect(),
-            used: total(|subnet| subnet.in_use),
-            free: total(|subnet| subnet.available),
+            used: ipv4_total(|subnet| subnet.in_use),
+            free: ipv4_total(|subnet| subnet.available),
             status: match status.error.as_str() {
                 _ if network::is_allocated(network) => "ready".to_owned(),
                 "" => "pending".to_owned(),

@@ -55,8 +55,9 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<S
         return single_match("service", reference, found);
     }
     let all = services(context).await?;
-    let has_prefix =
-        |service: &Service| reference.len() >= PREFIX_MIN && service.id.starts_with(reference);
+    let has_prefix = |service: &Service| {
+        reference.len() >= ID_PREFIX_LEN_MIN && service.id.starts_with(reference)
+    };
     if all.iter().any(has_prefix) {
         return single_match(
             "service",
@@ -100,7 +101,8 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
     if !by_name.is_empty() {
         return single_node(reference, by_name);
     }
-    let has_prefix = |node: &Node| reference.len() >= PREFIX_MIN && node.id.starts_with(reference);
+    let has_prefix =
+        |node: &Node| reference.len() >= ID_PREFIX_LEN_MIN && node.id.starts_with(reference);
     if all.iter().any(has_prefix) {
         return single_node(reference, all.into_iter().filter(has_prefix).collect());
     }
@@ -126,7 +128,7 @@ fn describe_node(node: &Node) -> String {
 }
 
 /// Minimum length of an ID prefix, except for secrets and configs.
-const PREFIX_MIN: usize = 4;
+const ID_PREFIX_LEN_MIN: usize = 4;
 /// Maximum number of suggestions in a "not found" error.
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
@@ -143,8 +145,8 @@ fn node_not_found(reference: &str, all: &[Node]) -> anyhow::Error {
     not_found_with_suggestions("node", reference, candidates)
 }
 
-/// Returns a "not found" error with suggestions. Each candidate has its lowercase names and its
-/// display text.
+/// Returns a "not found" error with suggestions. Each candidate is a pair of the lowercase strings
+/// to compare with `reference` and the text to show.
 fn not_found_with_suggestions(
     kind: &str,
     reference: &str,
@@ -169,7 +171,7 @@ fn not_found_with_suggestions(
     }
 }
 
-/// Returns the length of the common prefix, or of the shorter string if the other contains it.
+/// Returns the shorter length if one string contains the other, else the common prefix length.
 fn similarity(one: &str, other: &str) -> usize {
     if other.contains(one) || one.contains(other) {
         return one.chars().count().min(other.chars().count());
@@ -203,7 +205,7 @@ pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Networ
     if let Some(index) = all.iter().position(|found| network::name(found) == name) {
         return Ok(all.swap_remove(index));
     }
-    all.retain(|found| name.len() >= PREFIX_MIN && found.id.starts_with(name));
+    all.retain(|found| name.len() >= ID_PREFIX_LEN_MIN && found.id.starts_with(name));
     single_match("network", name, all)
 }
 
@@ -246,7 +248,7 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<Task
         let newest = tasks.into_iter().max_by_key(created);
         return newest.ok_or_else(|| not_found("task", reference));
     }
-    if reference.len() < PREFIX_MIN {
+    if reference.len() < ID_PREFIX_LEN_MIN {
         return Err(not_found("task", reference));
     }
     let filters = list_tasks_request::Filters {
@@ -337,7 +339,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// Loads the names, or nothing when the user asked for IDs.
+    /// Loads the names, or nothing with `--no-resolve`. An ID without a name is shown as is.
     pub async fn load(context: &mut Context) -> anyhow::Result<Names> {
         if context.no_resolve {
             return Ok(Names::default());
@@ -366,7 +368,7 @@ impl Names {
         self.nodes.get(id).map_or(id, String::as_str).to_owned()
     }
 
-    /// Returns the last update time of a node that is down.
+    /// Estimates when a node went down by its last update. Returns `None` if it is not down.
     pub fn down_since(&self, node_id: &str) -> Option<&prost_types::Timestamp> {
         self.down.get(node_id)
     }

@@ -21,7 +21,7 @@ use crate::docker_api::Result;
 use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
-/// Event types that a worker Engine never emits.
+/// Event types that only a manager emits, and hence not the paired Engine, which is a worker.
 const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those
@@ -109,20 +109,20 @@ mod tests {
             .collect()
     }
 
-    fn open_stream(times: &[i64]) -> Events {
+    fn unending_stream(times: &[i64]) -> Events {
         stream::iter(events(times)).chain(stream::pending()).boxed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn replay_is_sorted_while_both_sources_stay_open() {
-        let merged = until_either_ends(open_stream(&[3, 4, 10]), open_stream(&[1, 2, 5]));
+        let merged = until_either_ends(unending_stream(&[3, 4, 10]), unending_stream(&[1, 2, 5]));
         let replay: Vec<String> = sort_replay(merged).take(6).collect().await;
         assert_eq!(replay, events(&[1, 2, 3, 4, 5, 10]));
     }
 
     #[tokio::test]
-    async fn stream_ends_with_either_source() {
-        let merged = until_either_ends(open_stream(&[]), lines(Body::from("a\nb\n")));
+    async fn merged_stream_ends_when_one_source_ends() {
+        let merged = until_either_ends(unending_stream(&[]), lines(Body::from("a\nb\n")));
         assert_eq!(merged.collect::<Vec<_>>().await, ["a", "b"]);
     }
 

@@ -37,7 +37,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let version = call.object_version("node")?;
     let mut spec: NodeSpec = Input::new(&call.json()?, call.version).decode()?;
     let node = client.node(reference).await?;
-    // These fields have no JSON representation.
+    // Keep the stored membership and indices, which have no JSON representation.
     let stored = node.spec.unwrap_or_default();
     spec.membership = stored.membership;
     spec.annotations.get_or_insert_default().indices =

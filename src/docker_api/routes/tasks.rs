@@ -24,7 +24,7 @@ const FILTERS: &[&str] = &[
 pub async fn list(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, FILTERS)?;
     let state = |name: &str| TaskState::from_str_name(&name.to_uppercase()).map(i32::from);
-    let mut request = list_tasks_request::Filters {
+    let mut rpc_filters = list_tasks_request::Filters {
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
@@ -33,15 +33,15 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
         ..Default::default()
     };
     for reference in filters.get("service") {
-        request
+        rpc_filters
             .service_ids
             .push(client.service(reference).await?.id);
     }
     for reference in filters.get("node") {
-        request.node_ids.push(client.node(reference).await?.id);
+        rpc_filters.node_ids.push(client.node(reference).await?.id);
     }
     let request = ListTasksRequest {
-        filters: Some(request),
+        filters: Some(rpc_filters),
     };
     let matches = move |task: &Task| filters.allows_runtime(runtime_name(task.spec.as_ref()));
     array(retain(client.pages(request).await?, matches)).await

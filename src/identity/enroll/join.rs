@@ -5,7 +5,7 @@
 //! polls until the certificate is issued. Renewal works the same way, with the current certificate
 //! in place of the token.
 //!
-//! Every RPC has a timeout. Polling continues until the CA issues or fails the request, or the
+//! Every RPC has a timeout. Polling continues until the CA signs or rejects the request, or the
 //! future is dropped.
 
 use std::sync::Arc;
@@ -38,7 +38,7 @@ use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, Trans
 use crate::identity::tls::{self, SecurityConfig, TlsError};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts for each step of a join or renewal.
+/// The limit applies separately to each step of a join or renewal.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between the attempts of a joining node.
 pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -74,7 +74,7 @@ pub enum JoinError {
     #[error("no certificate in CertificateStatus response")]
     NoCertificate,
     #[error("certificate issuance failed: {0}")]
-    Failed(String),
+    IssuanceFailed(String),
     #[error("invalid issued certificate: {0}")]
     Certificate(CertError),
     /// The certificate chains to a root that this node does not trust yet.
@@ -101,7 +101,9 @@ impl JoinError {
     /// Returns whether retrying a join is pointless, as after a trust failure or clock skew.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            JoinError::Fingerprint { .. } | JoinError::Root(_) | JoinError::Failed(_) => true,
+            JoinError::Fingerprint { .. } | JoinError::Root(_) | JoinError::IssuanceFailed(_) => {
+                true
+            }
             JoinError::Connect(error) => error.is_untrusted(),
             // The token is invalid or expired, or the node was removed before issuance.
             JoinError::Call { status, .. } => {
@@ -191,7 +193,7 @@ pub enum JoinCredential {
         /// Requested availability, as the protobuf enum value.
         availability: i32,
     },
-    /// An existing member, authenticated by its current certificate.
+    /// A node that has already joined, authenticated by its current certificate.
     Member(Arc<SecurityConfig>),
 }
 
@@ -293,7 +295,7 @@ async fn request_certificate(
             .await
         {
             Ok(certificate) => return Ok(certificate),
-            Err(error @ JoinError::Failed(_)) => return Err(error),
+            Err(error @ JoinError::IssuanceFailed(_)) => return Err(error),
             Err(error) if attempt >= ATTEMPTS_MAX || (is_new_node && error.is_permanent()) => {
                 return Err(error);
             }
@@ -439,7 +441,7 @@ impl CertificateRequest<'_> {
                 Err(JoinError::NoCertificate)
             }
             State::Issued | State::Rotate => Ok(Some(certificate.certificate)),
-            State::Failed => Err(JoinError::Failed(status.err)),
+            State::Failed => Err(JoinError::IssuanceFailed(status.err)),
             _ => Ok(None),
         }
     }
@@ -480,12 +482,12 @@ async fn fetch_kek_once(
     let channel = connect::connect(&address, transport).await;
     let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     match request_kek(channel, RPC_TIMEOUT).await {
+        // The manager does not support autolock.
         Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
         response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
     }
 }
 
-/// Requests the manager KEK over `channel`.
 pub async fn request_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {
     let mut request = Request::new(GetUnlockKeyRequest {});
     request.set_timeout(timeout);
@@ -535,7 +537,7 @@ pub enum JoinStage {
 }
 
 impl JoinStage {
-    /// Logs the start of this stage.
+    /// Logs the start of this stage and triggers its failpoint, such as `join::Snapshot`.
     pub fn begin(self) {
         let waits_for = match self {
             JoinStage::Ca => "the cluster's root certificates",

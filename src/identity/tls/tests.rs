@@ -15,7 +15,7 @@ async fn subscribers_see_replacements() {
     assert_eq!(changes.borrow_and_update().role(), Role::Manager);
     assert_eq!(before.role(), Role::Worker, "snapshots are immutable");
 
-    // Another root, under which the certificate still verifies.
+    // Add a second root. The certificate still verifies against the first.
     let other = TestCluster::new();
     let both = [cluster.root.roots_pem(), other.root.roots_pem()].concat();
     let both = RootCa::from_roots(&both, node.security.clock().now()).unwrap();
@@ -33,7 +33,7 @@ async fn subscribers_see_replacements() {
 }
 
 #[test]
-fn mismatched_root_is_rejected() {
+fn root_or_certificate_of_another_cluster_is_rejected() {
     let node = TestCluster::new().node("node", Role::Worker);
     let before = node.security.current();
     let error = node

@@ -42,7 +42,7 @@ pub enum AllocError {
     #[error(
         "network {network}: 0 of {capacity} addresses free (and {reserved_for_nodes} reserved for nodes that may attach)"
     )]
-    AddressesHeldBack {
+    AddressesReservedForNodes {
         network: String,
         capacity: u128,
         reserved_for_nodes: u128,
@@ -62,8 +62,7 @@ pub enum AllocError {
 }
 
 impl AllocError {
-    /// Returns the `reason` label of the failure metric.
-    pub(super) fn reason(&self) -> &'static str {
+    pub(super) fn metric_label(&self) -> &'static str {
         match self {
             Self::InvalidSpec(_) | Self::AddressOutOfRange { .. } => "invalid_spec",
             Self::SubnetOverlap { .. } | Self::VxlanIdInUse { .. } | Self::DuplicateIngress(_) => {
@@ -73,7 +72,7 @@ impl AllocError {
             Self::IngressMissing | Self::NetworkNotFound(_) | Self::NetworkUnallocated { .. } => {
                 "network_unavailable"
             }
-            Self::AddressesExhausted { .. } | Self::AddressesHeldBack { .. } => {
+            Self::AddressesExhausted { .. } | Self::AddressesReservedForNodes { .. } => {
                 "addresses_exhausted"
             }
             Self::AddressInUse { .. } => "address_in_use",
@@ -83,7 +82,7 @@ impl AllocError {
     }
 }
 
-/// Returns a suggestion for the text of an [`AllocError`], as stored in a task's status.
+/// Suggests how to fix an [`AllocError`], given its text from a task's status.
 pub fn remedy(error: &str) -> &'static str {
     if error.contains("addresses free") {
         "scale down services on this network, or recreate it with a larger --subnet; each task, \

@@ -257,7 +257,7 @@ impl Ipam {
         let (network, capacity) = (self.name(), self.capacity);
         match self.free() {
             0 => AllocError::AddressesExhausted { network, capacity },
-            reserved_for_nodes => AllocError::AddressesHeldBack {
+            reserved_for_nodes => AllocError::AddressesReservedForNodes {
                 network,
                 capacity,
                 reserved_for_nodes,

@@ -53,7 +53,7 @@ const NAME: &str = "allocator";
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
 /// compares the two. An idle cluster is not audited.
-const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
+const AUDIT_DELAY: Duration = Duration::from_secs(600);
 
 /// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
 const AUDIT_BACKLOG_MAX: usize = 20_000;
@@ -79,20 +79,20 @@ impl LeaderService for Allocator {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let allocation = Allocation::default();
-        *self.state.lock() = Arc::downgrade(&allocation.state);
-        drive(term, ready, allocation).boxed()
+        let reconciler = AllocatorLoop::default();
+        *self.state.lock() = Arc::downgrade(&reconciler.state);
+        drive(term, ready, reconciler).boxed()
     }
 }
 
 /// The allocator's reconciler for one term.
 #[derive(Debug, Default)]
-pub struct Allocation {
+pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,
     deallocator: Deallocator,
     due: Option<Instant>,
-    /// Whether a pass was planned and `settle` has not run yet. This stays set if the pass fails.
-    pass_in_flight: bool,
+    /// Set from `plan` until `settle`. It stays set if the pass fails.
+    has_unsettled_pass: bool,
     audit_due: Option<Instant>,
     /// The state's revision at the start of the last audit.
     audited_revision: u64,
@@ -119,7 +119,7 @@ pub struct PassResult {
     rebuilt: Option<(State, u64)>,
 }
 
-impl Reconciler for Allocation {
+impl Reconciler for AllocatorLoop {
     type Work = Pass;
     type Outcome = PassResult;
 
@@ -139,7 +139,7 @@ impl Reconciler for Allocation {
         (self.audit_due, self.audit_backlog) = (None, None);
         *self.state.lock() = state;
         self.deallocator = Deallocator::load(view)?;
-        self.schedule(now);
+        self.update_due_times(now);
         Ok(())
     }
 
@@ -153,7 +153,7 @@ impl Reconciler for Allocation {
         }
         self.audit_backlog
             .take_if(|backlog| backlog.len() > AUDIT_BACKLOG_MAX);
-        self.schedule(now);
+        self.update_due_times(now);
     }
 
     fn next_due(&self) -> Option<Instant> {
@@ -162,8 +162,8 @@ impl Reconciler for Allocation {
 
     fn plan(&mut self, now: Now) -> Option<Pass> {
         let work = self.next_work(now);
-        self.pass_in_flight = work.is_some();
-        self.schedule(now);
+        self.has_unsettled_pass = work.is_some();
+        self.update_due_times(now);
         Some(Pass(work?, now))
     }
 
@@ -172,29 +172,29 @@ impl Reconciler for Allocation {
     }
 
     fn settle(&mut self, result: PassResult, now: Now) {
-        self.pass_in_flight = false;
+        self.has_unsettled_pass = false;
         if result.has_stale_updates {
             self.state.lock().retry_conflicts();
         }
         if let Some((rebuilt, index)) = result.rebuilt {
             self.finish_audit(rebuilt, index, now);
         }
-        self.schedule(now);
+        self.update_due_times(now);
     }
 }
 
-impl Allocation {
-    fn schedule(&mut self, now: Now) {
+impl AllocatorLoop {
+    fn update_due_times(&mut self, now: Now) {
         let state = self.state.lock();
         self.due = (state.has_work() || self.deallocator.has_work()).then_some(now.instant);
         if state.revision() != self.audited_revision {
-            self.audit_due.get_or_insert(now.instant + AUDIT_INTERVAL);
+            self.audit_due.get_or_insert(now.instant + AUDIT_DELAY);
         }
     }
 
     fn next_work(&mut self, now: Now) -> Option<Work> {
         // A failed pass may have proposed writes that the reloaded state does not include yet.
-        if self.pass_in_flight {
+        if self.has_unsettled_pass {
             return Some(Work::Barrier);
         }
         let mut state = self.state.lock();
@@ -203,8 +203,8 @@ impl Allocation {
             self.audit_backlog = Some(Vec::new());
             return Some(Work::Audit);
         }
-        let (updates, marked) = (state.plan(now.instant), self.deallocator.plan());
-        (!updates.is_empty() || !marked.is_empty()).then_some(Work::Write(updates, marked))
+        let (updates, deletions) = (state.plan(now.instant), self.deallocator.plan());
+        (!updates.is_empty() || !deletions.is_empty()).then_some(Work::Write(updates, deletions))
     }
 
     /// Brings a state that was rebuilt at `index` up to date, and adopts it if the ledgers differ.
@@ -232,15 +232,15 @@ impl Allocation {
 async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, StoreError> {
     let mut result = PassResult::default();
     match work {
-        Work::Write(updates, marked) => {
+        Work::Write(updates, deletions) => {
             let write = |updates: Vec<Update>| {
                 update_in_batches(&store, updates, "store an allocation", move |tx, update| {
                     update.apply(tx, now.wall)
                 })
             };
             let applied = write(updates).await?;
-            // The store rejects an update only if the object outgrows a log entry, so a retry
-            // is futile.
+            // `None` means that the store rejected the update, which it does only if the object
+            // outgrows a log entry. A retry would be futile, so report that in the task's status.
             let mut errors = Vec::new();
             for outcome in &applied {
                 if let (Update::Task { id, .. }, None) = outcome {
@@ -254,7 +254,7 @@ async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, Stor
             result.has_stale_updates = applied
                 .iter()
                 .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
-            update_in_batches(&store, marked, "delete a marked object", |tx, object| {
+            update_in_batches(&store, deletions, "delete a marked object", |tx, object| {
                 object.delete_if_unused(tx)
             })
             .await?;

@@ -462,7 +462,7 @@ impl State {
     fn park(&mut self, key: Key, Blocked { wait, error }: Blocked) {
         if let Some(error) = error {
             if let Some(failures) = &*metrics::FAILURES {
-                failures.with_label_values(&[error.reason()]).inc();
+                failures.with_label_values(&[error.metric_label()]).inc();
             }
             // Log only the first of possibly thousands of objects with the same problem.
             if !self.queue.has_waiters(&wait) {

@@ -1,4 +1,4 @@
-//! `IssueNodeCertificate`: renewals by members, and admission of new nodes by join token.
+//! `IssueNodeCertificate`: renewals by existing nodes, and admission of new nodes by join token.
 
 use tokio::time::Instant;
 use tonic::{Response, Status};
@@ -19,20 +19,19 @@ use crate::identity::Caller;
 use crate::identity::enroll::token::same_token;
 use crate::storage::{StoreError, Tx};
 
-/// Attempts to generate an unused node ID.
-const ID_ATTEMPTS: usize = 4;
+const NEW_ID_ATTEMPTS_MAX: usize = 4;
 /// SwarmKit's error text for a wrong token.
 const INVALID_TOKEN: &str = "A valid join token is necessary to join this cluster";
 
 impl Shared {
-    /// Records a member's renewal request. The role comes from the store, not from the request.
+    /// Records a node's renewal request. The role comes from the store, not from the request.
     pub(super) async fn renew(
         &self,
         node_id: String,
         csr: Vec<u8>,
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let id = node_id.clone();
-        let renewal = self.store.update(move |tx| renew(tx, &id, csr)).await;
+        let renewal = self.store.update(move |tx| renew_in_tx(tx, &id, csr)).await;
         match renewal {
             Ok(node_membership) => Ok(IssueNodeCertificateResponse {
                 node_id,
@@ -42,8 +41,8 @@ impl Shared {
         }
     }
 
-    /// Responds with a single-use alias of `token` for the worker's Docker Engine; see [`pairing`].
-    pub(super) fn engine_token(
+    /// Responds with a single-use alias of `token` for the Engine of `node_id`; see [`pairing`].
+    pub(super) fn issue_pairing_token(
         &self,
         node_id: String,
         token: &str,
@@ -73,11 +72,11 @@ impl Shared {
         let paired_worker_id = self.aliases.redeem(&mut request.token);
         let admission = self
             .store
-            .update(move |tx| admit(tx, &cluster_id, request, paired_worker_id, address, now))
+            .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))
             .await;
         match admission {
-            Ok((node_id, token)) => {
-                let token = token.as_deref().unwrap_or("cluster");
+            Ok((node_id, scoped_token_id)) => {
+                let token = scoped_token_id.as_deref().unwrap_or("cluster");
                 tracing::info!(node_id, token, from = ?caller.remote_addr, "admitted new node");
                 Ok(IssueNodeCertificateResponse {
                     node_id,
@@ -117,7 +116,7 @@ fn admission_status(error: AdmissionError, node_id: &str) -> Status {
 }
 
 /// Stores a renewal request and returns the node's membership.
-fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
+fn renew_in_tx(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
     let stored = tx
         .get::<Node>(node_id)?
         .ok_or(AdmissionError::UnknownNode)?;
@@ -135,8 +134,8 @@ fn renew(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError
     Ok(membership)
 }
 
-/// Creates a node. Returns its ID, and the token's ID if it was a scoped token.
-fn admit(
+/// Creates a node. Returns its ID, and the token's ID if it came from `swarmctl token create`.
+fn admit_in_tx(
     tx: &mut Tx,
     cluster_id: &str,
     request: IssueNodeCertificateRequest,
@@ -169,7 +168,8 @@ fn admit(
     let mut node = Node {
         spec: Some(spec),
         role: role as i32,
-        // Lets a manager on the same host release the gossip port before an Engine binds it.
+        // Record the address now, so that a manager on the same host can release the gossip port
+        // before the joining Engine binds it.
         status: address.map(|address| NodeStatus {
             addr: address.to_canonical().to_string(),
             ..Default::default()
@@ -188,7 +188,7 @@ fn admit(
         });
         match tx.create(node.clone()) {
             Ok(_) => break,
-            Err(StoreError::Exist) if attempt < ID_ATTEMPTS => {}
+            Err(StoreError::Exist) if attempt < NEW_ID_ATTEMPTS_MAX => {}
             Err(error) => return Err(error.into()),
         }
     }

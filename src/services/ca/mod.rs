@@ -202,7 +202,7 @@ impl NodeCa for CaService {
         if caller.role.is_some() && request.metadata().contains_key(METADATA_ENGINE_TOKEN) {
             return self
                 .shared
-                .engine_token(caller.node_id, &request.get_ref().token);
+                .issue_pairing_token(caller.node_id, &request.get_ref().token);
         }
         let request = request.into_inner();
         if request.csr.is_empty() {

@@ -48,7 +48,7 @@ impl LeaderService for RootRotation {
     }
 
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = Rotation::new(
+        let reconciler = RotationLoop::new(
             term.cluster_id.clone(),
             self.0.clock().clone(),
             BATCH_INTERVAL,
@@ -86,8 +86,7 @@ impl Issuer {
 #[derive(Clone, Copy)]
 struct NodeState {
     issuer: Option<Issuer>,
-    /// Whether the node is neither renewing nor asked to renew.
-    is_idle: bool,
+    can_start_renewal: bool,
 }
 
 /// The rotation in progress.
@@ -98,7 +97,7 @@ struct Target {
 }
 
 /// The rotation reconciler. Its memory is proportional to the number of nodes.
-pub(super) struct Rotation {
+pub(super) struct RotationLoop {
     cluster_id: String,
     clock: Clock,
     interval: Duration,
@@ -124,9 +123,9 @@ pub(super) enum Work {
     },
 }
 
-impl Rotation {
-    pub(super) fn new(cluster_id: String, clock: Clock, interval: Duration) -> Rotation {
-        Rotation {
+impl RotationLoop {
+    pub(super) fn new(cluster_id: String, clock: Clock, interval: Duration) -> RotationLoop {
+        RotationLoop {
             cluster_id,
             clock,
             interval,
@@ -140,9 +139,9 @@ impl Rotation {
     }
 
     /// Applies a cluster update. Any root change other than to the tokens restarts the tracking.
-    fn update_cluster(&mut self, cluster: &Cluster, now: Now) {
+    fn observe_cluster(&mut self, cluster: &Cluster, now: Now) {
         let root = without_tokens(cluster.root_ca.as_ref());
-        self.root_expiry = expiry_of(&root.ca_cert);
+        self.root_expiry = earliest_expiry(&root.ca_cert);
         if root.root_rotation.is_none() {
             if self.target.take().is_some() {
                 tracing::info!("root CA rotation ended");
@@ -174,14 +173,16 @@ impl Rotation {
         self.next_batch = now.instant;
     }
 
-    fn update_node(&mut self, node: &Node, now: Now) {
+    fn observe_node(&mut self, node: &Node, now: Now) {
         let state = NodeState {
             issuer: Issuer::of(node),
-            is_idle: is_idle(node),
+            can_start_renewal: can_start_renewal(node),
         };
         self.nodes.insert(node.id.clone(), state);
         match &self.target {
-            Some(target) if state.issuer == Some(target.issuer) => self.mark_rotated(&node.id, now),
+            Some(target) if state.issuer == Some(target.issuer) => {
+                self.remove_pending(&node.id, now)
+            }
             Some(_) => {
                 self.pending.insert(node.id.clone());
             }
@@ -209,15 +210,15 @@ impl Rotation {
         }
     }
 
-    /// Marks a node as rotated. The last one schedules completion immediately.
-    fn mark_rotated(&mut self, id: &str, now: Now) {
+    /// Stops waiting for a node. If it was the last one, schedules the completion immediately.
+    fn remove_pending(&mut self, id: &str, now: Now) {
         if self.pending.remove(id) && self.pending.is_empty() {
             self.next_batch = now.instant;
         }
     }
 }
 
-impl Reconciler for Rotation {
+impl Reconciler for RotationLoop {
     type Work = Work;
     type Outcome = ();
     const WAITS_ON_NETWORK: bool = true;
@@ -237,10 +238,10 @@ impl Reconciler for Rotation {
         self.target = None;
         self.nodes.clear();
         for node in view.find::<Node>(By::All)? {
-            self.update_node(&node, now);
+            self.observe_node(&node, now);
         }
         if let Some(cluster) = view.get::<Cluster>(&self.cluster_id)? {
-            self.update_cluster(&cluster, now);
+            self.observe_cluster(&cluster, now);
         }
         Ok(())
     }
@@ -249,13 +250,13 @@ impl Reconciler for Rotation {
         for change in &batch.changes {
             match (&change.object, change.action) {
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
-                    self.update_cluster(cluster, now);
+                    self.observe_cluster(cluster, now);
                 }
                 (AnyObject::Node(node), Action::Remove) => {
                     self.nodes.remove(&node.id);
-                    self.mark_rotated(&node.id, now);
+                    self.remove_pending(&node.id, now);
                 }
-                (AnyObject::Node(node), _) => self.update_node(node, now),
+                (AnyObject::Node(node), _) => self.observe_node(node, now),
                 _ => {}
             }
         }
@@ -280,8 +281,16 @@ impl Reconciler for Rotation {
                 clock: self.clock.clone(),
             });
         }
-        let is_idle = |id: &&String| self.nodes.get(*id).is_some_and(|node| node.is_idle);
-        let batch = self.pending.iter().filter(is_idle).take(BATCH_MAX);
+        let can_start_renewal = |id: &&String| {
+            self.nodes
+                .get(*id)
+                .is_some_and(|node| node.can_start_renewal)
+        };
+        let batch = self
+            .pending
+            .iter()
+            .filter(can_start_renewal)
+            .take(BATCH_MAX);
         let batch: Vec<String> = batch.cloned().collect();
         (!batch.is_empty()).then_some(Work::Renew(batch))
     }
@@ -302,14 +311,13 @@ impl Reconciler for Rotation {
     fn settle(&mut self, _outcome: (), _now: Now) {}
 }
 
-/// Returns the earliest expiry in a bundle.
-fn expiry_of(roots: &[u8]) -> Option<i64> {
+fn earliest_expiry(roots: &[u8]) -> Option<i64> {
     let roots = Certificate::parse_bundle(roots).ok()?;
     roots.iter().map(|root| root.not_after).min()
 }
 
 /// Returns whether the node is not already renewing or asked to renew.
-fn is_idle(node: &Node) -> bool {
+fn can_start_renewal(node: &Node) -> bool {
     let state = node.certificate().status().state();
     !matches!(state, State::Renew | State::Pending | State::Rotate)
 }
@@ -327,7 +335,7 @@ pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(false);
     };
-    if is_idle(&stored) {
+    if can_start_renewal(&stored) {
         let mut node = Node::clone(&stored);
         let certificate = node.certificate.get_or_insert_default();
         certificate.status.get_or_insert_default().state = State::Rotate as i32;
@@ -336,7 +344,7 @@ pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     Ok(true)
 }
 
-/// Replaces the root with the rotation's target.
+/// Deletes the scoped tokens of earlier roots, then replaces the root with the new one.
 async fn finish(
     store: Store,
     cluster_id: String,

@@ -99,6 +99,7 @@ impl ControlService {
                 let fetch =
                     |tx: &mut Tx| fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id);
                 let current = store.update(fetch).await?;
+                // Fail early if the stored root is invalid.
                 load_root_ca(&current)?;
                 let new_root = if current.version() == version.index && !abort {
                     change::plan_root_change(&current, &ca_config(&spec), &security).await?
@@ -108,7 +109,7 @@ impl ControlService {
                 let needs_engine_check = starts_rotation(&current, new_root.as_ref()) && !force;
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
                     if needs_engine_check {
-                        check_engines(tx)?;
+                        reject_if_engines_too_old(tx)?;
                     }
                     let mut cluster =
                         fetch_for_update::<Cluster>(tx, "cluster", &request.cluster_id)?;
@@ -124,7 +125,7 @@ impl ControlService {
                     warn_if_heartbeat_reset(&cluster, &spec);
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
-                    rotate_tokens(tx, &mut cluster, &root_ca, &rotation)?;
+                    rotate_requested_tokens(tx, &mut cluster, &root_ca, &rotation)?;
                     kek_rotation::update(&mut cluster, rotation.manager_unlock_key)
                         .map_err(|error| ControlError::Internal(error.to_string()))?;
                     Ok(tx.update(cluster)?)
@@ -138,7 +139,7 @@ impl ControlService {
     }
 }
 
-/// Warns if `spec` drops a tuned heartbeat period, as clients that send partial specs do.
+/// Warns if `spec` resets a custom heartbeat period to the default, as a partial spec does.
 fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     let custom_period = |spec: &ClusterSpec| {
         let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
@@ -173,8 +174,7 @@ fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
     target.is_some() && target != cluster.root_ca.as_ref().and_then(next)
 }
 
-/// Rejects a root rotation if some Engines are too old to support it.
-fn check_engines(tx: &Tx) -> ControlResult<()> {
+fn reject_if_engines_too_old(tx: &Tx) -> ControlResult<()> {
     let nodes = tx.find::<Node>(By::All)?;
     let outdated: Vec<&Arc<Node>> = nodes
         .iter()
@@ -234,7 +234,7 @@ fn abort_rotation(cluster: &mut Cluster, force_rotate: u64) {
     stored.last_forced_rotation = force_rotate;
 }
 
-fn rotate_tokens(
+fn rotate_requested_tokens(
     tx: &mut Tx,
     cluster: &mut Cluster,
     root_ca: &LoadedRootCa,

@@ -21,7 +21,7 @@ pub const TICK: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a probe is retried through other members.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Time for a suspect member to refute, per decimal digit of the member count.
+/// Time until a suspect member is declared dead. It is multiplied by `member_count_digits`.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time for which a dead member is remembered, so that stale announcements cannot revive it.
 const DEAD_RETENTION: Duration = Duration::from_secs(30);
@@ -29,16 +29,17 @@ const DEAD_RETENTION: Duration = Duration::from_secs(30);
 const LEAVE_RETENTION: Duration = Duration::from_secs(30 * 60);
 /// Members contacted per gossip round and per indirect probe.
 const FANOUT: usize = 3;
-/// Transmissions of a broadcast, per decimal digit of the member count.
+/// Number of times that a broadcast is sent. It is multiplied by `member_count_digits`.
 const RETRANSMITS: u32 = 4;
 /// Payload of a packet that fits an Ethernet frame after encryption.
 const PACKET_BYTES_MAX: usize = 1350;
 /// Overhead of each message in a compound packet.
 const LENGTH_PREFIX_BYTES: usize = 2;
-/// Protocol versions 1 to 5 are understood and 2 is spoken, as by Engines.
+/// The minimum, maximum and current version of memberlist's protocol, then of its delegate's.
+/// The values match the Engine's.
 const VERSIONS: [u8; 6] = [1, 5, 2, 0, 0, 0];
 
-// Bounds on the state that a member holding the gossip keys can make this one keep.
+// Limits on the memory that a malicious member can make this one use.
 const BROADCASTS_MAX: usize = 4096;
 const RELAYS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 128;
@@ -48,7 +49,7 @@ struct Member {
     addr: SocketAddr,
     health: Health,
     changed_at: Instant,
-    /// Lamport time of the member's latest cluster-level event.
+    /// Lamport time of the member's latest event that names no network.
     event_time: u64,
 }
 
@@ -73,7 +74,7 @@ struct Broadcast {
 struct Probe {
     ping: Ping,
     incarnation: u32,
-    /// When to retry through other members, unless that has been done.
+    /// The time to retry through other members; `None` once that is done.
     indirect_at: Option<Instant>,
 }
 
@@ -81,7 +82,7 @@ struct Probe {
 struct Relay {
     requester: SocketAddr,
     seq_no: u32,
-    nack: bool,
+    wants_nack: bool,
     deadline: Instant,
 }
 
@@ -169,7 +170,8 @@ impl Swim {
             if health == Health::Alive {
                 self.on_alive(alive, now);
             } else {
-                // The sender may have been partitioned, so its dead members get time to refute.
+                // The sender may have been partitioned, so members that it reports as dead only
+                // become suspect here.
                 self.report_failure(alive.node, alive.incarnation, Health::Suspect, now);
             }
         }
@@ -192,7 +194,7 @@ impl Swim {
     /// Handles a request that arrived over TCP and returns the response.
     pub fn respond(&mut self, request: Message, now: Instant) -> Option<Message> {
         match request {
-            Message::Ping(ping) => self.ack(&ping),
+            Message::Ping(ping) => self.ack_for(&ping),
             Message::PushPull(state) => {
                 self.merge(state, now);
                 Some(Message::PushPull(self.state()))
@@ -207,7 +209,7 @@ impl Swim {
             |ping: &Ping| wire::socket_addr(&ping.source_addr, ping.source_port).unwrap_or(from);
         match message {
             Message::Ping(ping) => {
-                if let Some(ack) = self.ack(&ping) {
+                if let Some(ack) = self.ack_for(&ping) {
                     self.send(source(&ping), &ack);
                 }
             }
@@ -232,7 +234,7 @@ impl Swim {
     /// Advances probes and timeouts and gossips pending broadcasts.
     pub fn tick(&mut self, now: Instant) {
         for (_, relay) in self.relays.extract_if(|_, relay| relay.deadline <= now) {
-            if relay.nack {
+            if relay.wants_nack {
                 let nack = Message::Nack(Ack {
                     seq_no: relay.seq_no,
                 });
@@ -272,7 +274,6 @@ impl Swim {
         self.peers().choose_multiple(&mut rand::rng(), FANOUT)
     }
 
-    /// Returns the number of decimal digits of the member count.
     fn member_count_digits(&self) -> u32 {
         (self.members.len() + 1).ilog10() + 1
     }
@@ -281,15 +282,15 @@ impl Swim {
         self.packets.push((to, message.encode()));
     }
 
-    /// Acknowledges a ping, unless it is meant for an earlier process at this address.
-    fn ack(&self, ping: &Ping) -> Option<Message> {
+    /// Returns the ack for a ping, unless the ping is meant for an earlier process at this address.
+    fn ack_for(&self, ping: &Ping) -> Option<Message> {
         let ack = Message::Ack(Ack {
             seq_no: ping.seq_no,
         });
         (ping.node.is_empty() || ping.node == self.local.node).then_some(ack)
     }
 
-    fn ping(&mut self, node: String, addr: SocketAddr) -> Ping {
+    fn send_ping(&mut self, node: String, addr: SocketAddr) -> Ping {
         self.seq_no = self.seq_no.wrapping_add(1);
         let ping = Ping {
             seq_no: self.seq_no,
@@ -306,11 +307,11 @@ impl Swim {
         if let Some(target) = wire::socket_addr(&request.target, request.port)
             && self.relays.len() < RELAYS_MAX
         {
-            let ping = self.ping(request.node, target);
+            let ping = self.send_ping(request.node, target);
             let relay = Relay {
                 requester,
                 seq_no: request.seq_no,
-                nack: request.nack,
+                wants_nack: request.nack,
                 deadline: now + PROBE_TIMEOUT,
             };
             self.relays.insert(ping.seq_no, relay);
@@ -318,15 +319,20 @@ impl Swim {
     }
 
     fn start_probe(&mut self, now: Instant) {
-        if let Some(failed) = self.probe.take() {
-            self.report_failure(failed.ping.node, failed.incarnation, Health::Suspect, now);
+        if let Some(unanswered) = self.probe.take() {
+            self.report_failure(
+                unanswered.ping.node,
+                unanswered.incarnation,
+                Health::Suspect,
+                now,
+            );
         }
         let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;
         };
         self.probe = Some(Probe {
             incarnation: member.alive.incarnation,
-            ping: self.ping(member.alive.node.clone(), member.addr),
+            ping: self.send_ping(member.alive.node.clone(), member.addr),
             indirect_at: Some(now + PROBE_TIMEOUT),
         });
     }

@@ -408,7 +408,7 @@ impl Publisher<'_> {
                 let mut positions = self.subscription.positions.lock();
                 batch
                     .messages
-                    .retain(|message| positions.advance(stream_id, message));
+                    .retain(|message| positions.record_if_new(stream_id, message));
             }
             if !batch.messages.is_empty() {
                 self.subscription.publish(batch.messages).await;

@@ -1,4 +1,4 @@
-//! Detection of lines that a node sends again on a new stream.
+//! Detection of lines that a node sends again on a new gRPC stream.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
@@ -6,12 +6,12 @@ use std::hash::BuildHasher as _;
 use crate::api::time;
 use crate::api::types::LogMessage;
 
-/// Maximum number of task outputs whose position is tracked. Further ones may repeat their lines.
+/// Maximum number of tracked outputs. Duplicate lines in further outputs are not detected.
 const POSITIONS_MAX: usize = 100_000;
 
-/// The position in each task's stdout and stderr, by a hash of node, task and output. The key
-/// includes the authenticated node ID, so that a node cannot suppress another node's lines by
-/// sending its task IDs.
+/// The position in each output (a task's stdout or stderr), keyed by a hash of node, task and
+/// output. The authenticated node ID is included so that a node cannot suppress the lines of
+/// another node's tasks.
 #[derive(Default)]
 pub(super) struct Positions {
     outputs: HashMap<u64, Position>,
@@ -23,7 +23,7 @@ struct Position {
     stream_id: u64,
     /// The timestamp of the latest line, in nanoseconds.
     latest: i128,
-    /// The value of `latest` when that stream began.
+    /// The value of `latest` when that stream began. Lines up to this time are duplicates.
     resumed_at: i128,
 }
 
@@ -35,7 +35,7 @@ impl Positions {
     }
 
     /// Records a line. Returns false if another stream has delivered it.
-    pub fn advance(&mut self, stream_id: u64, message: &LogMessage) -> bool {
+    pub fn record_if_new(&mut self, stream_id: u64, message: &LogMessage) -> bool {
         let (Some(context), Some(timestamp)) = (&message.context, &message.timestamp) else {
             return true;
         };

@@ -59,7 +59,8 @@ impl LogReader {
             };
             match stream.message().await {
                 Ok(Some(SubscribeLogsMessage { mut messages })) => {
-                    messages.retain(|message| self.delivered.advance(self.stream_id, message));
+                    messages
+                        .retain(|message| self.delivered.record_if_new(self.stream_id, message));
                     if !messages.is_empty() {
                         return Ok(Some(messages));
                     }

@@ -67,7 +67,7 @@ impl Listeners {
         })
     }
 
-    /// Serves both ports until cancelled.
+    /// Serves the configured ports until cancelled.
     pub async fn serve(self, collector: Arc<Collector>, cancel: CancellationToken) {
         // Weak, because lingering connections must not keep the store open.
         let state = Arc::downgrade(&collector);
@@ -80,7 +80,7 @@ impl Listeners {
                     .route("/healthz", get(health));
                 tokio::join!(
                     serve(listener, router.with_state(state.clone()), &cancel),
-                    cancel.run_until_cancelled(measure_disk_usage(&collector)),
+                    cancel.run_until_cancelled(poll_disk_usage(&collector)),
                 );
             }
         };
@@ -127,7 +127,7 @@ async fn serve(mut listener: TcpListener, router: Router, cancel: &CancellationT
     }
 }
 
-async fn measure_disk_usage(collector: &Collector) {
+async fn poll_disk_usage(collector: &Collector) {
     let (Some(sources), Some(gauge)) = (collector.sources(), &*STATE_BYTES) else {
         return;
     };
@@ -197,7 +197,7 @@ async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Un
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
 }
 
-/// Rejects foreign host names, through which a web site could read the page by DNS rebinding.
+/// Rejects other Host headers, to prevent DNS rebinding. Also adds security headers.
 async fn require_loopback_host(request: Request, next: Next) -> Response {
     let host = request
         .headers()

@@ -60,19 +60,20 @@ pub fn begin(
     Ok(true)
 }
 
-/// Returns true if the task is the target of a move and is not running yet.
+/// Returns true for the new task of a move that is not running yet.
 pub fn is_in_progress(task: &Task) -> bool {
     task::is_runnable(task) && task::observed_state(task) < RUNNING && predecessor(task).is_some()
 }
 
-/// Returns true if the task is the target of a move and is running, terminated or unschedulable.
+/// Returns true for the new task of a move that is running, terminated or unschedulable.
 pub fn is_ready_to_finish(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
     task::is_runnable(task) && (state >= RUNNING || unschedulable) && predecessor(task).is_some()
 }
 
-/// Completes or abandons the move to `new`. Returns `false` if the old task is already gone.
+/// Ends a move: stops the old task if `new` runs on a suitable node, and otherwise stops `new`.
+/// Does nothing and returns `false` if the old task has already stopped or been told to stop.
 pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
     let Some(old) = predecessor(new) else {
         return Ok(false);

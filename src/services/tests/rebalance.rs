@@ -29,11 +29,11 @@ fn start_world(update: Option<UpdateConfig>) -> World {
     world.advance(Duration::from_secs(1));
     world.put(node("n3"));
     world.advance(Duration::from_secs(1));
-    assert_eq!(per_node(&world), [6, 6, 0]);
+    assert_eq!(running_per_node(&world), [6, 6, 0]);
     world
 }
 
-fn per_node(world: &World) -> [usize; 3] {
+fn running_per_node(world: &World) -> [usize; 3] {
     let tasks = world.tasks();
     ["n1", "n2", "n3"].map(|id| {
         let on_node = tasks.iter().filter(|task| task.node_id == id);
@@ -54,9 +54,9 @@ fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> Reba
     response.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Requests a rebalance before each step until done, changing leaders at the given steps. Returns
-/// the minimum and maximum running task counts and the number of steps.
-fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usize) {
+/// Requests a rebalance before each turn until done, changing leaders at the given turns. Returns
+/// the minimum and maximum running task counts and the number of turns.
+fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usize) {
     let (mut fewest, mut most) = (REPLICAS, REPLICAS);
     for turn in 0..10_000 {
         if leader_changes.contains(&turn) {
@@ -65,7 +65,7 @@ fn rebalance(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usiz
         let response = request_rebalance(world, 2, false);
         assert!(response.in_progress <= 2, "{response:?}");
         let busy = world.turn();
-        let running = per_node(world).iter().sum();
+        let running = running_per_node(world).iter().sum();
         (fewest, most) = (fewest.min(running), most.max(running));
         if busy {
             continue;
@@ -91,6 +91,7 @@ fn a_new_node_gets_its_share() {
         parallelism: 0,
         ..update_config()
     };
+    // Two concurrent moves add up to two tasks, or with stop-first take away up to two.
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
         let mut world = start_world(update);
         let plan = request_rebalance(&world, 2, true);
@@ -100,10 +101,10 @@ fn a_new_node_gets_its_share() {
         );
         assert!(plan.moves.iter().all(|planned| planned.to_node == "n3"));
         world.settle();
-        assert_eq!(per_node(&world), [6, 6, 0]);
+        assert_eq!(running_per_node(&world), [6, 6, 0]);
 
-        let (fewest, most, turns) = rebalance(&mut world, &[]);
-        assert_eq!(per_node(&world), [4, 4, 4], "{}", world.trace);
+        let (fewest, most, turns) = rebalance_until_done(&mut world, &[]);
+        assert_eq!(running_per_node(&world), [4, 4, 4], "{}", world.trace);
         assert!(
             fewest >= fewest_allowed && most <= most_allowed,
             "{fewest} {most}"
@@ -116,11 +117,16 @@ fn a_new_node_gets_its_share() {
             .and_then(|service| service.update_status);
         assert_eq!(status, None, "no update was made");
 
-        // Testing every other step halves the run time.
+        // Repeat with two successive leader changes, starting at every other turn to save time.
         for first in (0..turns).step_by(2) {
             let mut world = start_world(update);
-            let (fewest, most, _) = rebalance(&mut world, &[first, first + 1]);
-            assert_eq!(per_node(&world), [4, 4, 4], "{first}\n{}", world.trace);
+            let (fewest, most, _) = rebalance_until_done(&mut world, &[first, first + 1]);
+            assert_eq!(
+                running_per_node(&world),
+                [4, 4, 4],
+                "{first}\n{}",
+                world.trace
+            );
             assert!(
                 fewest >= fewest_allowed && most <= most_allowed,
                 "{fewest} {most}"
@@ -129,7 +135,7 @@ fn a_new_node_gets_its_share() {
     }
 }
 
-/// A new constraint that replaces no task still applies to moved tasks.
+/// The running tasks satisfy the new constraint and so keep their old spec, which lacks it.
 #[test]
 fn moves_respect_new_constraints() {
     let mut world = start_world(None);
@@ -139,7 +145,7 @@ fn moves_respect_new_constraints() {
         placement.constraints.push("node.id!=n3".to_owned());
     });
     world.advance(Duration::from_secs(1));
-    assert_eq!(per_node(&world), [6, 6, 0]);
+    assert_eq!(running_per_node(&world), [6, 6, 0]);
     let plan = request_rebalance(&world, 2, true);
     assert!(plan.moves.is_empty(), "{plan:?}");
 }
@@ -163,7 +169,7 @@ fn failed_move_keeps_old_task() {
     world.report(&new.id, task::FAILED, "no such image");
     world.agents = Agents::Obedient;
     world.advance(Duration::from_secs(30));
-    assert_eq!(per_node(&world), [6, 6, 0]);
+    assert_eq!(running_per_node(&world), [6, 6, 0]);
     assert_eq!(request_rebalance(&world, 1, true).moves.len(), 4);
 }
 
@@ -197,9 +203,9 @@ fn start_first_drain_keeps_all_replicas_across_leader_changes() {
         request_drain(&world);
         world.run_with_leader_changes(&[turn], |world, _| {
             assert!(request_drain(world).in_progress <= 2);
-            assert!(per_node(world).iter().sum::<usize>() >= REPLICAS);
+            assert!(running_per_node(world).iter().sum::<usize>() >= REPLICAS);
         });
-        assert_eq!(per_node(&world), [0, 6, 6], "{}", world.trace);
+        assert_eq!(running_per_node(&world), [0, 6, 6], "{}", world.trace);
         assert_eq!(request_drain(&world), RebalanceResponse::default());
     }
 }

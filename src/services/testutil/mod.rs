@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::allocator::Allocation;
+use super::allocator::AllocatorLoop;
 use super::leader::reconcile::{Now, Reconciler};
 use super::orchestrator::enforcer::Enforcer;
 use super::orchestrator::global::Global;
@@ -244,7 +244,7 @@ impl World {
         let store = self.store.store();
         for name in names {
             self.services.push(match *name {
-                "allocator" => ReconcilerDriver::start(Allocation::default(), &store, now),
+                "allocator" => ReconcilerDriver::start(AllocatorLoop::default(), &store, now),
                 "scheduler" => ReconcilerDriver::start(
                     SchedulerLoop::with_view(self.scheduler.clone()),
                     &store,

@@ -1,5 +1,5 @@
 //! The stock Docker CLI against a pair: `swarmd` in front of its host's Engine.
-//! `scripts/compat/stacks` deploys the multi-host stacks.
+//! Stacks that need several hosts are tested by `scripts/compat/stacks` instead.
 
 mod differential;
 mod grammar;
@@ -39,6 +39,7 @@ fn stack_is_deployed_updated_and_removed() {
         "docker service ls -f name=full_agent --format '{{.Replicas}}'",
         "1/1",
     );
+    // Redeploying an unchanged stack must replace no task.
     let tasks = pair.sh("docker service ps -q full_agent");
     deploy("full", "full");
     deploy("update-v2", "upd");

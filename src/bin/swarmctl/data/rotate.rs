@@ -26,7 +26,7 @@ const REPLACES_LABEL: &str = "swarmmanager.replaces";
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Name of any version
+    /// Name of the secret or config, or of any of its versions
     name: String,
     /// File with the new data, or - for standard input
     #[arg(required_unless_present_any = ["rollback", "resume"], conflicts_with_all = ["rollback", "resume"])]
@@ -61,7 +61,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
         let current = oldest_in_use.unwrap_or(newest);
         // If the rotation to `newest` is unfinished, `newest` is not known to work. `next` then
-        // keeps the rollback target in the labels that it copied from `newest`.
+        // rolls back to the same version as `newest`, whose `REPLACES_LABEL` it has copied.
         let is_unfinished = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
             && services

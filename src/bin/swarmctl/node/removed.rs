@@ -24,7 +24,7 @@ pub struct ReplaceArgs {
 struct RemovedRow {
     id: String,
     name: String,
-    /// Empty if it was not recorded.
+    /// The time of removal; empty if it was not recorded.
     removed: String,
     removed_by: String,
     /// Certificate expiry; empty if unknown.
@@ -75,7 +75,7 @@ pub async fn list(context: &mut Context) -> anyhow::Result<()> {
 
 pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Result<()> {
     for reference in references {
-        let node_id = find(&removed_nodes(context).await?, reference)?;
+        let node_id = resolve_removed_id(&removed_nodes(context).await?, reference)?;
         let request = RestoreNodeRequest { node_id };
         let response = context.nodes.restore_node(request).await?.into_inner();
         print_text(&format!("{}\n", response.node.unwrap_or_default().node_id))?;
@@ -84,7 +84,7 @@ pub async fn restore(context: &mut Context, references: &[String]) -> anyhow::Re
 }
 
 /// Finds a removed node by ID or unique name.
-fn find(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<String> {
+fn resolve_removed_id(nodes: &[RemovedNode], reference: &str) -> anyhow::Result<String> {
     if let Some(node) = nodes.iter().find(|node| node.node_id == reference) {
         return Ok(node.node_id.clone());
     }
@@ -113,10 +113,10 @@ pub async fn replace(context: &mut Context, args: ReplaceArgs) -> anyhow::Result
             former.id
         );
     }
-    let is_up_to_date = node.spec.as_ref().is_some_and(|spec| {
+    let is_already_copied = node.spec.as_ref().is_some_and(|spec| {
         spec.annotations == old_spec.annotations && spec.availability == old_spec.availability
     });
-    if !is_up_to_date {
+    if !is_already_copied {
         update_and_print(context, &node.id, |spec| {
             spec.annotations.clone_from(&old_spec.annotations);
             spec.availability = old_spec.availability;
@@ -155,14 +155,16 @@ mod tests {
             node("c", "web"),
             node("web", "x"),
         ];
-        assert_eq!(find(&nodes, "db").unwrap(), "a");
+        assert_eq!(resolve_removed_id(&nodes, "db").unwrap(), "a");
         assert_eq!(
-            find(&nodes, "web").unwrap(),
+            resolve_removed_id(&nodes, "web").unwrap(),
             "web",
             "an ID takes precedence over a name"
         );
-        let error = find(&nodes[..3], "web").unwrap_err().to_string();
+        let error = resolve_removed_id(&nodes[..3], "web")
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with("2 removed nodes"), "{error}");
-        assert!(find(&nodes, "nobody").is_err());
+        assert!(resolve_removed_id(&nodes, "nobody").is_err());
     }
 }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::testutil::Harness;
-use super::{AUDIT_INTERVAL, Allocator};
+use super::{AUDIT_DELAY, Allocator};
 use crate::api::types::{Network, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
 use crate::services::leader::{LeaderService as _, Ready, Term};
@@ -160,7 +160,7 @@ fn audit_repairs_a_leak() {
     harness.allocation.observe(&batch, harness.now);
     assert!(harness.execute("usage a").contains("available=0"));
 
-    harness.now.instant += AUDIT_INTERVAL;
+    harness.now.instant += AUDIT_DELAY;
     assert!(
         harness
             .run("task second net=a")

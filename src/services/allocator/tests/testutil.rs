@@ -25,7 +25,7 @@ use crate::api::network::{self, VXLAN_IDS_OPTION};
 use crate::api::types::*;
 use crate::services::allocator::ledger::{Claim, claims};
 use crate::services::allocator::state::State;
-use crate::services::allocator::{Allocation, Pass};
+use crate::services::allocator::{AllocatorLoop, Pass};
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::storage::testutil::TestStore;
 use crate::storage::{AnyObject, By, StoreObject, Subscription};
@@ -34,7 +34,7 @@ type Args<'a> = [(&'a str, &'a str)];
 
 pub struct Harness {
     pub store: TestStore,
-    pub allocation: Allocation,
+    pub allocation: AllocatorLoop,
     pub now: Now,
     events: Subscription,
     runtime: Runtime,
@@ -58,7 +58,7 @@ impl goldenscript::Runner for Harness {
 
 impl Harness {
     pub fn new() -> Harness {
-        let (store, allocation) = (TestStore::new(), Allocation::default());
+        let (store, allocation) = (TestStore::new(), AllocatorLoop::default());
         Harness {
             events: store.watch(&allocation.interests()),
             store,
@@ -108,7 +108,7 @@ impl Harness {
     pub fn perform(&mut self, pass: Pass) {
         let result = self
             .runtime
-            .block_on(Allocation::perform(self.store.store(), pass));
+            .block_on(AllocatorLoop::perform(self.store.store(), pass));
         self.observe();
         self.allocation.settle(result.unwrap(), self.now);
     }
@@ -256,7 +256,7 @@ impl Harness {
             ("rm", ["node", id]) => self.delete::<Node>(id),
             ("advance", [secs]) => self.now.instant += Duration::from_secs(secs.parse().unwrap()),
             ("restart", []) => {
-                self.allocation = Allocation::default();
+                self.allocation = AllocatorLoop::default();
                 self.reload();
             }
             ("usage", [id]) => {

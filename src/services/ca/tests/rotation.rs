@@ -11,7 +11,7 @@ use crate::identity::tls::connect::{Address, TransportSecurity, connect};
 use crate::identity::{JoinToken, RootCa};
 use crate::services::ca::change::plan_root_change;
 use crate::services::ca::progress::Progress;
-use crate::services::ca::rotation::Rotation;
+use crate::services::ca::rotation::RotationLoop;
 use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::services::server::bind_remote;
 use crate::storage::{By, Subscription};
@@ -19,7 +19,7 @@ use crate::storage::{By, Subscription};
 /// A manually stepped rotation reconciler.
 pub(super) struct RotationStepper<'a> {
     authority: &'a CaFixture,
-    reconciler: Rotation,
+    reconciler: RotationLoop,
     events: Subscription,
 }
 
@@ -31,7 +31,7 @@ impl<'a> RotationStepper<'a> {
 
     fn with_clock(authority: &'a CaFixture, clock: Clock) -> RotationStepper<'a> {
         let interval = Duration::from_secs(100 * 3600);
-        let mut reconciler = Rotation::new(authority.cluster.id.clone(), clock, interval);
+        let mut reconciler = RotationLoop::new(authority.cluster.id.clone(), clock, interval);
         let store = authority.store.store();
         let interests = reconciler.interests();
         let (loaded, events) =
@@ -57,7 +57,7 @@ impl<'a> RotationStepper<'a> {
             return false;
         };
         let store = self.authority.store.store();
-        Rotation::perform(store, work).await.unwrap();
+        RotationLoop::perform(store, work).await.unwrap();
         true
     }
 }

@@ -7,6 +7,7 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 #[tokio::test]
 async fn status_call_ends_on_deadline_or_stop() {
     let mut authority = CaFixture::stopped().await;
+    // Without a CA key, the request stays pending and status calls block.
     authority
         .change_cluster(|cluster| root_mut(cluster).ca_key.clear())
         .await;
@@ -162,7 +163,7 @@ async fn unusable_root_makes_ca_unavailable() {
     authority.join(WORKER_TOKEN).await;
 }
 
-// The local clock is fixed without any change to the cluster object.
+// The load fails because the clock is wrong. Correcting it causes no event, so a timer must retry.
 #[tokio::test]
 async fn failed_signer_load_is_retried() {
     let authority = CaFixture::stopped().await;
@@ -182,7 +183,7 @@ async fn failed_signer_load_is_retried() {
     clock.set_offset(0);
     assert!(signing.plan(start).is_none());
     call().await.unwrap_err();
-    let retry_at = signing.next_due().expect("another attempt");
+    let retry_at = signing.next_due().expect("a retry is scheduled");
     let later = Now {
         instant: retry_at,
         ..start
@@ -193,13 +194,14 @@ async fn failed_signer_load_is_retried() {
 }
 
 #[tokio::test]
-async fn lifetime_change_applies_immediately() {
+async fn lifetime_change_applies_without_a_restart() {
     let authority = CaFixture::running().await;
     let hours = |certificate: X509| {
         // Subtract the hour of backdating.
         (certificate.not_after - certificate.not_before) / 3600 - 1
     };
     assert_eq!(hours(authority.join(WORKER_TOKEN).await.1), 2160);
+    // A lifetime below the minimum of one hour falls back to the default of 2160 hours.
     for (seconds, expected) in [(7200, 2), (60, 2160)] {
         let change = move |cluster: &mut Cluster| {
             let spec = cluster.spec.get_or_insert_default();
@@ -223,6 +225,7 @@ async fn lifetime_change_applies_immediately() {
 async fn signs_more_than_one_batch() {
     let mut authority = CaFixture::stopped().await;
     let csr = new_csr();
+    // More than twice `LOCAL_BATCH_MAX`.
     let count = 150;
     for number in 0..count {
         let id = format!("node{number}");

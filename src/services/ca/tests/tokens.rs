@@ -128,6 +128,7 @@ async fn token_enforces_use_limit_and_expiry() {
         let node = fixture.authority.node(id);
         assert_eq!(node.role(), NodeRole::Worker);
         let spec = node.spec.clone().unwrap();
+        // `CaFixture::issue` requests this availability.
         assert_eq!(spec.availability(), Availability::Drain);
         assert_eq!(spec.annotations.unwrap().labels, labels);
     }
@@ -217,6 +218,7 @@ async fn root_rotation_invalidates_tokens() {
         fixture.join(&text).await.is_ok(),
         "valid during the rotation"
     );
+    // Remove the node that just joined, or the rotation would wait for it to renew.
     let node = fixture
         .authority
         .store
@@ -313,6 +315,7 @@ async fn token_count_is_limited() {
         .view(|view| view.get::<Resource>(&first));
     let stored = read(&stored.unwrap().unwrap()).unwrap();
     let fill = |tx: &mut crate::storage::Tx| {
+        // Together with the first token, these reach the limit of 1,000.
         for number in 1..1000 {
             let mut copy = stored.clone();
             copy.token.get_or_insert_default().id = format!("t{number}");
@@ -338,6 +341,7 @@ async fn expired_tokens_are_listed_for_a_week() {
     let fixture = Fixture::new().await;
     let (first, _) = fixture.create(token_request()).await;
     const WEEK: i64 = 7 * 86_400;
+    // The token expires after 60 seconds. Creating another one purges long-expired tokens.
     for (after, kept) in [(WEEK - 60, true), (WEEK + 61, false)] {
         fixture.set_clock_offset(after);
         fixture.create(token_request()).await;
@@ -365,7 +369,7 @@ async fn invalid_payload_is_ignored() {
 }
 
 #[tokio::test]
-async fn token_rotation_takes_effect_atomically() {
+async fn cluster_token_rotation_takes_effect_atomically() {
     let fixture = Fixture::new().await;
     let mut old = WORKER_TOKEN.to_owned();
     for round in 0..100 {

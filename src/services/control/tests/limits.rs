@@ -21,15 +21,15 @@ async fn excessive_numbers_are_rejected() {
         })),
         ..replicated_spec("web")
     };
-    let mut large = replicated(100_000);
-    container_mut(&mut large).env = vec!["x".repeat(20_000)];
-    let mut slow = replicated_spec("web");
-    container_mut(&mut slow).stop_grace_period = Some(prost_types::Duration {
+    let mut large_total_size = replicated(100_000);
+    container_mut(&mut large_total_size).env = vec!["x".repeat(20_000)];
+    let mut long_grace_period = replicated_spec("web");
+    container_mut(&mut long_grace_period).stop_grace_period = Some(prost_types::Duration {
         seconds: i64::MAX,
         nanos: 0,
     });
-    let mut delayed = replicated_spec("web");
-    delayed.annotations = labelled("web", &[(DELAY_MAX_LABEL, "500000000000y")]);
+    let mut long_restart_delay = replicated_spec("web");
+    long_restart_delay.annotations = labelled("web", &[(DELAY_MAX_LABEL, "500000000000y")]);
 
     let env = Fixture::new();
     for (spec, expected) in [
@@ -39,9 +39,9 @@ async fn excessive_numbers_are_rejected() {
         ),
         (job(100_001, 100_001), "100001 replicas exceed"),
         (job(1, 1_000_001), "1000001 completions exceed"),
-        (large, "bytes of task specs exceed"),
-        (slow, "StopGracePeriod"),
-        (delayed, "is not a duration"),
+        (large_total_size, "bytes of task specs exceed"),
+        (long_grace_period, "StopGracePeriod"),
+        (long_restart_delay, "is not a duration"),
         (replicated(100_000), "OK"),
     ] {
         let status = env.try_create(spec).await;

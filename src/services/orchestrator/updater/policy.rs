@@ -18,14 +18,14 @@ pub struct Policy {
     pub monitor: Duration,
     pub on_failure: FailureAction,
     /// Share of the slots that may fail.
-    pub failures_max_ratio: f32,
+    pub max_failure_ratio: f32,
     /// Whether the new task runs before the old one is stopped.
     pub start_first: bool,
 }
 
 impl Policy {
-    /// Returns the update or rollback policy, whichever applies. `slots` is the parallelism to use
-    /// if the policy sets no limit.
+    /// Returns the update or rollback policy, whichever applies. Unlimited parallelism becomes
+    /// `slots`, the number of slots to update.
     pub fn of(service: &Service, slots: usize) -> Policy {
         let config =
             if is_rolling_back(service) || state(service) == Some(UpdateState::RollbackPaused) {
@@ -55,7 +55,7 @@ impl Policy {
                 monitor
             },
             on_failure: config.failure_action(),
-            failures_max_ratio: config.max_failure_ratio,
+            max_failure_ratio: config.max_failure_ratio,
             start_first: config.order() == UpdateOrder::StartFirst,
         }
     }
@@ -82,7 +82,7 @@ pub fn is_paused(service: &Service) -> bool {
 
 /// Returns true if no further task may be replaced. With the failure action `continue`, the paused
 /// state only reports that tasks failed, and replacement goes on.
-pub fn is_halted(service: &Service) -> bool {
+pub fn blocks_replacement(service: &Service) -> bool {
     is_paused(service) && Policy::of(service, 1).on_failure != FailureAction::Continue
 }
 
@@ -119,7 +119,7 @@ mod tests {
             delay: Duration::ZERO,
             monitor: 5 * SECOND,
             on_failure: FailureAction::Pause,
-            failures_max_ratio: 0.0,
+            max_failure_ratio: 0.0,
             start_first: false,
         };
         assert_eq!(policy, expected);

@@ -90,7 +90,7 @@ impl Run {
     /// another leader assumes that all slots were outdated, and counts the recorded failures.
     pub fn begin(survey: Survey, taken_over: bool, now: Now) -> Option<Run> {
         let in_progress = policy::is_in_progress(&survey.service);
-        if policy::is_halted(&survey.service) || (survey.is_clean() && !in_progress) {
+        if policy::blocks_replacement(&survey.service) || (survey.is_clean() && !in_progress) {
             return None;
         }
         let service = survey.service;
@@ -180,7 +180,7 @@ impl Run {
 
     fn exceeds_failure_ratio(&self) -> bool {
         let slots = self.total_slots.max(self.monitor.slot_count());
-        self.monitor.failures() as f32 / slots as f32 > self.policy.failures_max_ratio
+        self.monitor.failures() as f32 / slots as f32 > self.policy.max_failure_ratio
     }
 
     /// Returns true if the run's target is the service's current spec.

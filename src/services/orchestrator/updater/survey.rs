@@ -56,7 +56,7 @@ pub fn survey(
         slot_count: slots.len(),
         ..Survey::default()
     };
-    if policy::is_halted(&service) {
+    if policy::blocks_replacement(&service) {
         return Ok(survey);
     }
     let mut nodes: HashMap<String, Option<Arc<Node>>> = HashMap::new();

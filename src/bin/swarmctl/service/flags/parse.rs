@@ -16,13 +16,13 @@ use swarm_manager::cli::units::parse_bytes;
 pub type Words = Vec<String>;
 
 /// Overwrites a field if its flag was given.
-pub fn set<T: Clone>(field: &mut impl From<T>, given: &Option<T>) {
-    if let Some(value) = given {
+pub fn set<T: Clone>(field: &mut impl From<T>, flag: &Option<T>) {
+    if let Some(value) = flag {
         *field = value.clone().into();
     }
 }
 
-/// Edits an optional message without creating an empty one.
+/// Edits an optional protobuf message. An unset one stays unset if `change` leaves it empty.
 pub fn edit<T: Default + PartialEq>(field: &mut Option<T>, change: impl FnOnce(&mut T)) {
     let was_unset = field.is_none();
     change(field.get_or_insert_default());
@@ -36,12 +36,11 @@ pub fn pair(text: &str) -> Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Parses a list of `KEY[=VALUE]`.
 pub fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>> {
     texts.iter().map(|text| pair(text)).collect()
 }
 
-/// Parses comma-separated `KEY[=VALUE]` fields. Double quotes protect commas.
+/// Parses comma-separated `KEY[=VALUE]` fields. A comma within double quotes is literal.
 fn fields(text: &str) -> Result<Vec<(String, String)>> {
     let mut quoted = false;
     let parts = text.split(|c| {
@@ -57,7 +56,7 @@ pub fn words(text: &str) -> Result<Words> {
     shlex::split(text).context("unclosed quote")
 }
 
-/// Validates an image reference and adds the default tag.
+/// Validates an image reference and adds the default tag, except to `host` (a process task).
 pub fn image(text: &str) -> Result<String> {
     let image = ImageRef::parse(text).with_context(|| format!("invalid image {text:?}"))?;
     let is_complete = text == "host" || image.tag.or(image.digest).is_some();
@@ -176,6 +175,7 @@ pub fn mount(text: &str) -> Result<Mount> {
     Ok(mount)
 }
 
+/// Returns `None` if the key is unknown or the value is invalid.
 fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
     let upper = value.to_uppercase();
     let flag = match upper.as_str() {
@@ -226,6 +226,7 @@ pub fn file_reference(text: &str) -> Result<(String, FileTarget)> {
     };
     for (key, value) in fields(text)? {
         match key.to_lowercase().as_str() {
+            // The short form: only a name.
             _ if key == text && !key.contains(':') => source = key,
             "source" | "src" => source = value,
             "target" => file.name = value,
