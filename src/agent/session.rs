@@ -17,7 +17,7 @@ use super::connect::Connection;
 use super::exec::{Executor, ExecutorError};
 use super::remotes::SharedRemotes;
 use super::reporter::{ReportChannel, Reporter};
-use super::view::{ClusterView, nodes_equal_ignoring_status};
+use super::view::{ClusterView, same_except_status};
 use super::worker::{AssignmentKind, Worker};
 use crate::api::time;
 use crate::api::types::assignments_message::Type;
@@ -217,7 +217,7 @@ async fn handle_message(context: &Context, message: SessionMessage) {
         *view != before
     });
     let after = context.view.borrow().clone();
-    if !nodes_equal_ignoring_status(before.node.as_ref(), after.node.as_ref())
+    if !same_except_status(before.node.as_ref(), after.node.as_ref())
         && let Some(node) = after.node.clone()
         && let Err(error) = context.executor.configure(node).await
     {

@@ -73,10 +73,7 @@ fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> boo
 }
 
 /// Compares two nodes, ignoring metadata and status.
-pub(crate) fn nodes_equal_ignoring_status(
-    one: Option<&Arc<Node>>,
-    other: Option<&Arc<Node>>,
-) -> bool {
+pub(crate) fn same_except_status(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => {
             let without_status = |node: &Node| Node {
@@ -263,12 +260,12 @@ mod tests {
             ..Default::default()
         });
         other.meta = Some(Default::default());
-        assert!(nodes_equal_ignoring_status(
+        assert!(same_except_status(
             Some(&Arc::new(one.clone())),
             Some(&Arc::new(other.clone()))
         ));
         other.role = NodeRole::Manager as i32;
-        assert!(!nodes_equal_ignoring_status(
+        assert!(!same_except_status(
             Some(&Arc::new(one)),
             Some(&Arc::new(other))
         ));

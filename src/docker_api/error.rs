@@ -28,12 +28,10 @@ impl Error {
         Error::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// Creates an error with status 403.
     pub(crate) fn forbidden(message: impl Into<String>) -> Error {
         Error::new(StatusCode::FORBIDDEN, message)
     }
 
-    /// Creates an error with status 404.
     pub fn not_found(message: impl Into<String>) -> Error {
         Error::new(StatusCode::NOT_FOUND, message)
     }
@@ -48,7 +46,6 @@ impl Error {
         Error::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
-    /// Creates an error with status 503.
     pub fn unavailable(message: impl Into<String>) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }

@@ -18,7 +18,8 @@ struct Stores {
     secrets: BTreeMap<String, Arc<Secret>>,
     configs: BTreeMap<String, Arc<Config>>,
     volumes: BTreeMap<String, Arc<VolumeAssignment>>,
-    received_complete_set: bool,
+    /// Whether a complete assignment set has been received since startup.
+    initialized: bool,
 }
 
 /// All dependencies on this node.
@@ -37,7 +38,7 @@ impl Dependencies {
         stores.secrets.clear();
         stores.configs.clear();
         changes.iter().for_each(|change| stores.apply(change));
-        stores.received_complete_set = true;
+        stores.initialized = true;
     }
 
     /// Applies incremental changes.
@@ -121,12 +122,7 @@ impl TaskDependencies {
             secret.id = id.to_owned();
             return Ok(Arc::new(secret));
         }
-        require(
-            stores.secrets.get(id),
-            "secret",
-            id,
-            stores.received_complete_set,
-        )
+        require(stores.secrets.get(id), "secret", id, stores.initialized)
     }
 
     /// Returns a referenced config.
@@ -136,12 +132,7 @@ impl TaskDependencies {
             return Err(unauthorized("config", id));
         }
         let stores = self.all.0.read();
-        require(
-            stores.configs.get(id),
-            "config",
-            id,
-            stores.received_complete_set,
-        )
+        require(stores.configs.get(id), "config", id, stores.initialized)
     }
 
     /// Returns a cluster volume attached to the task.
@@ -151,12 +142,7 @@ impl TaskDependencies {
             return Err(unauthorized("volume", id));
         }
         let stores = self.all.0.read();
-        require(
-            stores.volumes.get(id),
-            "volume",
-            id,
-            stores.received_complete_set,
-        )
+        require(stores.volumes.get(id), "volume", id, stores.initialized)
     }
 
     fn container(&self) -> Option<&crate::api::types::ContainerSpec> {
@@ -177,11 +163,11 @@ fn require<T>(
     object: Option<&Arc<T>>,
     kind: &str,
     id: &str,
-    received_complete_set: bool,
+    initialized: bool,
 ) -> Result<Arc<T>, TaskError> {
     let missing = || {
         let reason = format!("{kind} {id} not found");
-        if received_complete_set {
+        if initialized {
             TaskError::Fatal(reason)
         } else {
             TaskError::Temporary(format!("{reason}: no assignments from a manager yet"))

@@ -53,18 +53,11 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
         ("promoted", None),
     ];
     let mut rows = Vec::new();
-    for (joiner_number, (outcome, fault)) in (1..).zip(cases) {
-        eprintln!("join {joiner_number} of {}", cases.len());
+    for (number, (outcome, fault)) in (1..).zip(cases) {
+        eprintln!("join {number} of {}", cases.len());
         let link = Arc::new(ThrottledLink::new(args.mbit));
-        let (ended_after, latencies) = measure(
-            &args.cluster,
-            &cluster,
-            joiner_number,
-            link,
-            state_bytes,
-            fault,
-        )
-        .await?;
+        let (ended_after, latencies) =
+            measure(&args.cluster, &cluster, number, link, state_bytes, fault).await?;
         let writes = latencies.len();
         let [median, p99, max] = percentiles(latencies, [50, 99, 100]);
         match format {
@@ -93,7 +86,7 @@ pub async fn run(format: Format, args: JoinArgs) -> anyhow::Result<()> {
 async fn measure(
     args: &ClusterArgs,
     cluster: &Cluster,
-    joiner_number: u8,
+    number: u8,
     link: Arc<ThrottledLink>,
     state_bytes: u64,
     fault: Option<Signal>,
@@ -106,7 +99,7 @@ async fn measure(
     joiner_args
         .flags
         .push(format!("--advertise-addr={proxy_addr}"));
-    let joiner = cluster.start_joiner(&joiner_args, joiner_number).await?;
+    let joiner = cluster.start_joiner(&joiner_args, number).await?;
     tokio::spawn(link.clone().serve(listener, joiner.addr));
 
     let started = Instant::now();

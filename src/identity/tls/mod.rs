@@ -598,7 +598,6 @@ impl SecurityConfig {
     }
 }
 
-/// Returns the path of the root bundle in `dir`.
 pub fn root_path(dir: &Path) -> PathBuf {
     dir.join(ROOT_FILE_NAME)
 }

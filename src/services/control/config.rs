@@ -8,7 +8,7 @@ use super::create_named;
 use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, labels_match};
 use super::list::{Emit, Scan};
-use super::secret::{reject_in_use, require_same_name_and_data};
+use super::secret::{check_immutable, reject_in_use};
 use super::{ControlService, fetch, fetch_for_update, present, required, set_version};
 use crate::api::types::*;
 use crate::api::{ids, validate};
@@ -60,7 +60,7 @@ impl ControlService {
             let stored = config.spec.get_or_insert_default();
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || stored.data == spec.data;
-            require_same_name_and_data("config", same_name, same_data)?;
+            check_immutable("config", same_name, same_data)?;
             stored.annotations.get_or_insert_default().labels =
                 spec.annotations.unwrap_or_default().labels;
             set_version(&mut config, version);

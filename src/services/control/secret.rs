@@ -70,7 +70,7 @@ impl ControlService {
             let same_name = stored.annotations().name == spec.annotations().name;
             let same_data = spec.data.is_empty() || bool::from(stored.data.ct_eq(&spec.data));
             spec.data.zeroize();
-            require_same_name_and_data("secret", same_name, same_data)?;
+            check_immutable("secret", same_name, same_data)?;
             stored.annotations.get_or_insert_default().labels =
                 spec.annotations.unwrap_or_default().labels;
             set_version(&mut secret, version);
@@ -121,11 +121,7 @@ impl Scan for ListSecretsRequest {
 }
 
 /// Rejects an update that changes the name or data of a secret or config.
-pub(super) fn require_same_name_and_data(
-    kind: &str,
-    same_name: bool,
-    same_data: bool,
-) -> ControlResult<()> {
+pub(super) fn check_immutable(kind: &str, same_name: bool, same_data: bool) -> ControlResult<()> {
     let detail = match (same_name, same_data) {
         (true, true) => return Ok(()),
         (false, _) => "the name differs".to_owned(),

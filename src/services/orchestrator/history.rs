@@ -99,18 +99,14 @@ impl RestartHistory {
             return entry.total < attempts_max;
         };
         let exited_at_ns = timestamp_nanos(&exited_at);
-        let window_start_ns = exited_at_ns - window_ns;
+        let cutoff_ns = exited_at_ns - window_ns;
         let times = &mut entry.restart_times_ns;
-        while times
-            .front()
-            .is_some_and(|created| *created <= window_start_ns)
-        {
+        while times.front().is_some_and(|created| *created <= cutoff_ns) {
             times.pop_front();
         }
         // If the clock was set back, timestamps may be unordered or in the future.
         let created = entry.restart_times_ns.iter();
-        let within =
-            created.filter(|created| **created > window_start_ns && **created < exited_at_ns);
+        let within = created.filter(|created| **created > cutoff_ns && **created < exited_at_ns);
         (within.count() as u64) < attempts_max
     }
 
@@ -138,7 +134,6 @@ impl RestartHistory {
         }
     }
 
-    /// Forgets a service that has been removed.
     pub fn forget(&mut self, service_id: &str) {
         self.services.remove(service_id);
     }

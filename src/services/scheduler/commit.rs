@@ -98,9 +98,7 @@ fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResul
             assign(task, placement, CONFIRMED_MESSAGE, now)
         })?,
         DecisionKind::KeepPending { node_id, reason } => {
-            edit_pending(tx, id, node_id, |task| {
-                set_pending_reason(task, reason, now)
-            })?;
+            edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
             return Ok(CommitResult::Done);
         }
         DecisionKind::ShutDown => {
@@ -157,7 +155,7 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
 }
 
 /// Returns whether the reason changed.
-fn set_pending_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
+fn set_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     if status.err == reason {
         return false;

@@ -53,7 +53,7 @@ impl LeaderService for ConstraintEnforcer {
 pub struct Enforcer {
     /// This manager's node ID, recorded in the status of evicted tasks.
     applied_by: String,
-    changed_nodes: BTreeSet<String>,
+    to_check: BTreeSet<String>,
     due: Option<Instant>,
 }
 
@@ -88,8 +88,8 @@ impl Reconciler for Enforcer {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let nodes = view.find::<Node>(By::All)?.into_iter();
-        self.changed_nodes = nodes.map(|node| node.id.clone()).collect();
-        self.due = (!self.changed_nodes.is_empty()).then_some(now.instant);
+        self.to_check = nodes.map(|node| node.id.clone()).collect();
+        self.due = (!self.to_check.is_empty()).then_some(now.instant);
         Ok(())
     }
 
@@ -101,7 +101,7 @@ impl Reconciler for Enforcer {
             let old = change.old::<Node>();
             let changed = old.is_none_or(|old| task::attributes_changed(old, node));
             if change.action != Action::Remove && changed {
-                self.changed_nodes.insert(node.id.clone());
+                self.to_check.insert(node.id.clone());
                 self.due.get_or_insert(now.instant);
             }
         }
@@ -114,9 +114,7 @@ impl Reconciler for Enforcer {
     fn plan(&mut self, now: Now) -> Option<Pass> {
         self.due.take()?;
         Some(Pass {
-            nodes: std::mem::take(&mut self.changed_nodes)
-                .into_iter()
-                .collect(),
+            nodes: std::mem::take(&mut self.to_check).into_iter().collect(),
             applied_by: self.applied_by.clone(),
             now: now.wall,
         })
