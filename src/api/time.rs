@@ -111,7 +111,6 @@ pub fn between(earlier: &Timestamp, later: &Timestamp) -> Duration {
     duration_from_nanos(timestamp_nanos(later) - timestamp_nanos(earlier))
 }
 
-/// Returns the signed number of nanoseconds in a duration.
 pub(crate) fn duration_nanos(duration: &Duration) -> i128 {
     i128::from(duration.seconds) * NANOS_PER_SECOND + i128::from(duration.nanos)
 }

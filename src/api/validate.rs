@@ -22,7 +22,6 @@ pub const DNS_NAME_BYTES_MAX: usize = 63;
 /// Longest name of a secret or config, in bytes.
 pub const SECRET_NAME_BYTES_MAX: usize = 64;
 
-/// Maximum magnitude of a duration's nanosecond field.
 const DURATION_NANOS_MAX: i32 = 999_999_999;
 
 /// Validates a service or network name: alphanumeric, with inner `-` and `_`.

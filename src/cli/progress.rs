@@ -44,7 +44,6 @@ impl ByteProgress {
         self.bar.set_position(bytes_done);
     }
 
-    /// Removes the bar.
     pub fn finish(&self) {
         self.bar.finish_and_clear();
     }

@@ -34,7 +34,6 @@ use crate::identity::tls::{SecurityConfig, TlsError};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. Real responses are a few KiB.
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
-/// Maximum length of a response excerpt in an error.
 const EXCERPT_CHARS_MAX: usize = 300;
 const DEFAULT_PORT: u16 = 443;
 /// The CFSSL profile for CA certificates.
@@ -50,7 +49,6 @@ pub struct ExternalError {
     pub kind: ExternalErrorKind,
 }
 
-/// The cause of an [`ExternalError`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExternalErrorKind {
     #[error("not an https:// address")]

@@ -104,7 +104,6 @@ impl<'a> Expander<'a> {
         }
     }
 
-    /// Creates an expander with additional functions.
     pub(crate) fn with_functions(
         context: &'a Context,
         functions: &'a dyn Functions,

@@ -129,12 +129,10 @@ fn describe_node(node: &Node) -> String {
 
 /// Minimum length of an ID prefix, except for secrets and configs.
 const ID_PREFIX_LEN_MIN: usize = 4;
-/// Maximum number of suggestions in a "not found" error.
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
 const SIMILARITY_MIN: usize = 3;
 
-/// Returns a "not found" error that suggests similar nodes.
 fn node_not_found(reference: &str, all: &[Node]) -> anyhow::Error {
     let candidates = all.iter().map(|node| {
         (
@@ -368,7 +366,7 @@ impl Names {
         self.nodes.get(id).map_or(id, String::as_str).to_owned()
     }
 
-    /// Estimates when a node went down by its last update. Returns `None` if it is not down.
+    /// Returns the time of a down node's last update, which approximates when it went down.
     pub fn down_since(&self, node_id: &str) -> Option<&prost_types::Timestamp> {
         self.down.get(node_id)
     }

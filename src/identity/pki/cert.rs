@@ -30,7 +30,6 @@ const RSA_BITS_MIN: usize = 2048;
 /// A SHA-256 digest.
 pub type Digest = [u8; 32];
 
-/// Returns the SHA-256 digest of `bytes`.
 pub fn sha256(bytes: &[u8]) -> Digest {
     let mut out = [0u8; 32];
     out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
@@ -229,7 +228,6 @@ impl Certificate {
         })
     }
 
-    /// Returns whether the certificate is for this public key.
     pub(crate) fn matches_key(&self, public_key_info: &[u8]) -> bool {
         self.public_key_info == public_key_info
     }

@@ -111,7 +111,6 @@ enum Work {
     Audit,
 }
 
-/// The result of a [`Pass`].
 #[derive(Default)]
 pub struct PassResult {
     has_stale_updates: bool,

@@ -29,7 +29,6 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 
-/// Interval between renewal batches.
 const BATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum nodes per renewal batch.
 const BATCH_MAX: usize = 30;
@@ -86,7 +85,7 @@ impl Issuer {
 #[derive(Clone, Copy)]
 struct NodeState {
     issuer: Option<Issuer>,
-    can_start_renewal: bool,
+    can_renew: bool,
 }
 
 /// The rotation in progress.
@@ -176,7 +175,7 @@ impl RotationLoop {
     fn observe_node(&mut self, node: &Node, now: Now) {
         let state = NodeState {
             issuer: Issuer::of(node),
-            can_start_renewal: can_start_renewal(node),
+            can_renew: can_renew(node),
         };
         self.nodes.insert(node.id.clone(), state);
         match &self.target {
@@ -281,16 +280,8 @@ impl Reconciler for RotationLoop {
                 clock: self.clock.clone(),
             });
         }
-        let can_start_renewal = |id: &&String| {
-            self.nodes
-                .get(*id)
-                .is_some_and(|node| node.can_start_renewal)
-        };
-        let batch = self
-            .pending
-            .iter()
-            .filter(can_start_renewal)
-            .take(BATCH_MAX);
+        let eligible = |id: &&String| self.nodes.get(*id).is_some_and(|node| node.can_renew);
+        let batch = self.pending.iter().filter(eligible).take(BATCH_MAX);
         let batch: Vec<String> = batch.cloned().collect();
         (!batch.is_empty()).then_some(Work::Renew(batch))
     }
@@ -317,7 +308,7 @@ fn earliest_expiry(roots: &[u8]) -> Option<i64> {
 }
 
 /// Returns whether the node is not already renewing or asked to renew.
-fn can_start_renewal(node: &Node) -> bool {
+fn can_renew(node: &Node) -> bool {
     let state = node.certificate().status().state();
     !matches!(state, State::Renew | State::Pending | State::Rotate)
 }
@@ -335,7 +326,7 @@ pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     let Some(stored) = tx.get::<Node>(node_id)? else {
         return Ok(false);
     };
-    if can_start_renewal(&stored) {
+    if can_renew(&stored) {
         let mut node = Node::clone(&stored);
         let certificate = node.certificate.get_or_insert_default();
         certificate.status.get_or_insert_default().state = State::Rotate as i32;

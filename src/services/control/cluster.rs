@@ -33,7 +33,6 @@ use crate::services::members::find_engine_manager;
 use crate::services::orchestrator::reaper::FAILED_TASK_RETENTION_LABEL;
 use crate::storage::{By, StoreObject as _, Tx};
 
-/// Maximum number of nodes to name in an error.
 const LISTED_NODES_MAX: usize = 10;
 
 impl ControlService {

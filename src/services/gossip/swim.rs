@@ -319,13 +319,8 @@ impl Swim {
     }
 
     fn start_probe(&mut self, now: Instant) {
-        if let Some(unanswered) = self.probe.take() {
-            self.report_failure(
-                unanswered.ping.node,
-                unanswered.incarnation,
-                Health::Suspect,
-                now,
-            );
+        if let Some(lost) = self.probe.take() {
+            self.report_failure(lost.ping.node, lost.incarnation, Health::Suspect, now);
         }
         let Some(member) = self.live_members().choose(&mut rand::rng()) else {
             return;

@@ -63,7 +63,6 @@ pub trait LeaderService: Send + Sync {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>>;
 }
 
-/// The reason a term ended.
 #[derive(Debug)]
 pub enum TermEnd {
     /// Leadership was lost or the manager is shutting down.
@@ -185,7 +184,6 @@ async fn stop_all(running: Vec<RunningService>) {
     }
 }
 
-/// Describes a panicked or aborted task.
 fn describe_join_error(error: tokio::task::JoinError) -> String {
     if !error.is_panic() {
         return "was aborted".to_string();

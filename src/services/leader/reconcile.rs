@@ -42,7 +42,6 @@ pub struct Now {
 }
 
 impl Now {
-    /// Reads the system clocks.
     pub fn system() -> Now {
         Now {
             instant: Instant::now(),
@@ -103,7 +102,6 @@ const BUFFERED_CHANGES_MAX: usize = 100_000;
 /// Time to wait for the term to end after a write fails for lack of leadership.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The reason the event loop returned.
 enum LoopExit {
     TermEnded,
     /// Events were missed.

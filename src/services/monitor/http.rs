@@ -41,7 +41,6 @@ static STATE_BYTES: LazyLock<Option<IntGauge>> = LazyLock::new(|| {
     ))
 });
 
-/// A failure to bind a monitoring port.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} for {purpose}: {source}")]
 pub struct BindError {

@@ -81,7 +81,6 @@ pub struct ResourceLimit {
 }
 
 impl ResourceLimit {
-    /// Returns whether `resource` is a supported ulimit name.
     pub(crate) fn is_supported(resource: &str) -> bool {
         RESOURCES.iter().any(|(name, _)| *name == resource)
     }
@@ -248,7 +247,6 @@ impl ChildSetup {
     }
 }
 
-/// Marks every descriptor above 2 as close-on-exec.
 fn close_on_exec_above_stdio() -> io::Result<()> {
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
     let result = unsafe {

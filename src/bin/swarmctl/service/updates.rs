@@ -70,11 +70,7 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
 }
 
 /// Describes the task whose failure ended an update. `skip` is the number of newer updates.
-pub async fn describe_failure(
-    context: &mut Context,
-    service_id: &str,
-    skip: usize,
-) -> Option<String> {
+pub async fn failure_text(context: &mut Context, service_id: &str, skip: usize) -> Option<String> {
     let rows = history(context, service_id).await.ok()?;
     rows.get(skip)
         .filter(|row| !row.task.is_empty())

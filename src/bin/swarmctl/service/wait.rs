@@ -206,7 +206,7 @@ async fn check_update(
         (Unknown | Updating, RollbackCompleted) => ("the update was rolled back", 1),
         _ => return Ok(()),
     };
-    let cause = updates::describe_failure(context, &current.id, newer_records).await;
+    let cause = updates::failure_text(context, &current.id, newer_records).await;
     let message = current.update_status.clone().unwrap_or_default().message;
     match cause {
         None if message.starts_with(outcome) => bail!(message),

@@ -67,7 +67,6 @@ pub fn state(service: &Service) -> Option<UpdateState> {
     Some(UpdateState::try_from(status.state).unwrap_or(UpdateState::Unknown))
 }
 
-/// Returns true if a rollback is in progress.
 pub fn is_rolling_back(service: &Service) -> bool {
     state(service) == Some(UpdateState::RollbackStarted)
 }
