@@ -1,7 +1,7 @@
 //! Defaults for unset service spec fields.
 //!
 //! Stored specs keep exactly what the user sent, so defaults can change between releases.
-//! [`service_spec`] fills them into a copy for clients that request the defaults.
+//! [`fill_service_spec`] is applied to a copy for clients that request the defaults.
 
 use prost_types::Duration;
 
@@ -16,7 +16,6 @@ pub(crate) const STOP_GRACE_PERIOD: Duration = seconds(10);
 /// Delay between a task's termination and the start of its replacement.
 pub(crate) const RESTART_DELAY: Duration = seconds(5);
 
-/// The condition under which a task is restarted.
 pub(crate) const RESTART_CONDITION: restart_policy::RestartCondition =
     restart_policy::RestartCondition::Any;
 
@@ -51,10 +50,10 @@ pub fn restart_policy() -> RestartPolicy {
 }
 
 /// Fills the unset fields of a spec with defaults.
-pub fn service_spec(spec: &mut ServiceSpec) {
+pub fn fill_service_spec(spec: &mut ServiceSpec) {
     let task = spec.task.get_or_insert_default();
     if let Some(task_spec::Runtime::Container(container)) = &mut task.runtime {
-        container_spec(container);
+        fill_container_spec(container);
     }
     task.resources.get_or_insert_default();
     task.restart
@@ -70,7 +69,7 @@ pub fn service_spec(spec: &mut ServiceSpec) {
     }
 }
 
-fn container_spec(container: &mut ContainerSpec) {
+fn fill_container_spec(container: &mut ContainerSpec) {
     container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
     container.pull_options.get_or_insert_default();
     container.dns_config.get_or_insert_default();
@@ -94,7 +93,7 @@ mod tests {
     #[test]
     fn empty_spec_gets_defaults() {
         let mut spec = with_runtime(task_spec::Runtime::Container(ContainerSpec::default()));
-        service_spec(&mut spec);
+        fill_service_spec(&mut spec);
         let task = spec.task.unwrap();
         let Some(task_spec::Runtime::Container(container)) = task.runtime else {
             panic!("the runtime has changed");
@@ -137,7 +136,7 @@ mod tests {
             failure_action: FailureAction::Continue as i32,
             ..Default::default()
         });
-        service_spec(&mut spec);
+        fill_service_spec(&mut spec);
         let task = spec.task.unwrap();
         let Some(task_spec::Runtime::Container(container)) = task.runtime else {
             panic!("the runtime has changed");
@@ -159,10 +158,10 @@ mod tests {
     fn other_runtimes_get_no_container_defaults() {
         let generic = task_spec::Runtime::Generic(GenericRuntimeSpec::default());
         let mut spec = with_runtime(generic.clone());
-        service_spec(&mut spec);
+        fill_service_spec(&mut spec);
         assert_eq!(spec.task.unwrap().runtime, Some(generic));
         let mut empty = ServiceSpec::default();
-        service_spec(&mut empty);
+        fill_service_spec(&mut empty);
         assert_eq!(empty.task.unwrap().runtime, None);
     }
 }

@@ -26,7 +26,7 @@ pub struct Failures {
 
 impl Failures {
     /// Returns the failures before a task that is waiting to run, or `None` once it has started.
-    pub fn of(task: &Task) -> Option<Failures> {
+    pub fn before_unstarted(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
         Failures::before(task).filter(|_| state < TaskState::Running as i32)
     }

@@ -28,9 +28,9 @@ use crate::api::roles::Role;
 
 /// Inputs between deadline checks.
 const CASES_PER_ROUND: u32 = 64;
-/// Cumulative allocation allowed per input byte, on top of [`ALLOCATED_BASE`].
-const ALLOCATED_PER_BYTE: u64 = 256;
-const ALLOCATED_BASE: u64 = 1 << 20;
+/// Cumulative allocation allowed per input byte, on top of [`ALLOC_LIMIT_BASE`].
+const ALLOC_LIMIT_PER_BYTE: u64 = 256;
+const ALLOC_LIMIT_BASE: u64 = 1 << 20;
 
 fn time_per_parser() -> Duration {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
@@ -124,7 +124,7 @@ fn fuzz(name: &'static str, seeds: Vec<Vec<u8>>, parse: impl Fn(&[u8])) {
             let before = thread_allocated_bytes();
             parse(&bytes);
             let used = thread_allocated_bytes().saturating_sub(before);
-            let limit = ALLOCATED_BASE + ALLOCATED_PER_BYTE * bytes.len() as u64;
+            let limit = ALLOC_LIMIT_BASE + ALLOC_LIMIT_PER_BYTE * bytes.len() as u64;
             prop_assert!(used <= limit, "{used} bytes for {}", bytes.len());
             Ok(())
         });
@@ -234,7 +234,7 @@ fn node_key_files() {
     });
 }
 
-/// Decodes one header per line. The first byte selects the key.
+/// Decodes one header per line. A line's first byte selects the key; the rest is the value.
 fn decode_headers(bytes: &[u8]) -> HeaderMap {
     const KEYS: [&str; 7] = [
         "forwarded_cert",

@@ -23,20 +23,25 @@ fn output_text(output: &Output) -> String {
 
 /// Creates a stopped manager with services 2 to 6 and an unapplied entry for service 7.
 fn create_stopped_manager(dir: &Path, kek: Option<&[u8]>) {
-    let dir = StateDir::open(dir).expect("a directory");
-    let ring = create_node_key(&dir, kek);
-    let mut member = Member::open(dir, &ring);
+    let dir = StateDir::open(dir).expect("open state dir");
+    let keyring = create_node_key(&dir, kek);
+    let mut member = Member::open(dir, &keyring);
+    // Entry 1 holds the initial membership instead of a service.
     for _ in 0..6 {
         member.create_service();
     }
     member.append();
-    member.stores.log.update_watermark().expect("a watermark");
+    member
+        .stores
+        .log
+        .update_watermark()
+        .expect("update watermark");
 }
 
-fn backup_in(directory: &Path) -> PathBuf {
+fn only_backup_in(directory: &Path) -> PathBuf {
     let found: Vec<PathBuf> = std::fs::read_dir(directory)
-        .expect("a directory")
-        .map(|entry| entry.expect("an entry").path())
+        .expect("list backups")
+        .map(|entry| entry.expect("read directory entry").path())
         .collect();
     assert_eq!(found.len(), 1, "{found:?}");
     found[0].clone()
@@ -44,7 +49,7 @@ fn backup_in(directory: &Path) -> PathBuf {
 
 #[test]
 fn offline_backup_includes_unapplied_entries() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let (dir, backups) = (temp.path().join("state"), temp.path().join("backups"));
     create_stopped_manager(&dir, None);
     let before = read_files(&dir);
@@ -57,7 +62,7 @@ fn offline_backup_includes_unapplied_entries() {
     );
     assert!(read_files(&dir) == before, "the directory was modified");
 
-    let backup = backup_in(&backups);
+    let backup = only_backup_in(&backups);
     let name = service_name(7);
     let found = swarm_db(&["get", path_text(&backup), "service", &name]);
     assert!(found.status.success(), "{}", output_text(&found));
@@ -80,7 +85,7 @@ fn offline_backup_includes_unapplied_entries() {
 
 #[test]
 fn backup_into_state_directory_is_rejected() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let dir = temp.path().join("state");
     create_stopped_manager(&dir, None);
     let before = read_files(&dir);
@@ -104,7 +109,7 @@ fn backup_into_state_directory_is_rejected() {
 
 #[test]
 fn locked_backup_requires_unlock_key() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let (dir, backups) = (temp.path().join("state"), temp.path().join("backups"));
     create_stopped_manager(&dir, Some(&kek()));
     let locked = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
@@ -117,7 +122,7 @@ fn locked_backup_requires_unlock_key() {
     let key = ["--unlock-key", UNLOCK_KEY];
     let output = swarm_db(&[&["backup", path_text(&dir), path_text(&backups)][..], &key].concat());
     assert!(output.status.success(), "{}", output_text(&output));
-    let backup = backup_in(&backups);
+    let backup = only_backup_in(&backups);
     let target = temp.path().join("restored");
     let restore = ["restore", path_text(&backup), path_text(&target)];
     let refused = swarm_db(&restore);
@@ -138,11 +143,11 @@ fn locked_backup_requires_unlock_key() {
 
 #[test]
 fn backup_of_corrupt_database_fails_with_its_path() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let (dir, backups) = (temp.path().join("state"), temp.path().join("backups"));
     create_stopped_manager(&dir, None);
     let current = dir.join("raft/db/1/CURRENT");
-    std::fs::remove_file(&current).expect("a file");
+    std::fs::remove_file(&current).expect("remove CURRENT");
     let refused = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
     assert!(!refused.status.success());
     assert!(
@@ -157,5 +162,5 @@ fn backup_of_corrupt_database_fails_with_its_path() {
         "--without-log",
     ]);
     assert!(!refused.status.success());
-    assert!(!backups.exists() || std::fs::read_dir(&backups).expect("a directory").count() == 0);
+    assert!(!backups.exists() || std::fs::read_dir(&backups).expect("list backups").count() == 0);
 }

@@ -66,9 +66,9 @@ fn explicit_zeros_are_written() {
     assert_eq!(append_message().encode_to_vec(), APPEND_BYTES);
 }
 
-/// SwarmKit also sets the remaining scalar fields.
+/// SwarmKit also writes the scalar fields that `append_message` leaves unset.
 #[test]
-fn remaining_scalars_follow_in_order_of_their_numbers() {
+fn fields_are_written_in_field_number_order() {
     let message = raftpb::Message {
         reject: Some(false),
         reject_hint: Some(0),
@@ -95,7 +95,7 @@ fn absent_and_zero_read_alike() {
     assert_eq!(read.commit(), full.commit());
 }
 
-/// Encodes raft messages nested `depth` deep through `responses`.
+/// Encodes raft messages nested `depth` deep through `responses` (field 14).
 fn nested(depth: usize) -> Vec<u8> {
     (0..depth).fold(Vec::new(), |inner, _| {
         let mut outer = Vec::new();
@@ -115,7 +115,7 @@ fn deeply_nested_messages_are_rejected() {
 }
 
 #[test]
-fn packing_of_raft_ids() {
+fn raft_id_lists_are_packed_only_where_swarmkit_packs_them() {
     let snapshot = ClusterSnapshot {
         removed: vec![1, 2],
         ..Default::default()

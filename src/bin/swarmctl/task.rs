@@ -273,7 +273,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         stale_since: stale_since.map(time::rfc3339_nano).unwrap_or_default(),
         node: names.node(&task.node_id),
         message: status.message.clone(),
-        error: match Failures::of(task) {
+        error: match Failures::before_unstarted(task) {
             Some(failures) if status.err.is_empty() => failures.to_string(),
             _ => status.err.clone(),
         },

@@ -13,19 +13,19 @@ use crate::docker_api::request::Call;
 
 pub async fn list_secrets(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "names", "label"])?;
-    let request = list_secrets_request::Filters {
+    let grpc_filters = list_secrets_request::Filters {
         names: filters.get("names").to_vec(),
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
     };
-    let filters = Some(request);
+    let filters = Some(grpc_filters);
     array(client.pages(ListSecretsRequest { filters }).await?).await
 }
 
 pub async fn create_secret(client: Client, call: &Call) -> Result<Response> {
     let spec: SecretSpec = Input::new(&call.json()?, call.version).decode()?;
-    check_templating(call, "secret", spec.templating.as_ref())?;
+    check_templating_supported(call, "secret", spec.templating.as_ref())?;
     let request = CreateSecretRequest { spec: Some(spec) };
     let response = client.control().create_secret(request).await?;
     let secret = response.into_inner().secret;
@@ -53,19 +53,19 @@ pub async fn remove_secret(client: Client, reference: &str) -> Result<Response> 
 
 pub async fn list_configs(client: Client, call: &Call) -> Result<Response> {
     let filters = Filters::of(call, &["id", "name", "label"])?;
-    let request = list_configs_request::Filters {
+    let grpc_filters = list_configs_request::Filters {
         names: Vec::new(),
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
     };
-    let filters = Some(request);
+    let filters = Some(grpc_filters);
     array(client.pages(ListConfigsRequest { filters }).await?).await
 }
 
 pub async fn create_config(client: Client, call: &Call) -> Result<Response> {
     let spec: ConfigSpec = Input::new(&call.json()?, call.version).decode()?;
-    check_templating(call, "config", spec.templating.as_ref())?;
+    check_templating_supported(call, "config", spec.templating.as_ref())?;
     let request = CreateConfigRequest { spec: Some(spec) };
     let response = client.control().create_config(request).await?;
     let config = response.into_inner().config;
@@ -91,7 +91,7 @@ pub async fn remove_config(client: Client, reference: &str) -> Result<Response> 
     Ok(no_content())
 }
 
-fn check_templating(call: &Call, kind: &str, templating: Option<&Driver>) -> Result<()> {
+fn check_templating_supported(call: &Call, kind: &str, templating: Option<&Driver>) -> Result<()> {
     if templating.is_some() && !call.version.at_least(37) {
         return Err(Error::invalid(format!(
             "{kind} templating is not supported on the specified API version: {}",

@@ -61,7 +61,7 @@ pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Res
     let insert_defaults = call.strict_flag("insertDefaults")?;
     let mut service = client.service(reference).await?;
     if insert_defaults {
-        defaults::service_spec(service.spec.get_or_insert_default());
+        defaults::fill_service_spec(service.spec.get_or_insert_default());
     }
     Ok(json(&ServiceView::new(service, None, call.version)))
 }

@@ -36,9 +36,9 @@ pub(crate) const CA_NAME: &str = "swarm-ca";
 
 /// PEM label of a CSR. The legacy label is also accepted.
 pub(super) const CSR_LABEL: &str = "CERTIFICATE REQUEST";
-const CSR_LABEL_OLD: &str = "NEW CERTIFICATE REQUEST";
+const CSR_LABEL_LEGACY: &str = "NEW CERTIFICATE REQUEST";
 
-/// Lifetime of a generated root: 7300 days.
+/// Lifetime of a generated root: 20 years of 365 days.
 const ROOT_LIFETIME: Duration = Duration::from_secs(630_720_000);
 /// Backdating of a root, to tolerate clock skew.
 const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
@@ -49,7 +49,7 @@ const SERIAL_BYTES: usize = 20;
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
-const UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
+const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
@@ -169,7 +169,7 @@ pub(crate) fn node_certificate(
 ) -> Result<Certificate, IssueError> {
     let subject = encode_name(&[
         (ORGANIZATION, names.organization),
-        (UNIT, names.role.unit()),
+        (ORGANIZATIONAL_UNIT, names.role.unit()),
         (COMMON_NAME, names.node_id),
     ])?;
     let start = floor_to_minute(now);
@@ -232,7 +232,7 @@ pub fn signing_request(key: &PrivateKey) -> Result<Vec<u8>, IssueError> {
 /// Verifies a PEM CSR and returns its DER SubjectPublicKeyInfo. Its other content is ignored.
 pub(crate) fn public_key_of_request(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
     let block = pem::first(csr).ok_or(IssueError::Request("not a PEM block"))?;
-    if block.label != CSR_LABEL && block.label != CSR_LABEL_OLD {
+    if block.label != CSR_LABEL && block.label != CSR_LABEL_LEGACY {
         return Err(IssueError::Request("not a certificate request"));
     }
     let (rest, request) = X509CertificationRequest::from_der(&block.der)

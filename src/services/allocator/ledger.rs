@@ -30,7 +30,7 @@ pub(super) enum Claim {
         address: IpAddr,
         holder: Holder,
     },
-    /// A port allocated to the service named `owner`, or one that only appears in a spec.
+    /// A port allocated to the service named `owner`, or requested in a spec if `owner` is `None`.
     Port { port: Port, owner: Option<String> },
     /// A task's need for its node to be attached to a network.
     NodeAttachment { node_id: String, network_id: String },
@@ -153,7 +153,7 @@ impl Ledger {
         self.networks.values().map(Ipam::network)
     }
 
-    /// Returns the removed networks that are still in use or were removed recently.
+    /// Returns the removed networks that are still in use or recent, and forgets the others.
     pub fn retired_networks(&mut self, now: Instant) -> impl Iterator<Item = &Arc<Network>> {
         self.retired
             .retain(|_, (ipam, since)| !ipam.is_unused() || now < *since + REUSE_DELAY);
@@ -192,8 +192,8 @@ impl Ledger {
         }
     }
 
-    /// Adds networks that were removed in an earlier term to `retired`, using the copy of the
-    /// network that each attachment holds.
+    /// Adds networks that were removed in an earlier leadership term to `retired`, using the copy
+    /// of the network that each attachment holds.
     pub fn restore_retired(&mut self, attachments: &[NetworkAttachment], now: Instant) {
         for network in attachments
             .iter()
@@ -206,7 +206,8 @@ impl Ledger {
         }
     }
 
-    /// Returns whether at least one object holds the claimed resource.
+    /// Returns whether at least one object holds the claimed resource. Always false for a port
+    /// claim without an owner and for an address in a retired network.
     pub fn is_held(&self, claim: &Claim) -> bool {
         match claim {
             Claim::Address {

@@ -47,7 +47,7 @@ impl Shared {
         node_id: String,
         token: &str,
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
-        let alias = self.aliases.create(node_id, token).ok();
+        let alias = self.token_aliases.create(node_id, token).ok();
         let alias = alias.and_then(|alias| alias.as_str().parse().ok());
         let alias = alias.ok_or_else(|| Status::invalid_argument(INVALID_TOKEN))?;
         let mut response = Response::new(IssueNodeCertificateResponse::default());
@@ -69,7 +69,7 @@ impl Shared {
         }
         let cluster_id = self.cluster_id();
         let now = self.security.clock().unix_secs();
-        let paired_worker_id = self.aliases.redeem(&mut request.token);
+        let paired_worker_id = self.token_aliases.redeem(&mut request.token);
         let admission = self
             .store
             .update(move |tx| admit_in_tx(tx, &cluster_id, request, paired_worker_id, address, now))

@@ -73,9 +73,9 @@ struct Shared {
     store: Store,
     security: Arc<SecurityConfig>,
     /// Set while this manager runs the signing loop.
-    running: ArcSwapOption<SigningTerm>,
+    signing_term: ArcSwapOption<SigningTerm>,
     rate_limiter: Mutex<TokenRateLimiter>,
-    aliases: pairing::Aliases,
+    token_aliases: pairing::Aliases,
     waiters: Semaphore,
 }
 
@@ -100,20 +100,18 @@ impl CaService {
             shared: Arc::new(Shared {
                 store,
                 security,
-                running: ArcSwapOption::empty(),
+                signing_term: ArcSwapOption::empty(),
                 rate_limiter: Mutex::new(TokenRateLimiter::new()),
-                aliases: pairing::Aliases::default(),
+                token_aliases: pairing::Aliases::default(),
                 waiters: Semaphore::new(WAITERS_MAX),
             }),
         }
     }
 
-    /// Returns the `CA` gRPC service.
     pub fn ca_server(&self) -> CaServer<CaService> {
         CaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the `NodeCA` gRPC service.
     pub fn node_ca_server(&self) -> NodeCaServer<CaService> {
         NodeCaServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -135,15 +133,15 @@ impl Shared {
         self.security.clock()
     }
 
-    fn running(&self) -> Result<Arc<SigningTerm>, Status> {
-        self.running
+    fn signing_term(&self) -> Result<Arc<SigningTerm>, Status> {
+        self.signing_term
             .load_full()
             .ok_or_else(|| Status::aborted("CA signer is stopped"))
     }
 
     /// Fails unless the signer is loaded.
     fn check_ready(&self) -> Result<(), Status> {
-        match self.running()?.signer.load().as_deref() {
+        match self.signing_term()?.signer.load().as_deref() {
             None => Err(Status::aborted("CA signer is still starting")),
             Some(SignerState::Loaded) => Ok(()),
             Some(SignerState::Broken(reason)) => Err(Status::unavailable(format!(
@@ -193,7 +191,8 @@ impl Ca for CaService {
 
 #[tonic::async_trait]
 impl NodeCa for CaService {
-    /// Records a renewal for a member, or creates a node for a join token.
+    /// Records a renewal for an existing node, or creates a node for a join token. An existing node
+    /// may instead request a join token for its paired Engine.
     async fn issue_node_certificate(
         &self,
         request: Request<IssueNodeCertificateRequest>,
@@ -230,18 +229,18 @@ impl NodeCa for CaService {
         &self,
         request: Request<NodeCertificateStatusRequest>,
     ) -> Result<Response<NodeCertificateStatusResponse>, Status> {
-        let deadline = deadline_of(&request);
+        let deadline = long_poll_deadline(&request);
         let node_id = request.into_inner().node_id;
         if node_id.is_empty() {
             return Err(Status::invalid_argument("node ID is missing"));
         }
-        let running = self.shared.running()?;
+        let term = self.shared.signing_term()?;
         let _permit = self.shared.waiters.try_acquire().map_err(|_| {
             Status::resource_exhausted("too many pending certificate status calls; try again")
         })?;
         tokio::select! {
             response = self.shared.wait_for_final_status(&node_id) => response.map(Response::new),
-            () = running.ended.cancelled() => Err(Status::cancelled("CA signer is stopped")),
+            () = term.ended.cancelled() => Err(Status::cancelled("CA signer is stopped")),
             () = sleep_until(deadline) => Err(Status::deadline_exceeded(format!(
                 "certificate of node {node_id} has not been issued yet"
             ))),
@@ -296,38 +295,38 @@ impl LeaderService for CaService {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
         let shared = self.shared.clone();
         Box::pin(async move {
-            let run = RunGuard::start(shared)?;
-            let reconciler = signing::SigningLoop::new(run.shared.clone(), run.running.clone());
+            let run = SigningGuard::start(shared)?;
+            let reconciler = signing::SigningLoop::new(run.shared.clone(), run.term.clone());
             drive(term, ready, reconciler).await
         })
     }
 }
 
 /// A guard that marks the signing loop as running.
-struct RunGuard {
+struct SigningGuard {
     shared: Arc<Shared>,
-    running: Arc<SigningTerm>,
+    term: Arc<SigningTerm>,
 }
 
-impl RunGuard {
-    fn start(shared: Arc<Shared>) -> anyhow::Result<RunGuard> {
-        let running = Arc::new(SigningTerm {
+impl SigningGuard {
+    fn start(shared: Arc<Shared>) -> anyhow::Result<SigningGuard> {
+        let term = Arc::new(SigningTerm {
             ended: CancellationToken::new(),
             signer: ArcSwapOption::empty(),
         });
         let stopped: Option<Arc<SigningTerm>> = None;
         let before = shared
-            .running
-            .compare_and_swap(&stopped, Some(running.clone()));
+            .signing_term
+            .compare_and_swap(&stopped, Some(term.clone()));
         anyhow::ensure!(before.is_none(), "CA signer is already running");
-        Ok(RunGuard { shared, running })
+        Ok(SigningGuard { shared, term })
     }
 }
 
-impl Drop for RunGuard {
+impl Drop for SigningGuard {
     fn drop(&mut self) {
-        self.shared.running.store(None);
-        self.running.ended.cancel();
+        self.shared.signing_term.store(None);
+        self.term.ended.cancel();
     }
 }
 
@@ -344,7 +343,7 @@ fn final_status(node: &Node) -> Option<NodeCertificateStatusResponse> {
 }
 
 /// Returns the request's deadline minus [`DEADLINE_MARGIN`], if it has one.
-fn deadline_of<T>(request: &Request<T>) -> Option<tokio::time::Instant> {
+fn long_poll_deadline<T>(request: &Request<T>) -> Option<tokio::time::Instant> {
     let text = request.metadata().get("grpc-timeout")?.to_str().ok()?;
     let timeout = parse_timeout(text)?;
     let remaining = timeout.checked_sub(DEADLINE_MARGIN)?;

@@ -1,6 +1,6 @@
 //! The `ResourceAllocator` service, which attaches standalone containers to swarm networks.
 //!
-//! An attachment is a task without a service, created on the calling node. The Engine learns the
+//! An attachment is a task without a service, bound to the calling node. The Engine learns the
 //! container's address when the dispatcher delivers that task.
 //!
 //! An Engine rejects the task unless it already knows its node's own address in the network, and it
@@ -74,7 +74,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
             "network {target} not manually attachable"
         )));
     }
-    check_limit(tx, &node_id)?;
+    check_attachment_limit(tx, &node_id)?;
     let task = tx.create(Task {
         id: ids::new_id(),
         node_id,
@@ -101,7 +101,7 @@ fn attach(tx: &mut Tx, node_id: String, request: AttachNetworkRequest) -> Contro
     Ok(task.id.clone())
 }
 
-fn check_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
+fn check_attachment_limit(tx: &Tx, node_id: &str) -> ControlResult<()> {
     let on_node = By::NodeId(node_id.to_owned());
     // Fast path: counting all of the node's tasks reads only the index.
     if tx.count::<Task>(on_node.clone())? < NODE_ATTACHMENTS_MAX {

@@ -17,7 +17,7 @@ use crate::services::control::ControlResult;
 use crate::services::orchestrator::eligibility::NodeRequirements;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
-use crate::services::orchestrator::updater::{is_paused, skipped_nodes};
+use crate::services::orchestrator::updater::{describe_skipped_nodes, is_paused};
 use crate::storage::By;
 
 /// Maximum number of groups to explain. Each may require a scan of all nodes.
@@ -78,7 +78,7 @@ pub(super) fn explain(
     }
     explanation.summary = summary(service, &explanation, scan.completed.len());
     let view = context.view;
-    if let Some(skipped) = skipped_nodes(
+    if let Some(skipped) = describe_skipped_nodes(
         service,
         |by| view.find::<Task>(by),
         |id| view.get::<Node>(id),
@@ -166,7 +166,8 @@ impl TaskScan {
         let key = (
             stage,
             task::observed_state(task),
-            Failures::of(task).map_or_else(|| failures::cause(task), |failures| failures.error),
+            Failures::before_unstarted(task)
+                .map_or_else(|| failures::cause(task), |failures| failures.error),
             task.spec_version.map(|version| version.index),
             unreachable_node,
         );

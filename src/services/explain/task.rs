@@ -104,7 +104,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Stopping => explain_stopping(task, node, &mut explanation),
         Stage::Ended => explain_ended(context, task, &mut explanation)?,
     }
-    if let Some(failures) = Failures::of(task) {
+    if let Some(failures) = Failures::before_unstarted(task) {
         explanation.summary.push_str(&format!("; {failures}"));
         explanation
             .help

@@ -1,7 +1,7 @@
 //! The gossip rendezvous, through which Docker Engines find each other.
 //!
 //! Engines exchange overlay endpoints by gossip, and enter the gossip cluster only through port
-//! 7946 of the managers. Every manager therefore runs a minimal member that joins no network.
+//! 7946 of the managers. Every manager therefore runs a minimal member that joins no overlay.
 //!
 //! An Engine that finds the port taken runs without gossip. The rendezvous therefore holds the port
 //! only while the cluster has Engines and none of them is on this host; a local Engine serves as

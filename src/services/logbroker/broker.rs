@@ -281,7 +281,7 @@ impl Broker {
             .get(&first.subscription_id)
             .cloned();
         let subscription = subscription
-            .filter(|subscription| subscription.is_open(node_id))
+            .filter(|subscription| subscription.expects_logs_from(node_id))
             .ok_or_else(|| Status::not_found("unknown subscription ID"))?;
         let publisher = Publisher {
             subscription: &subscription,
@@ -367,7 +367,7 @@ impl Listener {
             });
         }
         let (id, subscription) = subscriptions.iter().find(|(id, subscription)| {
-            !self.sent.contains(*id) && subscription.is_open(&self.node_id)
+            !self.sent.contains(*id) && subscription.expects_logs_from(&self.node_id)
         })?;
         self.sent.insert(id.clone());
         Some(subscription.message.clone())

@@ -7,7 +7,7 @@
 //!
 //! Nothing is stored. A full buffer slows the publishers through HTTP/2 flow control, and a client
 //! that stops reading is disconnected with `RESOURCE_EXHAUSTED`. Without `follow`, a stream always
-//! ends: it delivers the available logs, then, if some are missing, an `UNKNOWN` status with the
+//! ends after the available logs. If some are missing, its status is `UNKNOWN` and lists the
 //! reasons. All streams end with `UNAVAILABLE` when leadership changes; [`LogReader`] then
 //! subscribes again.
 

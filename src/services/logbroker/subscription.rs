@@ -36,7 +36,7 @@ enum Progress {
     Failed(String),
 }
 
-/// The state shared by a subscription's supervisor and its publishers.
+/// The state shared by a subscription's supervisor (`Broker::supervise`) and its publishers.
 pub struct Subscription {
     /// The request as it is sent to nodes.
     pub message: SubscriptionMessage,
@@ -91,19 +91,18 @@ impl Subscription {
             .is_some_and(|options| options.follow)
     }
 
-    /// Adds a node. Returns false if it was already selected.
+    /// Adds a node. Returns false if it was already added.
     pub(crate) fn add_node(&self, node_id: &str) -> bool {
         let mut nodes = self.nodes.lock();
         !nodes.contains_key(node_id) && nodes.insert(node_id.to_owned(), Progress::Open).is_none()
     }
 
-    /// Returns all selected nodes.
+    /// Returns the IDs of all added nodes, including finished ones.
     pub fn nodes(&self) -> Vec<String> {
         self.nodes.lock().keys().cloned().collect()
     }
 
-    /// Reports whether logs are still expected from a node.
-    pub fn is_open(&self, node_id: &str) -> bool {
+    pub fn expects_logs_from(&self, node_id: &str) -> bool {
         self.nodes.lock().get(node_id) == Some(&Progress::Open)
     }
 

@@ -20,7 +20,7 @@ use crate::services::orchestrator::updater::is_dirty;
 use crate::storage::tables::digest::{TaskCounts, TaskDigest};
 use crate::storage::{By, ReadTx, StoreError};
 
-/// The running time that ends a crash loop.
+/// A task that has run this long no longer counts as crash-looping.
 const STABLE_SECS: i64 = 5 * 60;
 /// With at least this restart delay, successful exits count as periodic runs, not a crash loop.
 const PERIODIC_DELAY_SECS: i64 = 60;
@@ -29,7 +29,7 @@ const PERIODIC_DELAY_SECS: i64 = 60;
 const TEXT_CHARS_MAX: usize = 300;
 
 /// Pending reasons, each with the text that identifies it in a task's error. The first match
-/// counts, so later scheduler filters come first: they rejected the nodes that fitted best.
+/// wins. Scheduler filters are listed in reverse, because later ones reject the closest fits.
 pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("max_replicas", "max replicas"),
     ("host_port", "host-mode port"),
@@ -213,7 +213,7 @@ fn service_facts(view: &ReadTx, service: &Service, now: i64) -> Result<ServiceFa
         exited_unexpectedly(service, state) || (desired <= COMPLETE && state < RUNNING)
     }) > 0
     {
-        read_failures(view, service, now, &mut facts)?;
+        fill_failures(view, service, now, &mut facts)?;
     }
     Ok(facts)
 }
@@ -261,7 +261,7 @@ fn exited_unexpectedly(service: &Service, state: i32) -> bool {
 }
 
 /// Sets `restarting` and `last_error`. Skips running tasks whose slot has no exit in its history.
-fn read_failures(
+fn fill_failures(
     view: &ReadTx,
     service: &Service,
     now: i64,

@@ -46,7 +46,7 @@ impl NodeRequirements {
     pub fn eligibility(&self, node: &Node) -> Eligibility {
         let matches =
             constraint::matches_all(&self.constraints, node) && has_executor(node, self.is_process);
-        if task::is_invalid_node(Some(node)) || !matches {
+        if task::is_down_drained_or_removed(Some(node)) || !matches {
             return Eligibility::Ineligible;
         }
         let availability = node.spec().availability;

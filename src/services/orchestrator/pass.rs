@@ -166,7 +166,7 @@ fn repair_if_needed<M: ServiceMode>(
     }
     let misplaced = match task.node_id.as_str() {
         "" => false,
-        id if M::NODE_BOUND => task::is_invalid_node(tx.get::<Node>(id)?.as_deref()),
+        id if M::NODE_BOUND => task::is_down_drained_or_removed(tx.get::<Node>(id)?.as_deref()),
         id => task::must_leave(&task, tx.get::<Node>(id)?.as_deref()),
     };
     if !task::needs_repair(&task, misplaced) {

@@ -77,7 +77,7 @@ enum TasksAllowed {
 
 impl TasksAllowed {
     fn of(node: &Node) -> TasksAllowed {
-        if task::is_invalid_node(Some(node)) {
+        if task::is_down_drained_or_removed(Some(node)) {
             TasksAllowed::None
         } else if task::is_disconnected(node) {
             TasksAllowed::Accepted

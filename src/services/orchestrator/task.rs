@@ -167,15 +167,15 @@ pub fn replicas(service: &Service) -> u64 {
     }
 }
 
-/// Returns true if the node is removed, down or drained. Paused, unknown and disconnected nodes
-/// keep their tasks.
-pub(crate) fn is_invalid_node(node: Option<&Node>) -> bool {
+/// Returns true if the node loses its tasks. Paused, unknown and disconnected nodes keep theirs.
+pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
 }
 
-/// Returns true if the task's node is invalid, or disconnected before accepting the task.
+/// Returns true if the task's node is down, drained or removed, or disconnected before accepting
+/// the task.
 pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
-    is_invalid_node(node) || is_unaccepted(task, node)
+    is_down_drained_or_removed(node) || is_unaccepted(task, node)
 }
 
 /// Returns true if the task is assigned to a disconnected node that has not accepted it.
@@ -565,18 +565,24 @@ mod tests {
             ..Node::default()
         };
         use node_status::State;
-        assert!(is_invalid_node(None));
-        assert!(is_invalid_node(Some(&node(
+        assert!(is_down_drained_or_removed(None));
+        assert!(is_down_drained_or_removed(Some(&node(
             State::Down,
             Availability::Active
         ))));
-        assert!(is_invalid_node(Some(&node(
+        assert!(is_down_drained_or_removed(Some(&node(
             State::Ready,
             Availability::Drain
         ))));
         for state in [State::Ready, State::Unknown, State::Disconnected] {
-            assert!(!is_invalid_node(Some(&node(state, Availability::Active))));
-            assert!(!is_invalid_node(Some(&node(state, Availability::Pause))));
+            assert!(!is_down_drained_or_removed(Some(&node(
+                state,
+                Availability::Active
+            ))));
+            assert!(!is_down_drained_or_removed(Some(&node(
+                state,
+                Availability::Pause
+            ))));
         }
     }
 

@@ -17,7 +17,8 @@ pub struct IdOrder {
 }
 
 impl IdOrder {
-    /// Numbers a new ID. Returns `None` if there is no gap left, which requires a renumbering.
+    /// Adds an ID and returns its number. If no gap is left, it still adds the ID but returns
+    /// `None`, and the caller must call `renumber`.
     pub fn insert(&mut self, id: &Arc<str>) -> Option<u64> {
         let mut below = self.numbers.range::<str, _>((Unbounded, Excluded(&**id)));
         let below = below.next_back().map_or(0, |(_, number)| *number);
@@ -83,6 +84,7 @@ mod tests {
             }
             full
         });
+        // Each insert halves a gap of 2^32, so 100 inserts exhaust it about three times.
         assert!((2..6).contains(&renumbered.count()));
     }
 }

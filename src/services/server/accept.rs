@@ -192,7 +192,7 @@ impl Acceptor {
         match established {
             // If the server has stopped, dropping the stream closes it.
             Ok(stream) => drop(self.established.send(stream).await),
-            Err(error) if handshake_error::record(&error, from) => {}
+            Err(error) if handshake_error::record_if_certificate_error(&error, from) => {}
             Err(error) => tracing::debug!(%from, %error, "handshake failed"),
         }
     }

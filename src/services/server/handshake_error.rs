@@ -70,7 +70,7 @@ impl Cause {
 }
 
 /// Counts and logs `error` if it is a verification failure, and returns whether it was.
-pub fn record(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
+pub fn record_if_certificate_error(error: &io::Error, from: &(dyn Display + Sync)) -> bool {
     let Some(cause) = Cause::of(error) else {
         return false;
     };

@@ -14,7 +14,7 @@ const NODES: usize = 10;
 /// Returns this thread's CPU time.
 fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("schedstat");
-    let nanos = text.split_whitespace().next().expect("a number");
+    let nanos = text.split_whitespace().next().expect("first field");
     Duration::from_nanos(nanos.parse().expect("nanoseconds"))
 }
 
@@ -40,12 +40,12 @@ fn cost_of_update(replicas: u64) -> Duration {
     let cost = cpu_time() - before;
 
     let tasks = world.tasks();
-    let new = tasks.iter().filter(|task| {
+    let updated = tasks.iter().filter(|task| {
         let spec = task.spec.as_ref();
         task::observed_state(task) == task::RUNNING
             && spec.is_some_and(|spec| spec.force_update == 1)
     });
-    assert_eq!(new.count() as u64, replicas);
+    assert_eq!(updated.count() as u64, replicas);
     cost
 }
 

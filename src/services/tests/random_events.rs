@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::script::ALL_SERVICES;
+use super::script::ALL_LEADER_SERVICES;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::node_status::State as NodeState;
 use crate::api::types::service_spec::Mode;
@@ -37,14 +37,14 @@ impl EventGenerator {
     }
 
     /// Applies a random event and returns its description.
-    fn next_event(&mut self, world: &mut World) -> String {
+    fn apply_random_event(&mut self, world: &mut World) -> String {
         match self.0.random_range(0..20) {
             0..=3 => self.change_node(world),
             4..=7 => self.change_service(world),
             8..=13 => self.terminate_task(world),
             14 => {
                 world.change_leader();
-                "another leader".to_owned()
+                "leader changes".to_owned()
             }
             15 => {
                 // Global services do not replace manually deleted tasks.
@@ -59,7 +59,7 @@ impl EventGenerator {
             _ => {
                 let duration = Duration::from_millis(self.0.random_range(1..5_000));
                 world.advance(duration);
-                format!("{duration:?} pass")
+                format!("clock advances by {duration:?}")
             }
         }
     }
@@ -224,6 +224,7 @@ fn check_convergence(world: &mut World) {
             assert_eq!(live as u64, desired, "{id}");
         }
     }
+    // Discard the changes traced so far.
     world.trace();
     world.change_leader();
     world.settle();
@@ -239,17 +240,17 @@ fn with_ample_resources(mut node: Node) -> Node {
     node
 }
 
-/// Applies 10,000 events with `SWARM_TEST_SCALE=1`.
+/// Applies 10,000 events at full scale (`SWARM_TEST_SCALE=1`).
 #[test]
-fn counts_equal_a_recount() {
+fn in_memory_state_matches_store_under_random_events() {
     let mut generator = EventGenerator(StdRng::seed_from_u64(6));
     let mut world = World::new();
     world.put_cluster(2);
-    world.start(&ALL_SERVICES);
+    world.start(&ALL_LEADER_SERVICES);
     let events = scaled(10_000);
     let mut event_log = EventLog::default();
     for number in 0..events {
-        event_log.0.push(generator.next_event(&mut world));
+        event_log.0.push(generator.apply_random_event(&mut world));
         world.settle();
         check_scheduler(&world);
         if number % 50 == 49 {

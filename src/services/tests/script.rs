@@ -6,10 +6,10 @@
 //!
 //! | Command | Effect |
 //! |---|---|
-//! | `start [SERVICE...]` | starts a term with these leader services, or all |
+//! | `start [NAME...]` | starts a leadership term with these leader services, or all |
 //! | `stop` | ends the term |
-//! | `agents obedient, stubborn, silent` | sets the agents' behaviour |
-//! | `cluster history=N` | creates or updates the cluster object |
+//! | `agents obedient, stubborn, silent` | agents start and stop tasks, only start them, or idle |
+//! | `cluster history=N` | sets the cluster's task history limit |
 //! | `node ID [STATE] [AVAILABILITY] [KEY=VALUE...]` | creates or updates a node |
 //! | `service ID [KEY=VALUE...]` | writes a service directly |
 //! | `update ID [KEY=VALUE...]` | updates a service as the Control API does |
@@ -45,7 +45,7 @@ use crate::storage::StoreObject;
 
 type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
-pub const ALL_SERVICES: [&str; 7] = [
+pub const ALL_LEADER_SERVICES: [&str; 7] = [
     "allocator",
     "scheduler",
     "enforcer",
@@ -68,7 +68,7 @@ impl Runner for World {
                     .map(|arg| arg.value.as_str())
                     .collect();
                 self.start(if names.is_empty() {
-                    &ALL_SERVICES
+                    &ALL_LEADER_SERVICES
                 } else {
                     &names
                 });
@@ -95,7 +95,7 @@ impl Runner for World {
                 configure_service(&mut object, &mut args)?;
                 self.put(object);
             }
-            "update" => self.change(&next_arg()?, |service| {
+            "update" => self.modify_service(&next_arg()?, |service| {
                 let before = service.clone();
                 configure_service(service, &mut args)?;
                 let spec = service.spec.take().unwrap_or_default();
@@ -104,7 +104,7 @@ impl Runner for World {
                 revise(service, spec, version.unwrap_or_default());
                 Ok(())
             })?,
-            "rollback" => self.change(&next_arg()?, |service| Ok(roll_back(service)?))?,
+            "rollback" => self.modify_service(&next_arg()?, |service| Ok(roll_back(service)?))?,
             "task" => self.put_task(command)?,
             "remove-node" => self.remove::<Node>(&next_arg()?),
             "remove-service" => self.remove::<Service>(&next_arg()?),
@@ -164,7 +164,7 @@ impl World {
     }
 
     /// Applies `f` to a stored service and writes it back.
-    fn change(
+    fn modify_service(
         &self,
         id: &str,
         f: impl FnOnce(&mut Service) -> ScriptResult<()>,
@@ -207,12 +207,12 @@ impl World {
         let version: Option<u64> = args.lookup_parse("version")?;
         args.reject_rest()?;
 
-        let since = time::from_std(age.unwrap_or(Duration::ZERO));
-        let since = time::add(
+        let age = time::from_std(age.unwrap_or(Duration::ZERO));
+        let created_at = time::add(
             &self.now().wall,
             &prost_types::Duration {
-                seconds: -since.seconds,
-                nanos: -since.nanos,
+                seconds: -age.seconds,
+                nanos: -age.nanos,
             },
         );
         let owner = self
@@ -221,7 +221,7 @@ impl World {
         let factory = TaskFactory {
             cluster: None,
             ids: IdSource(next_id),
-            now: since,
+            now: created_at,
         };
         // A non-numeric slot is the node ID of a global task.
         let mut task = match slot.parse() {
@@ -234,7 +234,7 @@ impl World {
         task.desired_state = parse_state(desired)?;
         task.status = Some(TaskStatus {
             state: parse_state(observed)?,
-            timestamp: Some(since),
+            timestamp: Some(created_at),
             ..TaskStatus::default()
         });
         self.put(task);

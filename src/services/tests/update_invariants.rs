@@ -275,7 +275,7 @@ impl Simulation {
         for id in NODES {
             let node: Node = self.world.get(id).unwrap();
             // A needless write could mask a lost wakeup.
-            if task::is_invalid_node(Some(&node))
+            if task::is_down_drained_or_removed(Some(&node))
                 || task::is_disconnected(&node)
                 || task::is_paused(&node)
             {

@@ -222,7 +222,7 @@ impl World {
             world.put(objects::node(id.as_ref()));
         }
         world.put_cluster(history_limit);
-        world.start(&super::tests::script::ALL_SERVICES);
+        world.start(&super::tests::script::ALL_LEADER_SERVICES);
         world
     }
 
@@ -271,7 +271,7 @@ impl World {
     /// Restarts all leader services from the store, as a new leader would.
     pub fn change_leader(&mut self) {
         self.stop();
-        self.start(&super::tests::script::ALL_SERVICES);
+        self.start(&super::tests::script::ALL_LEADER_SERVICES);
     }
 
     pub fn update(&self, f: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send) {

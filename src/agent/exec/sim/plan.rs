@@ -82,7 +82,7 @@ impl DurationDistribution {
 pub struct Plan {
     pub prepare: DurationDistribution,
     pub start: DurationDistribution,
-    /// `None`: until stopped.
+    /// Time until the task exits by itself, or `None` if it runs until stopped.
     pub run: Option<DurationDistribution>,
     pub stop: DurationDistribution,
     /// Exit code at the end of `run`.
@@ -126,7 +126,6 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Changes one setting.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), PlanError> {
         match key {
             "prepare" => self.prepare = parse_distribution(key, value)?,
@@ -159,8 +158,8 @@ impl Plan {
         let stop = self.stop.sample(&mut rng);
         let run = self.run.map(|run| run.sample(&mut rng));
         let (run, exit) = if rng.random_bool(self.fail_run) {
-            let part = rng.random_range(0.0..1.0);
-            (Some(run.unwrap_or_default().mul_f64(part)), 1)
+            let fraction = rng.random_range(0.0..1.0);
+            (Some(run.unwrap_or_default().mul_f64(fraction)), 1)
         } else {
             (run, self.exit)
         };
@@ -174,7 +173,7 @@ impl Plan {
     }
 }
 
-/// The duration and outcome of one step.
+/// The duration and outcome of preparing or starting a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stage {
     pub(crate) duration: Duration,
@@ -186,7 +185,7 @@ pub(crate) struct Stage {
 pub(crate) struct Timeline {
     pub(crate) prepare: Stage,
     pub(crate) start: Stage,
-    /// `None`: until stopped.
+    /// Time until the task exits by itself, or `None` if it runs until stopped.
     pub(crate) run: Option<Duration>,
     pub(crate) exit: i32,
     pub(crate) stop: Duration,

@@ -25,7 +25,7 @@ pub struct Measurement {
     pub log_entries: Option<u64>,
     /// Nodes that the leader has marked down since it started. Engines do not report them.
     pub nodes_marked_down: Option<u64>,
-    /// CPU time of the benchmark itself, including the simulated nodes.
+    /// CPU time of the load generator: the benchmark itself and its simulated nodes.
     pub generator_cpu_seconds: f64,
 }
 

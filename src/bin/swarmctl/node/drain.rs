@@ -258,7 +258,7 @@ fn blockers(remaining: &[Task], replacements: &[Task]) -> Vec<String> {
         let err = task.status().err.as_str();
         let reason = match (is_on_node, err) {
             (true, _) => "still on the node".to_string(),
-            (false, "") => match Failures::of(task) {
+            (false, "") => match Failures::before_unstarted(task) {
                 Some(failures) => failures.to_string(),
                 None => format!("{} elsewhere", observed(task).as_str_name()),
             },

@@ -178,7 +178,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             for reference in &args.references {
                 let stored = resolve::service(context, reference).await?;
                 let mut with_defaults = stored.clone();
-                defaults::service_spec(with_defaults.spec.get_or_insert_default());
+                defaults::fill_service_spec(with_defaults.spec.get_or_insert_default());
                 with_defaults.previous_spec.take_if(|_| args.pretty);
                 documents.push(args.document("Service", &stored, &with_defaults)?);
             }

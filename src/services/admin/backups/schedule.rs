@@ -11,7 +11,7 @@ const RETRY_MAX: Duration = Duration::from_secs(3600);
 /// failures since. Counting from the latest backup keeps the schedule across restarts. A backward
 /// clock jump delays the attempt by at most one interval.
 pub fn due_in(
-    newest_unix_s: Option<i64>,
+    latest_backup_unix_s: Option<i64>,
     now_unix_s: i64,
     interval: Duration,
     failures: u32,
@@ -20,20 +20,20 @@ pub fn due_in(
         let doubled = RETRY_MIN.saturating_mul(1 << (failures - 1).min(16));
         return doubled.min(RETRY_MAX).min(interval);
     }
-    let Some(newest) = newest_unix_s else {
+    let Some(latest) = latest_backup_unix_s else {
         return Duration::ZERO;
     };
-    match u64::try_from(now_unix_s.saturating_sub(newest)) {
+    match u64::try_from(now_unix_s.saturating_sub(latest)) {
         Ok(age) => interval.saturating_sub(Duration::from_secs(age)),
         Err(_) => interval,
     }
 }
 
-/// Returns the remainder of a wait. A forward clock jump shortens it, but a backward jump does not
-/// extend it.
+/// Returns the remainder of a wait after `waited` of monotonic time. A forward clock jump shortens
+/// it, but a backward jump does not extend it.
 pub fn remaining(
     due_unix_s: i64,
-    started_unix_s: i64,
+    wait_start_unix_s: i64,
     now_unix_s: i64,
     waited: Duration,
 ) -> Duration {
@@ -41,7 +41,7 @@ pub fn remaining(
         let seconds = u64::try_from(due_unix_s.saturating_sub(from)).unwrap_or(0);
         Duration::from_secs(seconds)
     };
-    until_due(now_unix_s).min(until_due(started_unix_s).saturating_sub(waited))
+    until_due(now_unix_s).min(until_due(wait_start_unix_s).saturating_sub(waited))
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(delay(1), RETRY_MIN);
         assert_eq!(delay(3), 4 * RETRY_MIN);
         assert_eq!(delay(u32::MAX), RETRY_MAX);
-        let often = Duration::from_secs(5);
-        assert_eq!(due_in(None, 0, often, 1), often);
+        let short_interval = Duration::from_secs(5);
+        assert_eq!(due_in(None, 0, short_interval, 1), short_interval);
     }
 }

@@ -71,8 +71,8 @@ async fn transient_failures_are_retried() {
         authority.store.update(|tx| tx.create(node)).await.unwrap();
     }
     let shared = authority.service.shared.clone();
-    let run = RunGuard::start(shared.clone()).unwrap();
-    let mut signing = SigningLoop::new(shared, run.running.clone());
+    let run = SigningGuard::start(shared.clone()).unwrap();
+    let mut signing = SigningLoop::new(shared, run.term.clone());
     let store = authority.store.store();
     store
         .view(|view| signing.load(view, Now::system()))
@@ -92,7 +92,7 @@ async fn transient_failures_are_retried() {
     let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
-    // The remaining requests are deferred too, to spare the CA.
+    // One batch of 16 fails. The other four requests are deferred too, to spare the external CA.
     assert_eq!((issued().len(), server.requests().len()), (0, 16));
     assert!(signing.plan(Now::system()).is_none());
     let retry_at = signing.next_due().unwrap();
@@ -117,15 +117,15 @@ async fn transient_failures_are_retried() {
 async fn root_rotates_to_external_ca() {
     let mut authority = CaFixture::stopped().await;
     let now = Clock::system().now();
-    let other = RootCa::generate(now).unwrap();
-    let both = [authority.cluster.root.roots_pem(), other.roots_pem()].concat();
-    let both = RootCa::from_roots(&both, now).unwrap();
-    let server = TestAuthority::start_trusting(&other, &both).await;
+    let new_root = RootCa::generate(now).unwrap();
+    let both_roots = [authority.cluster.root.roots_pem(), new_root.roots_pem()].concat();
+    let both_roots = RootCa::from_roots(&both_roots, now).unwrap();
+    let server = TestAuthority::start_trusting(&new_root, &both_roots).await;
     let config = CaConfig {
-        signing_ca_cert: other.roots_pem().to_vec(),
+        signing_ca_cert: new_root.roots_pem().to_vec(),
         external_cas: vec![ExternalCa {
             url: server.url.clone(),
-            ca_cert: other.roots_pem().to_vec(),
+            ca_cert: new_root.roots_pem().to_vec(),
             ..Default::default()
         }],
         ..Default::default()
@@ -151,7 +151,7 @@ async fn root_rotates_to_external_ca() {
     let (node_id, _) = authority.join(WORKER_TOKEN).await;
     assert_eq!(server.requests().len(), 1);
     let chain = authority.node(&node_id).certificate.clone().unwrap();
-    other.verify(&chain.certificate, now, false).unwrap();
+    new_root.verify(&chain.certificate, now, false).unwrap();
     assert_eq!(X509::parse_bundle(&chain.certificate).unwrap().len(), 2);
 }
 
@@ -184,7 +184,7 @@ async fn invalid_external_certificate_is_not_stored() {
     let state = authority.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
     // Changing the lifetime reloads the signer, which retries immediately.
-    let expiry = |cluster: &mut Cluster| {
+    let set_lifetime = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         let config = spec.ca_config.get_or_insert_default();
         config.node_cert_expiry = Some(prost_types::Duration {
@@ -192,6 +192,6 @@ async fn invalid_external_certificate_is_not_stored() {
             nanos: 0,
         });
     };
-    authority.change_cluster(expiry).await;
+    authority.change_cluster(set_lifetime).await;
     authority.wait_for_certificate(&node_id, &csr).await;
 }

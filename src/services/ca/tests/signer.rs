@@ -73,7 +73,7 @@ async fn signer_starts_and_stops() {
 
     for _ in 0..2 {
         authority.start().await;
-        let second_start = RunGuard::start(authority.service.shared.clone())
+        let second_start = SigningGuard::start(authority.service.shared.clone())
             .err()
             .unwrap();
         assert_eq!(second_start.to_string(), "CA signer is already running");
@@ -168,8 +168,8 @@ async fn unusable_root_makes_ca_unavailable() {
 async fn failed_signer_load_is_retried() {
     let authority = CaFixture::stopped().await;
     let shared = authority.service.shared.clone();
-    let run = RunGuard::start(shared.clone()).unwrap();
-    let mut signing = SigningLoop::new(shared, run.running.clone());
+    let run = SigningGuard::start(shared.clone()).unwrap();
+    let mut signing = SigningLoop::new(shared, run.term.clone());
     let clock = authority.manager.security.clock();
     clock.set_offset(-24 * 3600);
     let start = Now::system();

@@ -60,7 +60,7 @@ impl ControlService {
         self.read(|tx| {
             let mut service = fetch::<Service>(tx, "service", id)?;
             if request.insert_defaults {
-                defaults::service_spec(service.spec.get_or_insert_default());
+                defaults::fill_service_spec(service.spec.get_or_insert_default());
             }
             Ok(GetServiceResponse {
                 service: Some(service),

@@ -131,7 +131,7 @@ async fn rollback_checks_the_ports_of_the_restored_spec() {
 }
 
 #[tokio::test]
-async fn removed_and_allocated_ports() {
+async fn removal_frees_ports_and_allocated_ports_conflict() {
     let env = setup().await;
     let first = env
         .create(spec_with_ports("first", &[port(8080, Ingress)]))
@@ -214,7 +214,7 @@ async fn index_reloads_after_lagging() {
     let second = env
         .create(spec_with_ports("second", &[port(8081, Ingress)]))
         .await;
-    // Overflow the index's subscription.
+    // Write more events than the port index's subscription can queue.
     let mut service = (*env.get::<Service>(&second.id).unwrap()).clone();
     for _ in 0..10_100 {
         let written: Result<_, StoreError> = env

@@ -55,6 +55,7 @@ async fn resource_lifecycle() {
         Code::InvalidArgument
     );
     assert_eq!(create_extension(env, "").await, Code::InvalidArgument);
+    // Built-in kinds count as existing extensions.
     assert_eq!(create_extension(env, "node").await, Code::AlreadyExists);
     assert_eq!(create_extension(env, "job").await, Code::Ok);
     assert_eq!(create_extension(env, "JOB").await, Code::AlreadyExists);
@@ -62,13 +63,16 @@ async fn resource_lifecycle() {
     assert_eq!(create_resource(env, "job", "a").await, Code::AlreadyExists);
 
     let original = &env.all::<Resource>()[0];
+    // A resource cannot be renamed.
     assert_eq!(relabel(env, original, "b").await, Code::InvalidArgument);
     assert_eq!(relabel(env, original, "a").await, Code::Ok);
+    // The version of `original` is now stale.
     assert_eq!(relabel(env, original, "a").await, Code::InvalidArgument);
     let updated = &env.all::<Resource>()[0];
     assert_eq!(updated.annotations, labelled("a", &[("k", "v")]));
     assert_eq!(updated.payload, original.payload);
 
+    // The extension still has a resource.
     assert_eq!(remove_first_extension(env).await, Code::InvalidArgument);
     assert_eq!(remove_first_resource(env).await, Code::Ok);
     assert_eq!(remove_first_extension(env).await, Code::Ok);

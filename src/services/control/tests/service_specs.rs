@@ -6,7 +6,7 @@ use service_spec::Mode;
 use super::*;
 use crate::api::generic;
 
-const BAD_DURATION: Duration = Duration {
+const MIXED_SIGN_DURATION: Duration = Duration {
     seconds: 1,
     nanos: -1,
 };
@@ -74,18 +74,18 @@ fn rollback(spec: &mut ServiceSpec) -> &mut UpdateConfig {
     spec.rollback.get_or_insert_default()
 }
 
-fn replicas(spec: &mut ServiceSpec, replicas: u64) {
+fn set_replicas(spec: &mut ServiceSpec, replicas: u64) {
     spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }));
 }
 
-fn replicated_job(spec: &mut ServiceSpec, max_concurrent: u64, total_completions: u64) {
+fn set_replicated_job(spec: &mut ServiceSpec, max_concurrent: u64, total_completions: u64) {
     spec.mode = Some(Mode::ReplicatedJob(ReplicatedJob {
         max_concurrent,
         total_completions,
     }));
 }
 
-fn mounts(spec: &mut ServiceSpec, targets: &[&str]) {
+fn set_mounts(spec: &mut ServiceSpec, targets: &[&str]) {
     container_mut(spec).mounts = targets
         .iter()
         .map(|target| Mount {
@@ -102,7 +102,7 @@ fn constrain(spec: &mut ServiceSpec, constraint: &str) {
     });
 }
 
-fn generic_runtime(spec: &mut ServiceSpec, kind: &str, payload: Option<(&str, &[u8])>) {
+fn set_generic_runtime(spec: &mut ServiceSpec, kind: &str, payload: Option<(&str, &[u8])>) {
     task_mut(spec).runtime = Some(task_spec::Runtime::Generic(GenericRuntimeSpec {
         kind: kind.into(),
         payload: payload.map(|(type_url, value)| Any {
@@ -180,7 +180,7 @@ async fn resources_and_policies() {
             |s| reservations(s).generic = vec![generic::discrete("gpu", -1)],
             "InvalidArgument: resources: the amount of 'gpu' is negative",
         ),
-        // An update or restart puts two copies of the spec into one log entry.
+        // The size limit leaves room for an update or restart to put two specs in one log entry.
         (
             |s| container_mut(s).env = vec!["x".repeat(800_000)],
             "InvalidArgument: the service spec has 800",
@@ -203,7 +203,7 @@ async fn resources_and_policies() {
             "InvalidArgument: TaskSpec: restart-window cannot be neg",
         ),
         (
-            |s| restart(s).delay = Some(BAD_DURATION),
+            |s| restart(s).delay = Some(MIXED_SIGN_DURATION),
             "InvalidArgument: TaskSpec: restart-delay: ",
         ),
         (
@@ -229,7 +229,7 @@ async fn resources_and_policies() {
             "InvalidArgument: TaskSpec: update-monitor cannot be neg",
         ),
         (
-            |s| update(s).monitor = Some(BAD_DURATION),
+            |s| update(s).monitor = Some(MIXED_SIGN_DURATION),
             "InvalidArgument: TaskSpec: update-monitor: ",
         ),
         (
@@ -270,19 +270,19 @@ async fn modes() {
             "InvalidArgument: service mode must be set",
         ),
         (
-            |s| replicas(s, -4i64 as u64),
+            |s| set_replicas(s, -4i64 as u64),
             "InvalidArgument: Number of replicas must be non-negative",
         ),
-        (|s| replicas(s, 0), "OK"),
+        (|s| set_replicas(s, 0), "OK"),
         (
-            |s| replicated_job(s, -1i64 as u64, 1),
+            |s| set_replicated_job(s, -1i64 as u64, 1),
             "InvalidArgument: Maximum concurrent jobs must",
         ),
         (
-            |s| replicated_job(s, 1, -1i64 as u64),
+            |s| set_replicated_job(s, 1, -1i64 as u64),
             "InvalidArgument: Total completed jobs must",
         ),
-        (|s| replicated_job(s, 1, 1), "OK"),
+        (|s| set_replicated_job(s, 1, 1), "OK"),
         (|s| s.mode = Some(Mode::Global(GlobalService {})), "OK"),
         (|s| s.mode = Some(Mode::GlobalJob(GlobalJob {})), "OK"),
     ];
@@ -324,13 +324,13 @@ async fn containers() {
             "InvalidArgument: ContainerSpec: \"busybox###\" is not a valid repository/tag",
         ),
         (|s| container_mut(s).image = "host:5000/a/b:1".into(), "OK"),
-        (|s| mounts(s, &["/a", "/b"]), "OK"),
+        (|s| set_mounts(s, &["/a", "/b"]), "OK"),
         (
-            |s| mounts(s, &["/a", "/a"]),
+            |s| set_mounts(s, &["/a", "/a"]),
             "InvalidArgument: ContainerSpec: duplicate mount point: /a",
         ),
         (
-            |s| mounts(s, &["/{{.Service.Name}}", "/web"]),
+            |s| set_mounts(s, &["/{{.Service.Name}}", "/web"]),
             "InvalidArgument: ContainerSpec: duplicate mount point: /web",
         ),
         (
@@ -351,7 +351,7 @@ async fn containers() {
             "InvalidArgument: ContainerSpec: StartPeriod in HealthConfig cannot be less than one mill",
         ),
         (
-            |s| health(s).start_interval = Some(BAD_DURATION),
+            |s| health(s).start_interval = Some(MIXED_SIGN_DURATION),
             "InvalidArgument: ContainerSpec: StartInt",
         ),
         (
@@ -381,34 +381,37 @@ async fn generic_runtimes() {
     let env = Fixture::new();
     let cases: &[Case] = &[
         (
-            |s| generic_runtime(s, "", Some(("t", b"v"))),
+            |s| set_generic_runtime(s, "", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: invalid name",
         ),
         (
-            |s| generic_runtime(s, "c", Some(("t", b"v"))),
+            |s| set_generic_runtime(s, "c", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: invalid name",
         ),
         (
-            |s| generic_runtime(s, "Container", Some(("t", b"v"))),
+            |s| set_generic_runtime(s, "Container", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: Cont",
         ),
         (
-            |s| generic_runtime(s, "attachment", Some(("t", b"v"))),
+            |s| set_generic_runtime(s, "attachment", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: att",
         ),
         (
-            |s| generic_runtime(s, "custom", None),
+            |s| set_generic_runtime(s, "custom", None),
             "InvalidArgument: Generic runtime is missing payload",
         ),
         (
-            |s| generic_runtime(s, "custom", Some(("", b"v"))),
+            |s| set_generic_runtime(s, "custom", Some(("", b"v"))),
             "InvalidArgument: Generic runtime is missing payload type",
         ),
         (
-            |s| generic_runtime(s, "custom", Some(("t", b""))),
+            |s| set_generic_runtime(s, "custom", Some(("t", b""))),
             "InvalidArgument: Generic runtime has an empty",
         ),
-        (|s| generic_runtime(s, "custom", Some(("t", b"v"))), "OK"),
+        (
+            |s| set_generic_runtime(s, "custom", Some(("t", b"v"))),
+            "OK",
+        ),
     ];
     check(&env, cases).await;
 }
@@ -434,7 +437,7 @@ async fn templates() {
             |s| container_mut(s).env = strings(&["{{.Nothing.here}}=a", "{{.NotExpanded}}"]),
             "OK",
         ),
-        (|s| mounts(s, &["/{{.Task.Nope}}"]), invalid),
+        (|s| set_mounts(s, &["/{{.Task.Nope}}"]), invalid),
         (
             |s| container_mut(s).env = strings(&["A={{printf \"%q\" .Task.Name}}"]),
             "OK",
@@ -457,7 +460,7 @@ async fn templates() {
     check(&env, cases).await;
 }
 
-fn endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: &[PortConfig]) {
+fn set_endpoint(spec: &mut ServiceSpec, mode: endpoint_spec::ResolutionMode, ports: &[PortConfig]) {
     spec.endpoint = Some(EndpointSpec {
         mode: mode as i32,
         ports: ports.to_vec(),
@@ -479,33 +482,33 @@ async fn endpoints() {
     let duplicate = "InvalidArgument: EndpointSpec: duplicate published ports provided";
     let cases: &[Case] = &[
         (
-            |s| endpoint(s, Dnsrr, &[port(80, Ingress)]),
+            |s| set_endpoint(s, Dnsrr, &[port(80, Ingress)]),
             "InvalidArgument: EndpointSpec: port published with ingress mode can't be used with dnsrr",
         ),
-        (|s| endpoint(s, Dnsrr, &[port(80, Host)]), "OK"),
+        (|s| set_endpoint(s, Dnsrr, &[port(80, Host)]), "OK"),
         (
-            |s| endpoint(s, Vip, &[port(80, Ingress), udp(port(80, Ingress))]),
+            |s| set_endpoint(s, Vip, &[port(80, Ingress), udp(port(80, Ingress))]),
             "OK",
         ),
         (
-            |s| endpoint(s, Vip, &[port(80, Ingress), port(80, Ingress)]),
+            |s| set_endpoint(s, Vip, &[port(80, Ingress), port(80, Ingress)]),
             duplicate,
         ),
         (
-            |s| endpoint(s, Vip, &[port(80, Ingress), port(80, Host)]),
+            |s| set_endpoint(s, Vip, &[port(80, Ingress), port(80, Host)]),
             duplicate,
         ),
         (
-            |s| endpoint(s, Vip, &[port(0, Ingress), port(0, Ingress)]),
+            |s| set_endpoint(s, Vip, &[port(0, Ingress), port(0, Ingress)]),
             "OK",
         ),
         (
-            |s| endpoint(s, Vip, &[port(65_536, Host)]),
+            |s| set_endpoint(s, Vip, &[port(65_536, Host)]),
             "InvalidArgument: EndpointSpec: published port 655",
         ),
         (
             |s| {
-                endpoint(
+                set_endpoint(
                     s,
                     Vip,
                     &[PortConfig {
@@ -518,7 +521,7 @@ async fn endpoints() {
         ),
         (
             |s| {
-                endpoint(
+                set_endpoint(
                     s,
                     Vip,
                     &[PortConfig {
@@ -531,7 +534,7 @@ async fn endpoints() {
         ),
         (
             |s| {
-                endpoint(
+                set_endpoint(
                     s,
                     Vip,
                     &[PortConfig {

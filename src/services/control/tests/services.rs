@@ -116,7 +116,7 @@ async fn defaults_are_shown_on_request_only() {
         response.service.unwrap().spec.unwrap()
     };
     let mut with_defaults = replicated_spec("web");
-    crate::api::defaults::service_spec(&mut with_defaults);
+    crate::api::defaults::fill_service_spec(&mut with_defaults);
     assert_ne!(with_defaults, replicated_spec("web"));
     assert_eq!(get(true).await, with_defaults);
     assert_eq!(

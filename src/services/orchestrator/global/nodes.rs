@@ -30,12 +30,12 @@ pub async fn reconcile(
             Ok((view.get::<Node>(&id)?, view.find::<Task>(By::NodeId(id))?))
         });
         let (node, tasks) = loaded.await?;
-        if task::is_invalid_node(node.as_deref()) {
+        if task::is_down_drained_or_removed(node.as_deref()) {
             let live = tasks.iter().filter(|task| task::is_runnable(task));
             pass.pending.tasks.extend(live.map(|task| task.id.clone()));
         }
         let Some(node) = node else {
-            delete_tasks(store, tasks, &services).await?;
+            delete_tasks_of_removed_node(store, tasks, &services).await?;
             continue;
         };
         let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
@@ -69,10 +69,10 @@ pub async fn reconcile(
 }
 
 /// Global services and their node requirements, by service ID.
-type Services = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
+type GlobalServices = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
 
-fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
-    let mut services = Services::new();
+fn global_services(view: &ReadTx) -> Result<GlobalServices, StoreError> {
+    let mut services = GlobalServices::new();
     view.each::<Service>(By::All, |service| {
         if GlobalMode::owns(service) {
             let requirements = NodeRequirements::of(service);
@@ -83,10 +83,10 @@ fn global_services(view: &ReadTx) -> Result<Services, StoreError> {
 }
 
 /// Deletes the tasks of global services on a removed node. Job tasks are kept as the job's result.
-async fn delete_tasks(
+async fn delete_tasks_of_removed_node(
     store: &Store,
     mut tasks: Vec<Arc<Task>>,
-    services: &Services,
+    services: &GlobalServices,
 ) -> Result<(), StoreError> {
     tasks.retain(|task| {
         let service = services.get(&task.service_id);

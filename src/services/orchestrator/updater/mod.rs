@@ -92,8 +92,8 @@ pub struct Updates {
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
     /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
-    buffered: Option<Vec<(Arc<Task>, Action)>>,
-    /// Set from a load that found updates in progress until the first surveys arrive. Runs that
+    buffered_events: Option<Vec<(Arc<Task>, Action)>>,
+    /// Set by a reload that finds updates in progress, and cleared by the next surveys. Runs that
     /// begin meanwhile resume those updates, as after a leader change.
     taking_over: bool,
 }
@@ -107,7 +107,7 @@ impl Updates {
     /// Rereads all tracked tasks after events or write results may have been lost. The caller must
     /// then survey every service that is being updated or may have outdated tasks.
     pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
-        self.buffered = None;
+        self.buffered_events = None;
         self.taking_over = false;
         view.each::<Service>(By::All, |service| {
             self.taking_over |= is_in_progress(service)
@@ -139,14 +139,14 @@ impl Updates {
         Ok(())
     }
 
-    /// Handles a task event.
+    /// Passes a task event to its service's run, ignoring updates of tasks that are still starting.
     pub fn observe_task(&mut self, task: &Arc<Task>, action: Action, now: Now) {
         let is_starting = task::observed_state(task) < RUNNING && task.desired_state <= RUNNING;
         if action == Action::Update && is_starting {
             return;
         }
-        if let Some(buffered) = &mut self.buffered {
-            buffered.push((Arc::clone(task), action));
+        if let Some(buffered_events) = &mut self.buffered_events {
+            buffered_events.push((Arc::clone(task), action));
         } else {
             self.forward_to_run(task, action, now.instant);
         }
@@ -185,7 +185,7 @@ impl Updates {
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
-            let target = Arc::new(Target {
+            let target = Arc::new(RunTarget {
                 service: Arc::clone(&run.service),
                 start_first: run.policy.start_first,
             });
@@ -196,7 +196,7 @@ impl Updates {
             }));
             self.reschedule(&service_id, now.instant);
         }
-        self.buffered = Some(Vec::new());
+        self.buffered_events = Some(Vec::new());
         UpdatePass { items }
     }
 
@@ -234,20 +234,21 @@ impl Updates {
         for service_id in touched {
             self.reschedule(&service_id, now.instant);
         }
-        for (task, action) in self.buffered.take().unwrap_or_default() {
+        for (task, action) in self.buffered_events.take().unwrap_or_default() {
             self.forward_to_run(&task, action, now.instant);
         }
     }
 
-    /// Starts a run, unless one is in progress for the same spec.
+    /// Merges the survey into an unfinished run for the same spec, or else starts a run if needed.
     fn apply_survey(&mut self, survey: Survey, taking_over: bool, now: Now) {
         let service_id = survey.service.id.clone();
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
             && run.is_for(&survey.service)
         {
-            let is_unreported = policy::is_in_progress(&survey.service) && !run.writes_status;
-            if survey.service.update_status.is_none() || is_unreported {
+            let would_stay_in_progress =
+                policy::is_in_progress(&survey.service) && !run.writes_status;
+            if survey.service.update_status.is_none() || would_stay_in_progress {
                 run.requeue_begin_status();
             }
             run.monitor_existing(&survey.current, now);
@@ -284,7 +285,7 @@ impl Updates {
 
 /// The parameters shared by the steps of one run.
 #[derive(Debug)]
-struct Target {
+struct RunTarget {
     service: Arc<Service>,
     start_first: bool,
 }
@@ -292,7 +293,7 @@ struct Target {
 /// A step and the run it belongs to, executed as one transaction.
 #[derive(Debug)]
 struct PlannedStep {
-    target: Arc<Target>,
+    target: Arc<RunTarget>,
     step: Step,
 }
 
@@ -421,7 +422,7 @@ fn write_status(
             );
             Some(cause).filter(|cause| !cause.is_empty())
         }
-        None => skipped_nodes(before, |by| tx.find::<Task>(by), |id| tx.get::<Node>(id))?,
+        None => describe_skipped_nodes(before, |by| tx.find::<Task>(by), |id| tx.get::<Node>(id))?,
     };
     if let (Some(detail), Some(status)) = (detail, &mut service.update_status) {
         status.message = format!("{}; {detail}", status.message);
@@ -431,7 +432,7 @@ fn write_status(
 }
 
 /// Describes the paused nodes that keep an outdated task of a global service, if there are any.
-pub(crate) fn skipped_nodes(
+pub(crate) fn describe_skipped_nodes(
     service: &Service,
     find_tasks: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,
     get_node: impl Fn(&str) -> Result<Option<Arc<Node>>, StoreError>,

@@ -220,7 +220,9 @@ pub fn vacancy(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
         return Ok(Vacancy::Other);
     };
     let state = task::observed_state(&last);
-    if state == ORPHANED || task::is_invalid_node(view.get::<Node>(&last.node_id)?.as_deref()) {
+    if state == ORPHANED
+        || task::is_down_drained_or_removed(view.get::<Node>(&last.node_id)?.as_deref())
+    {
         return Ok(Vacancy::Other);
     }
     Ok(if state <= RUNNING || state == SHUTDOWN {

@@ -34,7 +34,7 @@ pub enum Reason {
     Unreachable,
     Drained,
     Paused,
-    /// The node cannot run this kind of task: a host process, or else a container.
+    /// The node cannot run the task: a host process if `needs_process`, otherwise a container.
     Executor {
         needs_process: bool,
     },

@@ -7,7 +7,7 @@ use crate::api::types::{
 };
 use crate::services::testutil::objects;
 
-fn with_container(container: ContainerSpec) -> Task {
+fn task_with_container(container: ContainerSpec) -> Task {
     Task {
         spec: Some(TaskSpec {
             runtime: Some(Runtime::Container(container)),
@@ -17,7 +17,7 @@ fn with_container(container: ContainerSpec) -> Task {
     }
 }
 
-fn with_placement(placement: Placement) -> Task {
+fn task_with_placement(placement: Placement) -> Task {
     Task {
         spec: Some(TaskSpec {
             placement: Some(placement),
@@ -27,7 +27,7 @@ fn with_placement(placement: Placement) -> Task {
     }
 }
 
-fn with_plugins(plugins: &[(&str, &str)]) -> Node {
+fn node_with_plugins(plugins: &[(&str, &str)]) -> Node {
     let mut node = objects::node("n");
     let engine = node
         .description
@@ -55,7 +55,7 @@ fn platforms() {
         os: os.to_owned(),
     };
     let needs = |os, architecture| {
-        with_placement(Placement {
+        task_with_placement(Placement {
             platforms: vec![platform(os, architecture)],
             ..Placement::default()
         })
@@ -92,38 +92,38 @@ fn platforms() {
 #[test]
 fn executors() {
     let image = |image: &str| {
-        with_container(ContainerSpec {
+        task_with_container(ContainerSpec {
             image: image.to_owned(),
             ..ContainerSpec::default()
         })
     };
-    let processes = with_plugins(&[("Executor", "process")]);
-    let containers = with_plugins(&[("Volume", "local")]);
-    assert_eq!(rejecting_filter(&image("host"), &processes), None);
-    assert_eq!(rejecting_filter(&image("host:latest"), &processes), None);
+    let process_node = node_with_plugins(&[("Executor", "process")]);
+    let container_node = node_with_plugins(&[("Volume", "local")]);
+    assert_eq!(rejecting_filter(&image("host"), &process_node), None);
+    assert_eq!(rejecting_filter(&image("host:latest"), &process_node), None);
     assert_eq!(
-        rejecting_filter(&image("host:1"), &processes),
+        rejecting_filter(&image("host:1"), &process_node),
         Some(Filter::Executor)
     );
     assert_eq!(
-        rejecting_filter(&image("nginx"), &processes),
+        rejecting_filter(&image("nginx"), &process_node),
         Some(Filter::Executor)
     );
-    assert_eq!(rejecting_filter(&image("nginx"), &containers), None);
+    assert_eq!(rejecting_filter(&image("nginx"), &container_node), None);
     assert_eq!(
-        rejecting_filter(&image("host"), &containers),
+        rejecting_filter(&image("host"), &container_node),
         Some(Filter::Executor)
     );
     assert_eq!(
-        rejecting_filter(&Task::default(), &processes),
+        rejecting_filter(&Task::default(), &process_node),
         Some(Filter::Executor)
     );
 }
 
 #[test]
-fn plugins_of_every_kind() {
+fn volume_and_log_plugins() {
     let volume = |kind: mount::Type, driver: &str| {
-        with_container(ContainerSpec {
+        task_with_container(ContainerSpec {
             mounts: vec![Mount {
                 r#type: kind as i32,
                 volume_options: Some(mount::VolumeOptions {
@@ -149,9 +149,9 @@ fn plugins_of_every_kind() {
         ..Task::default()
     };
     let nodes = [
-        with_plugins(&[("Volume", "vol:latest"), ("Log", "syslog")]),
-        with_plugins(&[("Log", "vol")]),
-        with_plugins(&[]),
+        node_with_plugins(&[("Volume", "vol:latest"), ("Log", "syslog")]),
+        node_with_plugins(&[("Log", "vol")]),
+        node_with_plugins(&[]),
     ];
     let missing = Some(Filter::Plugin);
     // A task, and the filter that rejects it on each of `nodes`.
@@ -161,6 +161,7 @@ fn plugins_of_every_kind() {
         (volume(mount::Type::Volume, "vol"), [None, missing, missing]),
         (log("none"), [None, None, None]),
         (log(""), [None, None, None]),
+        // A node that lists no log plugins is assumed to have them all.
         (log("syslog"), [None, missing, None]),
     ];
     for (number, (task, expected)) in cases.iter().enumerate() {
@@ -190,6 +191,7 @@ fn host_ports_and_replicas_per_node() {
         }),
         ..Task::default()
     };
+    // Protocol 0 is TCP, and 1 is UDP.
     let holder = task(vec![port(0, PublishMode::Host, 58)]);
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
@@ -213,7 +215,7 @@ fn host_ports_and_replicas_per_node() {
         None
     );
 
-    let limited = with_placement(Placement {
+    let limited = task_with_placement(Placement {
         max_replicas: 2,
         ..Placement::default()
     });
@@ -224,7 +226,7 @@ fn host_ports_and_replicas_per_node() {
 #[test]
 fn invalid_constraint_disables_all_constraints() {
     let with_constraints = |constraints: &[&str]| {
-        with_placement(Placement {
+        task_with_placement(Placement {
             constraints: constraints.iter().map(|text| (*text).to_owned()).collect(),
             ..Placement::default()
         })
@@ -268,7 +270,7 @@ fn spread_labels() {
         SpreadLabel::Engine("rack".to_owned()),
     ];
     assert_eq!(
-        Requirements::of(&with_placement(placement)).spread,
+        Requirements::of(&task_with_placement(placement)).spread,
         expected
     );
     let hostile: Vec<String> = (0..10_000).map(|n| format!("node.labels.{n}")).collect();
@@ -277,7 +279,9 @@ fn spread_labels() {
         ..Placement::default()
     };
     assert_eq!(
-        Requirements::of(&with_placement(placement)).spread.len(),
+        Requirements::of(&task_with_placement(placement))
+            .spread
+            .len(),
         SPREAD_LEVELS_MAX
     );
 }

@@ -34,7 +34,6 @@ pub enum SendOutcome {
     Unknown(String),
 }
 
-/// An open connection.
 #[derive(Clone)]
 struct LeaderConnection {
     peer: Peer,
@@ -68,7 +67,7 @@ impl LeaderLink {
         }
     }
 
-    /// Sends one request to this leader.
+    /// Sends one request to `peer`, the presumed leader.
     pub async fn send(&self, peer: &Peer, request: Request<Body>) -> SendOutcome {
         let connection = match self.connection(peer).await {
             Ok(connection) => connection,
@@ -216,13 +215,13 @@ mod tests {
     use super::*;
 
     const PREFACE_BYTES: usize = 24;
-    const HEADERS: u8 = 1;
+    const HEADERS_FRAME_TYPE: u8 = 1;
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     /// GOAWAY with last stream ID 0 and `NO_ERROR`.
     const GO_AWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
     #[tokio::test]
-    async fn request_after_goaway_is_not_delivered() {
+    async fn request_excluded_by_goaway_is_not_delivered() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let leader = tokio::spawn(async move {
@@ -236,7 +235,7 @@ mod tests {
                 let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
                 let mut payload = vec![0; length as usize];
                 connection.read_exact(&mut payload).await.unwrap();
-                if head[3] == HEADERS {
+                if head[3] == HEADERS_FRAME_TYPE {
                     connection.write_all(&GO_AWAY).await.unwrap();
                     return connection;
                 }

@@ -109,7 +109,7 @@ impl CreateFlags {
             ModeName::Replicated => Mode::Replicated(ReplicatedService { replicas: 1 }),
             ModeName::Global => Mode::Global(GlobalService {}),
             ModeName::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
-                // Each value defaults to the other's flag; `apply` below sets it from its own flag.
+                // Not swapped: each flag is the other's default. `apply` sets the explicit values.
                 max_concurrent: self.shared.replicas.unwrap_or(1),
                 total_completions: self.shared.max_concurrent.unwrap_or(1),
             }),
@@ -166,7 +166,7 @@ struct SharedFlags {
     /// Send the credentials from `docker login` to the nodes
     #[arg(long)]
     with_registry_auth: bool,
-    /// Do not pin the image to a digest; swarmctl never does
+    /// Ignored: swarmctl never pins the image to a digest
     #[arg(long = "no-resolve-image")]
     _no_resolve_image: bool,
     #[command(flatten)]
@@ -264,7 +264,7 @@ struct ContainerFlags {
     /// Maximum number of processes, 0 for no limit
     #[arg(long, allow_negative_numbers = true)]
     limit_pids: Option<i64>,
-    /// -1000 to 1000; higher is killed first when memory runs out
+    /// OOM score adjustment, -1000 to 1000; higher is killed first when memory runs out
     #[arg(long, allow_negative_numbers = true)]
     oom_score_adj: Option<i64>,
 }
@@ -346,7 +346,7 @@ struct TaskFlags {
     /// Window for counting restarts, 0 for unlimited
     #[arg(long, value_parser = parse_duration)]
     restart_window: Option<Duration>,
-    /// Log driver; drops the options set so far
+    /// Log driver; clears the service's existing log options
     #[arg(long)]
     log_driver: Option<String>,
     /// Option of the log driver
