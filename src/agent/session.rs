@@ -35,8 +35,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 /// Lower bound on the period, so that a bad response cannot cause a busy loop.
 const HEARTBEAT_PERIOD_MIN: Duration = Duration::from_millis(10);
-/// Interval for checking whether the node description has changed.
-const DESCRIPTION_PERIOD: Duration = Duration::from_secs(20);
+const DESCRIPTION_POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Base delay before reopening the assignment stream after a gap (an out-of-sequence message). It
 /// is doubled for each consecutive gap.
 const GAP_DELAY: Duration = Duration::from_millis(100);
@@ -47,7 +46,6 @@ const GAPS_MAX: u32 = 3;
 const REJECTION_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for applying an assignment set, which needs one synced write.
 const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest message accepted.
 const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The agent state that sessions use.
@@ -62,7 +60,6 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Builds the node description.
     pub(crate) async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
         let mut description = self.executor.describe().await?;
         if !self.hostname.is_empty() {
@@ -76,7 +73,6 @@ impl Context {
 /// The reason a session ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionEnd {
-    /// The node description has changed since registration.
     #[error("the node's description changed")]
     NewDescription,
     #[error("{0}")]
@@ -146,7 +142,6 @@ impl Session {
         self.connection.target()
     }
 
-    /// Runs the session to its end.
     pub(crate) async fn run(self, context: &Context) -> SessionEnd {
         let (failed_sender, mut reports_failed) = mpsc::channel(1);
         let statuses = match context.worker.statuses().await {
@@ -170,7 +165,7 @@ impl Session {
             }
         };
         context.reporter.session_ended();
-        // A description change is not the manager's fault and does not lower its weight.
+        // A description change is not the manager's fault and does not count against it.
         if matches!(reason, SessionEnd::Failed(_)) {
             self.connection.close_failed();
         }
@@ -346,7 +341,7 @@ async fn watch_description(context: &Context, registered: &NodeDescription) -> S
     tls_info.mark_unchanged();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(DESCRIPTION_PERIOD) => {}
+            () = tokio::time::sleep(DESCRIPTION_POLL_INTERVAL) => {}
             Ok(()) = tls_info.changed() => {}
         }
         match context.describe().await {
@@ -379,7 +374,6 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    /// Classifies the next message.
     pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
         let follows = match &self.last_results_in {
@@ -387,8 +381,8 @@ impl Sequence {
             Some(last_results_in) => *last_results_in == message.applies_to,
         };
         // An out-of-sequence complete set is accepted only if its `applies_to` is empty.
-        let restarts = complete && message.applies_to.is_empty();
-        if !follows && !restarts {
+        let starts_new_sequence = complete && message.applies_to.is_empty();
+        if !follows && !starts_new_sequence {
             self.last_results_in = None;
             return SequenceCheck::Gap;
         }

@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 /// Bytes of one append: a page, and more than a typical log entry.
 const APPEND_BYTES: usize = 4096;
 
-/// The result of a calibration run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Calibration {
-    /// Appends with `fdatasync` per second.
     pub syncs_per_second: f64,
     /// Median time of one append with its sync.
     pub median: Duration,

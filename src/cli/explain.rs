@@ -52,7 +52,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         ),
     ];
     if !response.update_state.is_empty() {
-        // The messages of these two states do not say that a rollback is involved.
+        // The stored messages of these two states do not say what the rollback is doing.
         let update = match response.update_state.as_str() {
             "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
             "ROLLBACK_PAUSED" => {
@@ -96,7 +96,6 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
     text
 }
 
-/// Renders the result of a simulated placement.
 pub fn simulation(response: &SimulateServiceResponse) -> String {
     let mut text = format!(
         "{} of {} tasks would find a node. Nothing was changed.\n",

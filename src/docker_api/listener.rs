@@ -37,13 +37,13 @@ enum Socket {
 }
 
 impl Listener {
-    /// Binds `path` with mode 0660 until the process exits. Fails if another process serves it.
+    /// Binds `path` with mode 0660 and holds it until exit. Fails if another process serves it.
     pub fn bind(path: &Path, group: u32) -> Result<Listener, ControlSocketError> {
         let socket = ControlSocket::bind(path, Some(group))?;
         Ok(Listener(Socket::Bound(ManuallyDrop::new(socket))))
     }
 
-    /// Adopts a socket passed by a service manager.
+    /// Adopts a socket passed by systemd (socket activation).
     pub fn inherit(socket: std::os::unix::net::UnixListener) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
         Ok(Listener(Socket::Inherited(UnixListener::from_std(socket)?)))

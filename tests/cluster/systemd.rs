@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
 use crate::harness::TIMEOUT;
 use crate::harness::members::{NO_EXECUTOR, kill_together, start_managers, status};
-use crate::harness::pair::{api_socket, wait_for_init};
+use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
 
 /// Starts a node and returns its first notification of readiness.
@@ -50,7 +50,7 @@ fn locked_manager_reports_readiness() {
 #[test]
 fn inherited_socket_serves_requests_sent_before_the_start() {
     let mut node = Swarmd::prepare(NO_EXECUTOR);
-    wait_for_init(&mut node);
+    configure_wait_for_init(&mut node);
     let listener = UnixListener::bind(api_socket(&node)).unwrap();
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     node.env.extend([

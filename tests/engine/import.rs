@@ -38,7 +38,7 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     swarmd
         .flags
         .push(format!("--pair-engine={}", engine.socket().display()));
-    pair::wait_for_init(&mut swarmd);
+    pair::configure_wait_for_init(&mut swarmd);
     let source = engine.swarm_dir();
     let mut command = host.command(env!("CARGO_BIN_EXE_swarm-db"));
     command

@@ -1,6 +1,6 @@
 //! `docker swarm init`, `join`, `leave` and `unlock` against `swarmd --wait-for-init`.
 
-use crate::harness::pair::{api_socket, shell, spawn, wait_for_init, wait_output};
+use crate::harness::pair::{api_socket, configure_wait_for_init, shell, spawn, wait_output};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, engine_available, free_port, wait_for};
 
@@ -9,7 +9,7 @@ const COUNT_MANAGERS: &str = "docker node ls --format {{.ManagerStatus}} | grep 
 
 fn inactive_node() -> Swarmd {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
-    wait_for_init(&mut node);
+    configure_wait_for_init(&mut node);
     spawn(&mut node);
     node
 }

@@ -10,11 +10,12 @@ pub fn write_tar(dir: &Path) -> std::path::PathBuf {
     let root = dir.join("image-root");
     let bin = root.join("bin");
     std::fs::create_dir_all(&bin).expect("a directory");
-    std::fs::copy(which("busybox").expect("busybox"), bin.join("busybox")).expect("a copy");
+    std::fs::copy(which("busybox").expect("busybox"), bin.join("busybox"))
+        .expect("busybox is copied");
     let list = Command::new("busybox").arg("--list").output();
     let applets = super::stdout(list.expect("busybox starts")).expect("a list of applets");
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
-        symlink("busybox", bin.join(applet)).expect("a link");
+        symlink("busybox", bin.join(applet)).expect("the applet is linked");
     }
     let tar = dir.join("image.tar");
     let status = Command::new("tar")

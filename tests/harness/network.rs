@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 const MEMBERS_MAX: usize = 7;
 /// Chunks buffered per direction. Further data waits in the sender's socket.
-const CHUNKS: usize = 256;
+const BUFFERED_CHUNKS_MAX: usize = 256;
 const CHUNK_BYTES: usize = 16 * 1024;
 
 /// The state of a directed link.
@@ -26,7 +26,7 @@ pub enum Link {
     Open,
     /// Data is delayed.
     Slow(Duration),
-    /// Nothing arrives.
+    /// Connections stay open, but data is held back until the link recovers.
     Lost,
     /// Existing and new connections are closed.
     Cut,
@@ -41,7 +41,7 @@ type Members = Arc<Mutex<Vec<PathBuf>>>;
 pub struct Network {
     links: watch::Sender<Links>,
     members: Members,
-    owners: Arc<Owners>,
+    owners: Arc<SocketOwners>,
     runtime: Option<tokio::runtime::Runtime>,
 }
 
@@ -125,15 +125,15 @@ struct Proxy {
     target: SocketAddr,
     links: watch::Sender<Links>,
     members: Members,
-    owners: Arc<Owners>,
+    owners: Arc<SocketOwners>,
 }
 
 impl Proxy {
-    async fn serve(self, client: TcpStream, from: SocketAddr) {
+    async fn serve(self, client: TcpStream, source: SocketAddr) {
         let to = client.local_addr().expect("an address");
         let owner = self
             .owners
-            .find(&self.members, (from.port(), to.port()))
+            .find(&self.members, (source.port(), to.port()))
             .await;
         // Closed connections and those from the test itself have no owner. They use the member's
         // link to itself, which stays open.
@@ -161,7 +161,7 @@ impl Proxy {
         }
     }
 
-    /// Returns when the link to another member is cut.
+    /// Returns when the link from member `from` to this proxy's member is cut.
     async fn wait_until_cut(&self, from: usize) {
         let mut links = self.links.subscribe();
         let cut = links.wait_for(|links| links[from][self.member_index] == Link::Cut);
@@ -187,7 +187,7 @@ impl Direction {
     }
 
     async fn forward(self, mut from: OwnedReadHalf, to: OwnedWriteHalf) {
-        let (sender, chunks) = mpsc::channel(CHUNKS);
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let read = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(count @ 1..) = from.read(&mut buffer).await {
@@ -207,19 +207,19 @@ impl Direction {
         mut to: OwnedWriteHalf,
     ) {
         while let Some((sent, chunk)) = chunks.recv().await {
-            if let Some(delay) = self.wait_until_up().await {
+            if let Some(delay) = self.wait_while_lost().await {
                 tokio::time::sleep_until(sent + delay).await;
             }
             if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
-        self.wait_until_up().await;
+        self.wait_while_lost().await;
         let _ = to.shutdown().await;
     }
 
-    /// Waits until the link is up and returns its delay, if any.
-    async fn wait_until_up(&mut self) -> Option<Duration> {
+    /// Waits until the link is no longer `Lost` and returns its delay, if any.
+    async fn wait_while_lost(&mut self) -> Option<Duration> {
         let (from, to) = (self.from, self.to);
         let links = self.links.wait_for(|links| links[from][to] != Link::Lost);
         match links.await.map(|links| links[from][to]) {
@@ -237,7 +237,7 @@ type Ports = (u16, u16);
 /// Connections that arrive during a scan share the next one. With one scan each, a slow machine
 /// falls behind the managers' dial timeout, and their retries then keep it from ever catching up.
 #[derive(Default)]
-struct Owners(tokio::sync::Mutex<Scan>);
+struct SocketOwners(tokio::sync::Mutex<Scan>);
 
 #[derive(Default)]
 struct Scan {
@@ -245,7 +245,7 @@ struct Scan {
     owners: HashMap<Ports, usize>,
 }
 
-impl Owners {
+impl SocketOwners {
     /// Returns the member that dialled an established connection.
     async fn find(&self, members: &Members, ports: Ports) -> Option<usize> {
         // Retry, because a read of `/proc/net/tcp` may skip a line while other sockets close, and a
@@ -286,7 +286,7 @@ fn scan(members: &[PathBuf]) -> HashMap<Ports, usize> {
         Some(((port(local)?, port(remote)?), owner))
     };
     let table = std::fs::read_to_string("/proc/net/tcp").expect("the TCP table");
-    // Most lines are closed sockets in state TIME_WAIT.
+    // Skip sockets in state 06 (TIME_WAIT), which make up most of the table.
     let open = table.lines().filter(|line| !line.contains(" 06 "));
     open.filter_map(parse).collect()
 }

@@ -15,12 +15,12 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts the Engine and configures `swarmd` with `--wait-for-init`.
+    /// Starts the Engine and configures `swarmd` with `--wait-for-init`, but does not start it.
     pub fn prepare(host: &Host) -> Pair {
         let engine = Engine::start_on(host);
         let mut swarmd =
             Swarmd::prepare_on(host, &["--pair-engine", &engine.socket().to_string_lossy()]);
-        wait_for_init(&mut swarmd);
+        configure_wait_for_init(&mut swarmd);
         Pair { swarmd, engine }
     }
 
@@ -54,13 +54,13 @@ impl Pair {
     }
 }
 
-/// Returns the Docker API socket of a node configured by [`wait_for_init`].
+/// Returns the Docker API socket of a node configured by [`configure_wait_for_init`].
 pub fn api_socket(node: &Swarmd) -> PathBuf {
     node.dir.path().join("docker.sock")
 }
 
 /// Configures a node to serve the Docker API and wait for `init` or `join`.
-pub fn wait_for_init(node: &mut Swarmd) {
+pub fn configure_wait_for_init(node: &mut Swarmd) {
     let listen = format!("--listen-docker-api={}", api_socket(node).display());
     node.flags.extend([listen, "--wait-for-init".into()]);
 }

@@ -22,13 +22,13 @@ use swarm_manager::storage::store::proposal;
 use swarm_manager::storage::{Action, Table};
 use testutil::{Cipher, Writer, config, request, unpack};
 
-/// Imports of the source directory `swarm` into the state directory `new`.
+/// Commands that import the Engine's directory `swarm` into the state directory `new`.
 const TAKEOVER: &str = "import-docker swarm new --takeover";
 const IN_PLACE: &str = "import-docker swarm new --in-place";
 
 /// Runs `swarm-db` in `dir`, with the unlock key if there is one. Checks that it leaves no
 /// temporary files.
-fn output(dir: &TempDir, args: &str) -> std::process::Output {
+fn swarm_db(dir: &TempDir, args: &str) -> std::process::Output {
     let scratch = TempDir::new().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_swarm-db"));
     command
@@ -45,7 +45,7 @@ fn output(dir: &TempDir, args: &str) -> std::process::Output {
 
 #[track_caller]
 fn run(dir: &TempDir, args: &str) -> String {
-    let output = output(dir, args);
+    let output = swarm_db(dir, args);
     assert!(output.status.success(), "{args}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -53,7 +53,7 @@ fn run(dir: &TempDir, args: &str) -> String {
 /// Returns a command's JSON output. Ignores the exit status, which for `inspect` depends on the
 /// expiry of the recorded certificates.
 fn json(dir: &TempDir, args: &str) -> Value {
-    let output = output(dir, &format!("{args} --format=json"));
+    let output = swarm_db(dir, &format!("{args} --format=json"));
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args}: {output:?}"))
 }
 
@@ -83,14 +83,14 @@ fn listing(dir: &Path) -> String {
 #[track_caller]
 fn assert_rejected(dir: &TempDir, args: &str, code: i32, texts: &[&str]) {
     let before = listing(dir.path());
-    let output = output(dir, args);
+    let output = swarm_db(dir, args);
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{error}");
     assert!(texts.iter().all(|text| error.contains(text)), "{error}");
     assert_eq!(listing(dir.path()), before);
 }
 
-/// Returns a directory with config `a` in a snapshot at index 5, and `b` and `c` in the log.
+/// Writes a swarm directory with config `a` in a snapshot at index 5, and `b` and `c` in the log.
 fn sample(cipher: Cipher) -> Writer {
     let mut writer = Writer::new(cipher);
     writer.snapshot(5, 2, &["a"]);
@@ -249,22 +249,22 @@ fn snapshot_supersedes_an_older_hard_state_and_tail() {
 fn torn_write_corrupt_snapshot_and_unknown_field_are_reported() {
     let mut writer = sample(Cipher::Secretbox);
     fs::write(writer.snapshot(7, 2, &["a", "b", "c"]), "garbage").unwrap();
-    let mut newer = config("d").encode_to_vec();
-    prost::encoding::uint32::encode(99, &1, &mut newer);
+    let mut with_unknown_field = config("d").encode_to_vec();
+    prost::encoding::uint32::encode(99, &1, &mut with_unknown_field);
     writer.entry(
         8,
         2,
         &proposal::encode(
             1,
             0,
-            [(Action::Create, Table::Config, &newer.into())].into_iter(),
+            [(Action::Create, Table::Config, &with_unknown_field.into())].into_iter(),
         ),
     );
     // The import must discard this duplicate create, as a manager would.
     writer.create_config(9, 2, "d");
-    let torn = (writer.segment.len() + 1).next_multiple_of(512);
+    let sector_boundary = (writer.segment.len() + 1).next_multiple_of(512);
     writer.create_config(10, 2, "e");
-    writer.segment.truncate(torn);
+    writer.segment.truncate(sector_boundary);
     writer.flush();
     let report = run(&writer.dir, TAKEOVER);
     for text in [
@@ -333,6 +333,7 @@ fn live_or_unfinished_source_is_rejected() {
 
 #[test]
 fn import_neither_splits_a_cluster_nor_duplicates_a_member() {
+    // A member with this listener's address appears to be running.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     let mut writer = sample(Cipher::Secretbox);
@@ -345,11 +346,12 @@ fn import_neither_splits_a_cluster_nor_duplicates_a_member() {
     writer.snapshot(7, 2, &[]);
     assert_rejected(&writer.dir, TAKEOVER, 1, &[&addr, "quorum"]);
 
-    let stopped = std::mem::replace(&mut writer.members[0].addr, addr);
+    let unreachable_addr = std::mem::replace(&mut writer.members[0].addr, addr);
     writer.snapshot(7, 2, &[]);
     assert_rejected(&writer.dir, IN_PLACE, 1, &["still runs"]);
 
-    writer.members[0].addr = stopped;
+    writer.members[0].addr = unreachable_addr;
+    // Nothing listens here, so the other members no longer have a quorum.
     writer.members[1].addr = "127.0.0.1:9378".into();
     writer.snapshot(7, 2, &[]);
     assert!(run(&writer.dir, "recover --plan swarm").contains("import-docker swarm "));
@@ -369,6 +371,7 @@ fn only_an_interrupted_import_is_overwritten() {
     );
     fs::create_dir_all(dir.path().join("new/raft/log")).unwrap();
     assert_rejected(dir, TAKEOVER, 1, &["new is not empty", "raft"]);
+    // An interrupted import leaves this directory behind.
     fs::create_dir_all(dir.path().join("new/.importing/certificates")).unwrap();
     run(dir, TAKEOVER);
     assert_rejected(dir, TAKEOVER, 1, &["new is not empty"]);

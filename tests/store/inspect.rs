@@ -12,7 +12,7 @@ fn inspect(arguments: &[&str], dir: &Path) -> Output {
     swarm_db("inspect", dir, arguments)
 }
 
-fn json(dir: &Path, arguments: &[&str]) -> Value {
+fn inspect_json(dir: &Path, arguments: &[&str]) -> Value {
     let arguments = [&["--format", "json"], arguments].concat();
     let output = inspect(&arguments, dir);
     serde_json::from_str(&stdout(&output)).unwrap_or_else(|error| {
@@ -20,12 +20,13 @@ fn json(dir: &Path, arguments: &[&str]) -> Value {
     })
 }
 
-/// Creates a stopped manager with services 2 to `last` and one unapplied entry.
-fn create_stopped_manager(dir: &Path, last: u64, kek: Option<&[u8]>) {
+/// Creates a stopped manager that has applied entries 1 to `applied` and logged one more. Each
+/// entry but the first creates a service.
+fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
-    for _ in 0..last {
+    for _ in 0..applied {
         member.create_service();
     }
     member.append();
@@ -72,7 +73,7 @@ fn inspect_reports_state_without_modifying_it() {
         assert!(text.contains(&service(index).id) && text.contains(&service_name(index)));
     }
 
-    let found = json(temp.path(), &["--limit", "2"]);
+    let found = inspect_json(temp.path(), &["--limit", "2"]);
     assert_eq!(found["summary"]["startup"]["usable"], true);
     assert_eq!(found["summary"]["log"]["read"]["last"], 7);
     assert_eq!(found["summary"]["database"]["read"]["applied"], 6);
@@ -112,7 +113,7 @@ fn inspect_reports_corruption_and_lists_objects() {
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
     let mut content = std::fs::read(&log).expect("a log");
     content[100] ^= 1;
-    std::fs::write(&log, content).expect("a write");
+    std::fs::write(&log, content).expect("the log is writable");
     let before = read_files(temp.path());
     let output = inspect(&[], temp.path());
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
@@ -139,7 +140,7 @@ fn locked_node_needs_its_unlock_key() {
         stderr(&output)
     );
     let key = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
-    let found = json(temp.path(), &["--unlock-key", key]);
+    let found = inspect_json(temp.path(), &["--unlock-key", key]);
     assert_eq!(found["tables"]["service"]["count"], 2);
     let output = inspect(&["--unlock-key", "SWMKEY-1-AAAA"], temp.path());
     assert!(stderr(&output).contains("is wrong"), "{}", stderr(&output));
@@ -181,7 +182,7 @@ fn objects_are_listed_by_name_and_printed_in_full() {
     let temp = tempfile::tempdir().expect("a directory");
     create_stopped_manager(temp.path(), 6, None);
     let before = read_files(temp.path());
-    let expected = service_name(3);
+    let name = service_name(3);
 
     let listed = |arguments: &[&str]| -> Vec<Value> {
         let arguments = [&["service", "--format", "json"], arguments].concat();
@@ -190,18 +191,18 @@ fn objects_are_listed_by_name_and_printed_in_full() {
         serde_json::from_slice(&output.stdout).expect("JSON")
     };
     assert_eq!(listed(&[]).len(), 5);
-    let named = listed(&["--name", &expected]);
+    let named = listed(&["--name", &name]);
     assert_eq!(named.len(), 1);
     let id = named[0]["id"].as_str().expect("an ID").to_owned();
     assert_eq!(listed(&["--id", &id]), named);
-    assert!(listed(&["--prefix", &expected]).contains(&named[0]));
+    assert!(listed(&["--prefix", &name]).contains(&named[0]));
     assert!(listed(&["--name", "missing"]).is_empty());
 
-    for object in [&id, &expected] {
+    for object in [&id, &name] {
         let output = swarm_db("get", temp.path(), &["service", object]);
         let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(found["id"], id.as_str());
-        assert_eq!(found["spec"]["annotations"]["name"], expected.as_str());
+        assert_eq!(found["spec"]["annotations"]["name"], name.as_str());
     }
     let output = swarm_db("get", temp.path(), &["service", "missing"]);
     assert_eq!(output.status.code(), Some(1));

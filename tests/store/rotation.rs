@@ -29,7 +29,7 @@ pub struct SharedLog(pub Arc<Mutex<RaftLog>>);
 
 impl LogKeys for SharedLog {
     fn reseal(&self, ring: DekRing, durable: u64) -> Result<Option<u64>, RotationError> {
-        let mut log = self.0.lock().expect("no panic");
+        let mut log = self.0.lock().expect("the lock is not poisoned");
         log.reseal(ring, &[durable])
             .map_err(|error| RotationError::Log(error.to_string()))
     }
@@ -70,7 +70,7 @@ fn write_until(stop: &AtomicBool, log: &SharedLog, store: &Store, acknowledged: 
             return;
         }
         let index = {
-            let mut log = log.0.lock().expect("no panic");
+            let mut log = log.0.lock().expect("the lock is not poisoned");
             member::append_to(&mut log)
         };
         member::apply_to(store, index, member::request(index));
@@ -157,19 +157,22 @@ pub fn current_key(keys: &KeyFile) -> DekRing {
 }
 
 fn key_id(ring: &DekRing) -> KeyId {
-    ring.current().id().expect("a name")
+    ring.current().id().expect("a key ID")
 }
 
+/// Asserts that the store is consistent and holds the services created by entries 2 to `last`.
 fn check_services(store: &Store, last: u64, context: &str) {
     assert!(store.applied() >= last, "{context}");
     store.view(|view| {
         for index in 2..=last {
             let expected = service(index);
-            let found = view.get::<Service>(&expected.id).expect("a read");
+            let found = view
+                .get::<Service>(&expected.id)
+                .expect("the row is readable");
             assert_eq!(found.as_deref(), Some(&expected), "{context}");
         }
     });
-    let report = store.check().expect("a check");
+    let report = store.check().expect("the check runs");
     assert!(report.is_clean(), "{context}: {report:?}");
 }
 
@@ -197,7 +200,7 @@ pub fn assert_rotated(path: &Path, old: &DekRing) {
     let read = stores.log.entries(first, last + 1, u64::MAX);
     assert_eq!(read.expect("entries").len() as u64, last + 1 - first);
     let store = Store::open(stores.db.clone()).expect("a store");
-    assert!(store.check().expect("a check").is_clean());
+    assert!(store.check().expect("the check runs").is_clean());
     drop((stores, store));
     // A sealed record starts with a format byte and its key ID.
     for format in [1, 2] {
@@ -229,7 +232,7 @@ fn rotation_survives_a_crash_at_every_step() {
         ));
         let (acknowledged, phase) = rotate_and_kill(temp.path(), kill_at);
         last = acknowledged.unwrap_or(last);
-        let context = format!("observation {kill_at}, {phase:?}");
+        let context = format!("callback {kill_at}, {phase:?}");
         let manager = open(temp.path());
         check_services(&manager.store, last, &context);
         // A restart resumes the rotation.
@@ -274,13 +277,15 @@ fn rows_are_readable_throughout() {
     // Reopen to empty the cache.
     let manager = open(temp.path());
     let store = manager.store.clone();
-    let before = service(2);
+    let first_service = service(2);
     store.view(|old_view| {
         let result = rotate_with_writer(&manager, |_| {}, &mut |progress| {
             store.view(|view| {
                 for index in 2..=50 {
                     let expected = service(index);
-                    let found = view.get::<Service>(&expected.id).expect("a read");
+                    let found = view
+                        .get::<Service>(&expected.id)
+                        .expect("the row is readable");
                     assert_eq!(found.as_deref(), Some(&expected), "{progress:?}");
                 }
             });
@@ -290,13 +295,16 @@ fn rows_are_readable_throughout() {
         assert!(result.rows_resealed >= 50 && result.rows_seen >= result.rows_resealed);
         assert!(result.entries >= 50);
         // This view predates the rotation.
-        let found = old_view.get::<Service>(&before.id).expect("a read");
-        assert_eq!(found.as_deref(), Some(&before));
+        let found = old_view
+            .get::<Service>(&first_service.id)
+            .expect("the row is readable");
+        assert_eq!(found.as_deref(), Some(&first_service));
     });
     drop((manager, store));
     assert!(open_stores(temp.path(), &old).is_err());
     let reopened = open(temp.path());
     assert!(reopened.keys.deks().pending.is_none());
+    // Entry 51 is the first one written during the rotation.
     check_services(&reopened.store, 51, "reopened");
 }
 
@@ -321,7 +329,7 @@ fn unwritable_key_file_delays_rotation() {
     let obstacle = certificates.join(".tmp-swarm-node.key");
     let block = || std::fs::create_dir(&obstacle).expect("a directory");
     let unblock = || std::fs::remove_dir(&obstacle).expect("the directory");
-    let check_refused = |result: Result<RotationProgress, RotationError>| {
+    let assert_key_file_error = |result: Result<RotationProgress, RotationError>| {
         let error = result.expect_err("an error");
         assert!(matches!(error, RotationError::KeyFile(_)), "{error}");
         assert!(error.to_string().contains("swarm-node.key"), "{error}");
@@ -329,7 +337,7 @@ fn unwritable_key_file_delays_rotation() {
     };
 
     block();
-    check_refused(rotate(
+    assert_key_file_error(rotate(
         &manager.keys,
         &manager.store,
         &manager.log,
@@ -340,7 +348,7 @@ fn unwritable_key_file_delays_rotation() {
     unblock();
 
     // Now fail only the final key file update.
-    check_refused(rotate(
+    assert_key_file_error(rotate(
         &manager.keys,
         &manager.store,
         &manager.log,

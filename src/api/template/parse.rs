@@ -27,7 +27,7 @@ pub(super) struct Branch {
 pub(super) struct Pipeline {
     /// Variables that receive the result; two only for a range.
     pub variables: Vec<String>,
-    /// Whether the variables are new.
+    /// True for a declaration (`:=`), false for an assignment (`=`).
     pub declares: bool,
     /// Non-empty. Each command receives the previous result as its last argument.
     pub commands: Vec<Vec<Operand>>,
@@ -49,6 +49,7 @@ pub(super) enum Term {
     Int(i64),
     Bool(bool),
     Nil,
+    /// A floating-point, imaginary or character constant.
     OtherConstant,
     Nested(Box<Pipeline>),
 }
@@ -59,16 +60,16 @@ const FUNCTIONS: [&str; 20] = [
     "or", "print", "printf", "println", "slice", "urlquery",
 ];
 
-/// Parses a template. `custom` names the functions available in addition to the built-ins.
-pub(super) fn parse(template: &str, custom: &[&str]) -> Result<Vec<Node>, TemplateError> {
+/// Parses a template, which may call `custom_functions` as well as the built-ins.
+pub(super) fn parse(template: &str, custom_functions: &[&str]) -> Result<Vec<Node>, TemplateError> {
     let mut parser = Parser {
-        custom,
+        custom_functions,
         pieces: lex::split(template)?.into_iter(),
         variables: vec![String::new()],
         range_depth: 0,
         depth: 0,
     };
-    match parser.list()? {
+    match parser.node_list()? {
         (nodes, Terminator::EndOfInput) => Ok(nodes),
         (_, Terminator::End) => Err(error("unexpected {{end}}")),
         (_, Terminator::Else(_)) => Err(error("unexpected {{else}}")),
@@ -80,8 +81,7 @@ fn error(reason: impl Into<String>) -> TemplateError {
 }
 
 struct Parser<'m> {
-    /// Names of caller-supplied functions.
-    custom: &'m [&'m str],
+    custom_functions: &'m [&'m str],
     pieces: std::vec::IntoIter<Piece>,
     /// Names of the variables in scope, the root variable `$` (empty name) first.
     variables: Vec<String>,
@@ -94,14 +94,13 @@ struct Parser<'m> {
 /// The terminator of a node list.
 enum Terminator {
     EndOfInput,
-    /// `end`.
     End,
     /// `else`, with the rest of an `else if` or `else with`.
     Else(Vec<Token>),
 }
 
 impl Parser<'_> {
-    fn list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
+    fn node_list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
         while let Some(piece) = self.pieces.next() {
             let tokens = match piece {
@@ -159,7 +158,7 @@ impl Parser<'_> {
             action.expect_finished(keyword)?;
         }
         self.enter_nested()?;
-        let (_, end) = self.list()?;
+        let (_, end) = self.node_list()?;
         self.depth -= 1;
         match end {
             Terminator::End => Ok(Node::Unsupported),
@@ -173,11 +172,11 @@ impl Parser<'_> {
         let scope = self.variables.len();
         let pipeline = self.pipeline(&mut action, keyword)?;
         self.range_depth += usize::from(keyword == "range");
-        let (then, end) = self.list()?;
+        let (then, end) = self.node_list()?;
         self.range_depth -= usize::from(keyword == "range");
         let otherwise = match end {
             Terminator::End => Vec::new(),
-            Terminator::Else(rest) => self.otherwise(keyword, rest)?,
+            Terminator::Else(rest) => self.else_branch(keyword, rest)?,
             Terminator::EndOfInput => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         };
         self.variables.truncate(scope);
@@ -195,14 +194,14 @@ impl Parser<'_> {
     }
 
     /// Parses an `else` branch. In `else if`, the chained branch consumes the closing `end`.
-    fn otherwise(&mut self, keyword: &str, rest: Vec<Token>) -> Result<Vec<Node>, TemplateError> {
+    fn else_branch(&mut self, keyword: &str, rest: Vec<Token>) -> Result<Vec<Node>, TemplateError> {
         let mut action = Action::new(rest);
         if action.keyword() == Some(keyword) && keyword != "range" {
             action.skip();
             return Ok(vec![self.branch(keyword, action)?]);
         }
         action.expect_finished("else")?;
-        match self.list()? {
+        match self.node_list()? {
             (nodes, Terminator::End) => Ok(nodes),
             (_, Terminator::Else(_)) => Err(error("expected {{end}}, found {{else}}")),
             (_, Terminator::EndOfInput) => Err(error(format!("unclosed {{{{{keyword}}}}}"))),
@@ -304,14 +303,14 @@ impl Parser<'_> {
                 "true" => Term::Bool(true),
                 "false" => Term::Bool(false),
                 "nil" => Term::Nil,
-                name if FUNCTIONS.contains(&name) || self.custom.contains(&name) => {
+                name if FUNCTIONS.contains(&name) || self.custom_functions.contains(&name) => {
                     Term::Function(name.to_owned())
                 }
                 name => return Err(error(format!("function {name:?} not defined"))),
             },
             Some(Token::Open) => {
                 action.skip();
-                return self.nested(action).map(Some);
+                return self.parenthesized(action).map(Some);
             }
             _ => return Ok(None),
         };
@@ -319,7 +318,7 @@ impl Parser<'_> {
         Ok(Some(term))
     }
 
-    fn nested(&mut self, action: &mut Action) -> Result<Term, TemplateError> {
+    fn parenthesized(&mut self, action: &mut Action) -> Result<Term, TemplateError> {
         self.enter_nested()?;
         let pipeline = self.pipeline(action, "parenthesis")?;
         self.depth -= 1;
@@ -445,7 +444,7 @@ impl Action {
     }
 
     /// Parses a leading `$x :=`, `$x =` or, in a range, `$k, $v :=`. Returns the names and whether
-    /// they are new.
+    /// the operator is `:=`.
     fn declarations(&mut self, in_range: bool) -> Result<(Vec<String>, bool), TemplateError> {
         let start_pos = self.pos;
         let mut names = Vec::new();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use rustix::process::{Resource, getrlimit};
 
-use crate::requests::{BULK_CONCURRENCY, Control, ELECTION_TIMEOUT, join_tokens, manager_statuses};
+use crate::requests::{BULK_CONCURRENCY, Control, LEADER_TIMEOUT, join_tokens, manager_statuses};
 use crate::timing::retry;
 use swarm_manager::agent::exec::sim::{Capacity, Plan};
 use swarm_manager::api::types::RemoveNodeRequest;
@@ -144,7 +144,7 @@ async fn reconnect_every(fleet: &Fleet, period: Duration) {
 
 /// Returns the leader's remote API address.
 async fn leader_addr(control: &Control) -> anyhow::Result<String> {
-    retry(ELECTION_TIMEOUT, async || {
+    retry(LEADER_TIMEOUT, async || {
         let managers = manager_statuses(control.clone()).await?;
         let leader = managers.into_iter().find(|manager| manager.leader);
         Ok(leader.context("the cluster has no leader")?.addr)

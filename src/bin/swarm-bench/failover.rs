@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 use crate::cluster::{Cluster, ClusterArgs};
 use crate::disk::DiskSpeed;
-use crate::requests::{ELECTION_TIMEOUT, probe_write};
+use crate::requests::{LEADER_TIMEOUT, probe_write};
 use crate::timing::{percentiles, retry};
 use swarm_manager::cli::output::Format;
 
@@ -56,7 +56,7 @@ async fn measure_outage(cluster: &mut Cluster) -> anyhow::Result<Duration> {
     // A write through every manager proves that the one restarted by the previous run is back.
     for manager in &cluster.managers {
         cluster
-            .retry(ELECTION_TIMEOUT, async || {
+            .retry(LEADER_TIMEOUT, async || {
                 probe_write(&mut manager.control().await?).await
             })
             .await?;
@@ -66,7 +66,7 @@ async fn measure_outage(cluster: &mut Cluster) -> anyhow::Result<Duration> {
     let mut control = cluster.managers[follower].control().await?;
     let killed_at = Instant::now();
     cluster.managers[leader].kill();
-    retry(ELECTION_TIMEOUT, async || probe_write(&mut control).await)
+    retry(LEADER_TIMEOUT, async || probe_write(&mut control).await)
         .await
         .context("cannot write after the leader was killed")?;
     let outage = killed_at.elapsed();

@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 use crate::cluster::{Cluster, ClusterArgs, Manager};
 use crate::disk::DiskSpeed;
-use crate::requests::{BULK_CONCURRENCY, ELECTION_TIMEOUT, create_configs, probe_write};
+use crate::requests::{BULK_CONCURRENCY, LEADER_TIMEOUT, create_configs, probe_write};
 use crate::timing::retry;
 use swarm_manager::cli::output::Format;
 
@@ -67,7 +67,7 @@ async fn measure(args: &RecoveryArgs) -> anyhow::Result<Duration> {
     let survivor = &mut cluster.managers[(leader + 1) % usize::from(args.managers)];
     survivor.spawn(&["--force-new-cluster"])?;
     let start = Instant::now();
-    retry(ELECTION_TIMEOUT, async || {
+    retry(LEADER_TIMEOUT, async || {
         probe_write(&mut survivor.control().await?).await
     })
     .await

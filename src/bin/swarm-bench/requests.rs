@@ -14,7 +14,7 @@ use swarm_manager::api::types::*;
 pub type Control = ControlClient<Channel>;
 
 /// Time allowed for a cluster to elect a leader and serve requests.
-pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of requests in flight while objects are created or removed outside a measurement.
 pub const BULK_CONCURRENCY: usize = 64;
 
@@ -28,7 +28,7 @@ pub fn named(name: impl Into<String>) -> Option<Annotations> {
 
 /// Fetches the join tokens, waiting for a new leader to create them.
 pub async fn join_tokens(control: &Control) -> anyhow::Result<JoinTokens> {
-    retry(ELECTION_TIMEOUT, async || {
+    retry(LEADER_TIMEOUT, async || {
         let response = control
             .clone()
             .list_clusters(ListClustersRequest::default())
@@ -69,19 +69,19 @@ pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Resul
     Ok(response.into_inner().config.unwrap_or_default().id)
 }
 
-/// Creates `count` configs with `callers` requests in flight. Returns their IDs and latencies.
+/// Creates `count` configs and returns their IDs and latencies.
 pub async fn create_configs(
     control: &Control,
     count: usize,
     data: &[u8],
-    callers: usize,
+    concurrency: usize,
 ) -> tonic::Result<(Vec<String>, Vec<Duration>)> {
     let writes = futures::stream::iter(0..count).map(async |_| {
         let start = Instant::now();
         let id = create_config(&mut control.clone(), data.to_vec()).await?;
         Ok((id, start.elapsed()))
     });
-    writes.buffer_unordered(callers).try_collect().await
+    writes.buffer_unordered(concurrency).try_collect().await
 }
 
 /// Adds about `total_bytes` of incompressible configs to the store.

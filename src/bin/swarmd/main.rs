@@ -111,7 +111,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 preview::print(&cli.node, &cli.keys)?;
                 return Ok(ExitCode::SUCCESS);
             }
-            if let Err(error) = check_values(&cli.node, &cli.backups) {
+            if let Err(error) = validate_flags(&cli.node, &cli.backups) {
                 eprintln!("Error: {}", error_chain(&error));
                 return Ok(ExitCode::from(EXIT_USAGE));
             }
@@ -145,7 +145,7 @@ fn start_logging(level: LogLevel, json: bool) -> anyhow::Result<()> {
         .with_default_directive(level.directive().parse()?)
         .from_env_lossy()
         .add_directive("raft_engine::engine=warn".parse()?)
-        // raft-engine reports preallocated zeros as corruption. The log scan reports real corruption.
+        // raft-engine mistakes preallocated zeros for corruption; our log scan finds real cases.
         .add_directive("raft_engine::file_pipe_log::pipe_builder=error".parse()?);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -165,7 +165,7 @@ async fn run_node(
     backups: BackupOptions,
     keys: KeyFlags,
 ) -> anyhow::Result<ExitCode> {
-    let is_forced = flags.force_new_cluster;
+    let is_forced_recovery = flags.force_new_cluster;
     let config = NodeConfig {
         backups,
         keys: NodeKeys {
@@ -186,7 +186,7 @@ async fn run_node(
     let has_started = !status.borrow().id.is_empty();
     match result {
         // `--force-new-cluster` acts only once, so a restart by systemd would only fail again.
-        Err(error) if is_forced && !has_started => {
+        Err(error) if is_forced_recovery && !has_started => {
             eprintln!("Error: {}", error_chain(&error));
             Ok(ExitCode::from(EXIT_USAGE))
         }
@@ -222,7 +222,7 @@ fn daemon_config(flags: &NodeFlags) -> anyhow::Result<DaemonConfig> {
 
 /// Rejects values that no restart can make valid. Addresses and files are not checked here, because
 /// a missing one may exist by the next start.
-fn check_values(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
+fn validate_flags(flags: &NodeFlags, backups: &BackupFlags) -> anyhow::Result<()> {
     if flags.join_token.is_some() && flags.join_addr.is_none() {
         bail!("--join-token needs --join-addr: the address of a manager of the cluster");
     }
@@ -254,9 +254,9 @@ fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
     });
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
     let listen_remote = parse_listen("--listen-addr", &flags.listen_addr)?;
-    if let Some(given) = &flags.advertise_addr {
+    if let Some(address) = &flags.advertise_addr {
         // A worker would otherwise find the mistake only when it is promoted.
-        advertise(Some(given), listen_remote, &all_addresses()?)?;
+        advertise(Some(address), listen_remote, &all_addresses()?)?;
     }
     Ok(NodeConfig {
         listen_remote,

@@ -78,7 +78,7 @@ model!(CaConfig {
     "ExternalCAs" => external_cas,
     "ForceRotate" => force_rotate,
 } read |this, input| {
-    // Not in the table, so that these fields never appear in a response.
+    // Not in the field list above, so that they never appear in a response.
     this.signing_ca_cert = Pem.read(input, "SigningCACert")?;
     this.signing_ca_key = Pem.read(input, "SigningCAKey")?;
 });
@@ -122,30 +122,30 @@ pub fn merge_cluster_spec(spec: &mut ClusterSpec, input: Input) -> Result<()> {
         spec.orchestration = new.orchestration;
     }
 
-    let (raft, given) = (
+    let (raft, requested) = (
         spec.raft.get_or_insert_default(),
         new.raft.unwrap_or_default(),
     );
-    set_unless_zero(&mut raft.snapshot_interval, given.snapshot_interval);
+    set_unless_zero(&mut raft.snapshot_interval, requested.snapshot_interval);
     set_unless_zero(
         &mut raft.log_entries_for_slow_followers,
-        given.log_entries_for_slow_followers,
+        requested.log_entries_for_slow_followers,
     );
-    set_unless_zero(&mut raft.election_tick, given.election_tick);
-    set_unless_zero(&mut raft.heartbeat_tick, given.heartbeat_tick);
+    set_unless_zero(&mut raft.election_tick, requested.election_tick);
+    set_unless_zero(&mut raft.heartbeat_tick, requested.heartbeat_tick);
     if input.field("Raft").field("KeepOldSnapshots").is_set() {
-        raft.keep_old_snapshots = given.keep_old_snapshots;
+        raft.keep_old_snapshots = requested.keep_old_snapshots;
     }
 
-    let (ca, given) = (
+    let (ca, requested) = (
         spec.ca_config.get_or_insert_default(),
         new.ca_config.unwrap_or_default(),
     );
-    set_unless_zero(&mut ca.node_cert_expiry, given.node_cert_expiry);
-    set_unless_zero(&mut ca.signing_ca_cert, given.signing_ca_cert);
-    set_unless_zero(&mut ca.signing_ca_key, given.signing_ca_key);
-    set_unless_zero(&mut ca.force_rotate, given.force_rotate);
-    ca.external_cas = given.external_cas;
+    set_unless_zero(&mut ca.node_cert_expiry, requested.node_cert_expiry);
+    set_unless_zero(&mut ca.signing_ca_cert, requested.signing_ca_cert);
+    set_unless_zero(&mut ca.signing_ca_key, requested.signing_ca_key);
+    set_unless_zero(&mut ca.force_rotate, requested.force_rotate);
+    ca.external_cas = requested.external_cas;
 
     set_unless_zero(
         &mut spec.dispatcher,

@@ -84,6 +84,7 @@ async fn list(backends: &Backends, uri: &str) -> Result<Value> {
     }
 }
 
+/// Prefers an exactly matching local network, then the cluster's (with the Engine's details).
 async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -> Result<Value> {
     let engine = backends.engine.get(uri).await;
     // With `scope=swarm` the client wants an ID for a service spec, even for `host` and `bridge`.
@@ -119,7 +120,7 @@ async fn create(backends: &Backends, request: Request) -> Result<Response> {
     let name = field("Name")?;
     let is_swarm = field("Driver")? == "overlay" || field("Scope")? == "swarm";
 
-    // Each backend checks only its own names.
+    // Each backend rejects only duplicates of its own networks, so check the other one here.
     let lookup = format!("/networks/{}", utf8_percent_encode(&name, NON_ALPHANUMERIC));
     let existing = if is_swarm {
         backends.engine.get(&lookup).await.ok().filter(is_local)

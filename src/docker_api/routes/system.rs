@@ -22,7 +22,7 @@ use crate::docker_api::state::{LocalNode, NodeState};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Bounds the cluster reads of `/info`, which must also respond without a quorum.
 const INFO_DEADLINE: Duration = Duration::from_secs(5);
-const TWO_MANAGERS: &str = "WARNING: a swarm with two managers loses its quorum when either fails; \
+const TWO_MANAGERS_WARNING: &str = "WARNING: a swarm with two managers loses its quorum when either fails; \
     add a third manager";
 
 pub fn ping(cx: &Context, call: &Call) -> Response {
@@ -86,7 +86,6 @@ pub async fn info(cx: &Context) -> Result<Response> {
     }))
 }
 
-/// Returns the members of `/info` that describe the host.
 fn host_info() -> Result<Value> {
     let host = host::describe()
         .map_err(|error| Error::internal(format!("cannot describe this host: {error}")))?;
@@ -142,7 +141,9 @@ impl Fields for Info {
         let pairing_error = self.local.pairing_error.iter();
         let warnings: Vec<String> = pairing_error
             .map(|error| format!("WARNING: cannot pair with the Docker Engine: {error}"))
-            .chain((self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS.into()))
+            .chain(
+                (self.cluster.is_ok() && managers.len() == 2).then(|| TWO_MANAGERS_WARNING.into()),
+            )
             .collect();
         let state = &self.local.state;
         let error = match (state, &self.cluster) {
@@ -156,8 +157,8 @@ impl Fields for Info {
             w.always("ControlAvailable", &matches!(state, NodeState::Manager(_)));
             w.always("Error", &error);
             w.nullable("RemoteManagers", &managers);
-            if let Ok((cluster, (_, nodes))) = &self.cluster {
-                w.always("Nodes", &(*nodes as u64));
+            if let Ok((cluster, (_, node_count))) = &self.cluster {
+                w.always("Nodes", &(*node_count as u64));
                 w.always("Managers", &(managers.len() as u64));
                 w.always("Cluster", cluster);
             } else if matches!(state, NodeState::Manager(_)) {
@@ -170,7 +171,7 @@ impl Fields for Info {
     }
 }
 
-/// Writes zero values for the container runtime's members, which clients expect to be present.
+/// Writes zero values for the container runtime's fields, which clients expect to be present.
 fn write_empty_runtime(w: &mut Writer) {
     for key in [
         "Containers",
@@ -217,6 +218,7 @@ pub fn events(cx: &Context, call: &Call) -> Result<Response> {
     let live = stream::unfold(receiver, |mut receiver| async {
         Some((receiver.recv().await.ok()?, receiver))
     });
+    // Old changes also arrive on the live stream while the store's history is being replayed.
     let live = live.filter(move |event| ready(!event.replayed || window.contains(&event.nanos())));
     let lines = stream::iter(past)
         .chain(live.take_until(tokio::time::sleep(remaining)))

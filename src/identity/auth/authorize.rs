@@ -27,13 +27,13 @@ use crate::api::types::NodeRole;
 use crate::identity::tls::SecurityConfig;
 use crate::identity::tls::connect::Connection;
 
-/// A check of whether a node's certificate is revoked. An error fails the request.
-pub type RemovedNodes = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
+/// A check of whether a node ID was removed from the cluster. An error fails the request.
+pub type RemovalCheck = dyn Fn(&str) -> Result<bool, Status> + Send + Sync;
 
 /// The authorization policy of a manager.
 pub struct Authorizer {
     security: Arc<SecurityConfig>,
-    is_removed: Box<RemovedNodes>,
+    is_removed: Box<RemovalCheck>,
     audit: Audit,
     /// This manager's recovery epoch: an ID of its raft group that each forced recovery replaces.
     epoch: u64,
@@ -224,7 +224,7 @@ impl Authorizer {
     }
 }
 
-/// Returns the most privileged role in `accepted` that one of `units` names.
+/// Returns the most privileged role in `accepted` that is among a certificate's OUs (`units`).
 fn highest_role(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
     let has = |role: Role| accepted.contains(&role) && units.iter().any(|unit| unit == role.unit());
     if has(Role::Manager) {
@@ -448,8 +448,8 @@ mod tests {
             }
         }
 
-        fn forwarded(&self, node_id: &str, unit: &str) -> HeaderMap {
-            forwarded(node_id, &self.cluster.id, unit)
+        fn forwarded_headers(&self, node_id: &str, unit: &str) -> HeaderMap {
+            forwarded_headers(node_id, &self.cluster.id, unit)
         }
 
         fn denial_message(
@@ -465,7 +465,7 @@ mod tests {
         }
     }
 
-    fn forwarded(node_id: &str, organization: &str, unit: &str) -> HeaderMap {
+    fn forwarded_headers(node_id: &str, organization: &str, unit: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         let value = |text: &str| HeaderValue::from_str(text).unwrap();
         headers.insert("forwarded_cert", value("true"));
@@ -550,7 +550,7 @@ mod tests {
     #[test]
     fn forwarded_caller_is_checked_against_the_metadata() {
         let fixture = Fixture::new();
-        let headers = fixture.forwarded("worker", "swarm-worker");
+        let headers = fixture.forwarded_headers("worker", "swarm-worker");
         let caller = fixture
             .authorizer
             .authorize(SESSION, &fixture.manager(), &headers)
@@ -571,9 +571,9 @@ mod tests {
             "Permission denied: unauthorized forwarded role, expecting: [swarm-manager]"
         );
         for blank in [
-            fixture.forwarded("", "swarm-worker"),
-            fixture.forwarded("worker", ""),
-            forwarded("worker", "", "swarm-worker"),
+            fixture.forwarded_headers("", "swarm-worker"),
+            fixture.forwarded_headers("worker", ""),
+            forwarded_headers("worker", "", "swarm-worker"),
         ] {
             assert_eq!(
                 fixture.denial_message(SESSION, &manager, &blank),
@@ -584,7 +584,7 @@ mod tests {
             fixture.denial_message(
                 SESSION,
                 &manager,
-                &forwarded("worker", "another", "swarm-worker")
+                &forwarded_headers("worker", "another", "swarm-worker")
             ),
             format!(
                 "Permission denied: organization mismatch, expecting: {}",
@@ -595,7 +595,7 @@ mod tests {
             fixture.denial_message(
                 SESSION,
                 &manager,
-                &fixture.forwarded("removed", "swarm-worker")
+                &fixture.forwarded_headers("removed", "swarm-worker")
             ),
             "Permission denied: node removed was removed from swarm"
         );
@@ -612,12 +612,12 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(call(&fixture.worker(), &no_headers).node_id, "worker");
-        let headers = fixture.forwarded("worker", "swarm-worker");
+        let headers = fixture.forwarded_headers("worker", "swarm-worker");
         assert_eq!(call(&fixture.manager(), &headers).node_id, "worker");
 
         let anonymous = |caller: Caller| caller.role.is_none() && caller.node_id.is_empty();
         // A forwarded anonymous call must not inherit the manager's identity.
-        let blank = forwarded("", "", "");
+        let blank = forwarded_headers("", "", "");
         let caller = call(&fixture.manager(), &blank);
         assert_eq!(caller.remote_addr, "198.51.100.1:7".parse().ok());
         assert_eq!(caller.forwarded_by.as_deref(), Some("manager"));
@@ -648,7 +648,7 @@ mod tests {
         let fixture = Fixture::new();
         let local = Connection::local(CancellationToken::new());
         for path in [SESSION, LIST_NODES, ISSUE, "/anything"] {
-            let headers = fixture.forwarded("worker", "swarm-worker");
+            let headers = fixture.forwarded_headers("worker", "swarm-worker");
             let caller = fixture
                 .authorizer
                 .authorize(path, &local, &headers)

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
 const KEY_BYTES: usize = 32;
-/// Maximum number of keys read from one input.
+/// Maximum number of keys read from one input. The rest is ignored.
 const KEYS_MAX: usize = 16;
 
 /// An error parsing or generating an unlock key. It never includes the input.
@@ -46,7 +46,6 @@ impl UnlockKey {
         data_encoding::HEXLOWER.encode(&digest.as_ref()[..4])
     }
 
-    /// Generates a random key.
     pub fn generate() -> Result<UnlockKey, UnlockKeyError> {
         let mut key = Zeroizing::new(vec![0u8; KEY_BYTES]);
         SystemRandom::new()

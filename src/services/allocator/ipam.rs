@@ -38,7 +38,7 @@ pub(super) fn bounds(block: IpNet) -> RangeInclusive<u128> {
 #[derive(Debug, PartialEq)]
 pub(super) struct Subnet {
     cidr: IpNet,
-    /// The part of `cidr` that automatic addresses come from.
+    /// The part of `cidr` for *automatic* addresses: those that the allocator chooses.
     range: IpNet,
     pool: Pool,
 }
@@ -66,6 +66,7 @@ impl Subnet {
 
         let mut pool = Pool::new(bounds(range));
         match cidr {
+            // A /31 or /32 has no network or broadcast address.
             IpNet::V4(_) if cidr.prefix_len() >= 31 => {}
             IpNet::V4(_) => {
                 pool.insert(to_bits(cidr.network()));
@@ -188,10 +189,11 @@ impl Ipam {
     ///
     /// A task starts only if its node has an address in the network too. If tasks could take every
     /// address, none would start. So one address is held back for each task that may yet be
-    /// assigned to an unattached node.
+    /// assigned to a node without one.
     pub fn free_for_tasks(&self, nodes: usize) -> u128 {
         let unattached =
             (nodes as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
+        // The task that is being allocated counts too.
         let unassigned = self.addresses_by_holder[Holder::UnassignedTask as usize] + 1;
         self.free().saturating_sub(unattached.min(unassigned))
     }

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-/// An object to allocate, by ID. The order of the variants is their priority.
+/// An object to allocate, by ID. Earlier variants have higher priority.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Key {
     Network(String),
     Node(String),
     Service(String),
     /// A standalone container's task that is ready to be started.
-    Start(String),
+    StandaloneStart(String),
     Task(String),
 }
 
@@ -33,7 +33,7 @@ pub(super) enum Wait {
     Service(String),
 }
 
-/// A priority queue in which each key is either ready or waiting, at most once.
+/// A priority queue without duplicates. Each key is either ready or waiting.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     ready: BTreeSet<Key>,

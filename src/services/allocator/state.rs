@@ -123,7 +123,7 @@ impl State {
                 }
                 Some(Key::Node(id)) => self.plan_node(id),
                 Some(Key::Service(id)) => self.plan_service(id),
-                Some(Key::Start(id)) => self.plan_standalone_start(id),
+                Some(Key::StandaloneStart(id)) => self.plan_standalone_start(id),
                 Some(Key::Task(id)) => self.plan_task(id),
                 None => break,
             });
@@ -232,7 +232,7 @@ impl State {
             }
             AnyObject::Task(task) if awaits_start(task) => {
                 self.awaiting_start.insert(id(), claims(object));
-                self.queue.push(Key::Start(id()));
+                self.queue.push(Key::StandaloneStart(id()));
             }
             AnyObject::Task(task) => match TaskInput::of(task) {
                 Some(input) if self.new_tasks.get(&task.id) == Some(&input) => {}
@@ -271,7 +271,7 @@ impl State {
             self.queue.remove(&Key::Task(id));
         }
         if let Some((id, _)) = self.awaiting_start.remove_entry(id) {
-            self.queue.remove(&Key::Start(id));
+            self.queue.remove(&Key::StandaloneStart(id));
         }
     }
 
@@ -436,7 +436,8 @@ impl State {
                     .iter()
                     .all(|(attached, _)| attached != network_id)
             {
-                self.queue.park(Key::Start(id), Wait::Node(node_id.clone()));
+                self.queue
+                    .park(Key::StandaloneStart(id), Wait::Node(node_id.clone()));
                 return None;
             }
         }

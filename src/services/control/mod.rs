@@ -107,7 +107,7 @@ pub struct ControlService {
     security: Arc<SecurityConfig>,
     members: Arc<dyn MembershipView>,
     options: ControlOptions,
-    lists: Arc<Semaphore>,
+    scan_permits: Arc<Semaphore>,
     paged_lists: Arc<Semaphore>,
     allocator: Allocator,
     ports: service::ports::PortIndex,
@@ -122,7 +122,7 @@ impl ControlService {
     ) -> ControlService {
         ControlService {
             allocator: Allocator::default(),
-            lists: Arc::new(Semaphore::new(options.lists_max)),
+            scan_permits: Arc::new(Semaphore::new(options.lists_max)),
             paged_lists: Arc::new(Semaphore::new(list::PAGED_LISTS_MAX)),
             ports: service::ports::PortIndex::new(store.clone()),
             store,
@@ -166,7 +166,7 @@ impl ControlService {
         let interrupted = |_| ControlError::Internal("the list was interrupted".into());
         // Confirm leadership first, so that no permit is held while waiting for the network.
         let from = self.members.prepare_read().await?;
-        let permit = list::acquire(&self.lists).await?;
+        let permit = list::acquire(&self.scan_permits).await?;
         let store = self.store.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -233,7 +233,7 @@ struct Collector<T> {
 
 impl<T: prost::Message> Collector<T> {
     fn push(&mut self, object: T) -> ControlResult<()> {
-        self.bytes += list::memory_of(&object);
+        self.bytes += list::estimated_bytes(&object);
         if self.bytes > self.bytes_max {
             return Err(ControlError::ResourceExhausted(format!(
                 "the list is larger than {} bytes; use a filter to request fewer objects, or \

@@ -25,7 +25,7 @@ use crate::storage::{Action, By, Interest, ReadTx, RecvError, Store, StoreError,
 const SUBSCRIPTIONS_MAX: usize = 1024;
 /// Maximum concurrent listener streams per node. An agent has one, and two while it reconnects.
 const LISTENERS_MAX: usize = 8;
-/// Time for agents to find a new leader before they are reported as not available.
+/// Time for agents to find a new leader before they are reported as unavailable.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// Interval between checks for nodes that will not deliver their logs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ pub fn not_running() -> Status {
     Status::unavailable("broker is not running")
 }
 
-/// The log broker of one term.
+/// The log broker of one leadership term.
 pub struct Broker {
     store: Store,
     cancel: CancellationToken,
@@ -112,7 +112,7 @@ impl Broker {
             () = subscription.client_dropped() => Ok(()),
             () = subscription.ended.cancelled() => Ok(()),
             result = self.follow(&subscription, &selector), if follows => result,
-            result = self.collect(&subscription, &selector), if !follows => result,
+            result = self.wait_for_nodes(&subscription, &selector), if !follows => result,
         };
         subscription.end(result);
         self.subscriptions.lock().remove(&subscription.message.id);
@@ -141,7 +141,7 @@ impl Broker {
         );
         loop {
             let mut events = self.store.watch(&interests);
-            self.select(subscription, selector).await?;
+            self.add_matching_nodes(subscription, selector).await?;
             loop {
                 let batch = match events.recv().await {
                     Ok(batch) => batch,
@@ -160,12 +160,12 @@ impl Broker {
     }
 
     /// Waits until every selected node has delivered its logs or failed.
-    async fn collect(
+    async fn wait_for_nodes(
         &self,
         subscription: &Subscription,
         selector: &LogSelector,
     ) -> Result<(), Status> {
-        let unscheduled = self.select(subscription, selector).await?;
+        let unscheduled = self.add_matching_nodes(subscription, selector).await?;
         let first_check = (Instant::now() + CHECK_INTERVAL).max(self.started_at + RECONNECT_GRACE);
         let mut checks = interval_at(first_check, CHECK_INTERVAL);
         let mut reasons = loop {
@@ -206,7 +206,7 @@ impl Broker {
     }
 
     /// Adds the nodes that match now. Returns the IDs of selected tasks that have no node yet.
-    async fn select(
+    async fn add_matching_nodes(
         &self,
         subscription: &Subscription,
         selector: &LogSelector,

@@ -11,7 +11,7 @@
 //! changes, and by [`rebalance`] on request. A replacement is created with desired state READY, and
 //! is called *prepared* until [`start`] lets it run.
 //!
-//! The [`enforcer`] evicts tasks whose node no longer fits, and the [`reaper`] deletes old tasks.
+//! The [`enforcer`] evicts tasks that no longer fit their node; the [`reaper`] deletes old tasks.
 //!
 //! All of this is level-triggered (see [`super::leader::reconcile`]): every transaction rereads the
 //! objects it depends on, and a new leader resumes from the store alone ([`repair`]).

@@ -166,7 +166,7 @@ impl Client {
                     .iter()
                     .find(|node| node.id == *id && is_desired_manager(node))
                 {
-                    self.demote(node.clone()).await?;
+                    self.demote_and_drain(node.clone()).await?;
                 }
             }
             Step::StartSwarmd(_)
@@ -177,7 +177,7 @@ impl Client {
         Ok(())
     }
 
-    async fn demote(&self, node: Node) -> anyhow::Result<()> {
+    async fn demote_and_drain(&self, node: Node) -> anyhow::Result<()> {
         let mut spec = node.spec.unwrap_or_default();
         spec.set_desired_role(NodeRole::Worker);
         spec.set_availability(Availability::Drain);

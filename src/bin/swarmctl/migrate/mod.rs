@@ -117,7 +117,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
         bail!("cannot migrate yet: {step} (see docs/migration.md)");
     }
     // A manager that is already leaving could stop during the backup.
-    if !steps.is_empty() && state.is_local_manager() {
+    if !steps.is_empty() && state.local_swarmd_is_manager() {
         if args.backup_dir.is_none() {
             let schedule = state
                 .local

@@ -107,7 +107,7 @@ impl State {
         if !engines.is_empty() {
             let (with_swarmd, without_swarmd): (Vec<_>, Vec<_>) = self
                 .engine_managers()
-                .filter(|engine| !self.is_paired(engine))
+                .filter(|engine| !self.is_paired_with_manager(engine))
                 .partition(|engine| self.has_swarmd_on_host(engine));
             steps.extend(
                 without_swarmd
@@ -164,7 +164,7 @@ impl State {
             .then_some(Step::TakeLeadership)
     }
 
-    /// Fails if a node is disconnected. `Risks::Accept` exempts all workers and down managers.
+    /// Fails if a node is disconnected. `Risks::Accept` exempts workers, and managers marked down.
     pub fn ensure_connected(&self, risks: Risks) -> anyhow::Result<()> {
         // A node without a description has never connected.
         for node in self.nodes.iter().filter(|node| node.description.is_some()) {
@@ -178,7 +178,7 @@ impl State {
         Ok(())
     }
 
-    /// Fails while a membership change could cost the quorum.
+    /// Fails if a manager is unreachable or, as far as a local leader knows, is catching up.
     pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
         if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
             bail!("manager {} is unreachable", node_name(node));
@@ -211,11 +211,11 @@ impl State {
     pub fn paired_worker_engines(&self) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()
-            .filter(|node| !is_manager(node) && self.is_paired(node))
+            .filter(|node| !is_manager(node) && self.is_paired_with_manager(node))
     }
 
     /// Returns whether this host's `swarmd` is a manager and is not being demoted.
-    pub fn is_local_manager(&self) -> bool {
+    pub fn local_swarmd_is_manager(&self) -> bool {
         self.nodes
             .iter()
             .any(|node| self.is_local(node) && is_desired_manager(node))
@@ -227,7 +227,7 @@ impl State {
             .is_some_and(|local| local.node_id == node.id)
     }
 
-    fn is_paired(&self, engine: &Node) -> bool {
+    fn is_paired_with_manager(&self, engine: &Node) -> bool {
         self.paired_swarmd(engine).is_some()
     }
 

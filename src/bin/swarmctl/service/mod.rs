@@ -204,7 +204,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
                 context.control.remove_service(request).await?;
                 print_text(&format!("{id}\n"))?;
                 if wait {
-                    wait::until_gone(context, &id, wait_timeout).await?;
+                    wait::until_tasks_deleted(context, &id, wait_timeout).await?;
                 }
             }
             Ok(())

@@ -24,7 +24,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which failed requests are retried, for example during an election.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Default limits of a wait: overall, and while no missing task can be scheduled.
+/// Default timeouts: for the whole wait, and for a service that stays in `Phase::Blocked`.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,19 +55,19 @@ impl Progress {
         }
     }
 
-    pub fn show(&mut self, done: u64, total: u64, diagnosis: &str) {
-        let state = Some((done, total, diagnosis.to_owned()));
+    pub fn show(&mut self, done: u64, total: u64, detail: &str) {
+        let state = Some((done, total, detail.to_owned()));
         if let Some(bar) = &self.bar {
             bar.set_length(total);
             bar.set_position(done);
-            bar.set_message(diagnosis.to_string());
+            bar.set_message(detail.to_string());
         } else if self.last_shown != state {
-            let diagnosis = if diagnosis.is_empty() {
+            let detail = if detail.is_empty() {
                 String::new()
             } else {
-                format!(" ({diagnosis})")
+                format!(" ({detail})")
             };
-            eprintln!("{done}/{total} {}{diagnosis}", self.label);
+            eprintln!("{done}/{total} {}{detail}", self.label);
         }
         self.last_shown = state;
     }
@@ -119,15 +119,15 @@ impl WaitOptions {
         let mut progress = (!self.quiet).then(|| Progress::new(goal));
         let mut tracker = Tracker::default();
         let started = Instant::now();
-        let (mut last, mut changed_at) = (None, started);
+        let (mut last_state, mut changed_at) = (None, started);
         loop {
             let polled_at = Instant::now();
             let view = load(context, &requested.id).await?;
-            check_update(context, requested, &view.service).await?;
+            ensure_update_not_failed(context, requested, &view.service).await?;
             let assessment = tracker.assess(&view, time::now());
             let state = Some((assessment.phase, assessment.done, assessment.tasks_seen));
-            if last != state {
-                (last, changed_at) = (state, Instant::now());
+            if last_state != state {
+                (last_state, changed_at) = (state, Instant::now());
             }
             let detail = match (assessment.phase, update_state(&view.service)) {
                 (Phase::Monitoring(period), _) => format!("monitoring for {period:?}"),
@@ -142,9 +142,9 @@ impl WaitOptions {
             let unchanged_for = polled_at.saturating_duration_since(changed_at);
             // Task timestamps come from the leader's clock, which may be ahead of ours. The monitor
             // period therefore also ends once it has elapsed locally.
-            let was_monitored =
+            let monitor_period_elapsed =
                 matches!(assessment.phase, Phase::Monitoring(period) if unchanged_for >= period);
-            if assessment.phase == Phase::Converged || was_monitored {
+            if assessment.phase == Phase::Converged || monitor_period_elapsed {
                 progress.inspect(Progress::done);
                 self.report(&view);
                 return Ok(());
@@ -193,7 +193,7 @@ impl WaitOptions {
 }
 
 /// Fails if the update has paused, or was rolled back although no rollback was requested.
-async fn check_update(
+async fn ensure_update_not_failed(
     context: &mut Context,
     requested: &Service,
     current: &Service,
@@ -248,8 +248,7 @@ async fn load(context: &mut Context, service_id: &str) -> anyhow::Result<View> {
     }
 }
 
-/// Waits until all tasks of the service are deleted.
-pub async fn until_gone(
+pub async fn until_tasks_deleted(
     context: &mut Context,
     service_id: &str,
     limit: Duration,

@@ -26,7 +26,7 @@ use crate::storage::{ReadTx, StoreError};
 pub(super) const PAGED_LISTS_MAX: usize = 64;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
-/// Time that a client has to accept a page.
+/// Time limit for a client to accept a page, and for a request to wait at `PAGED_LISTS_MAX`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The receiver of a scan's objects. An error stops the scan.
@@ -68,10 +68,10 @@ pub(super) async fn unpaged<R: Scan>(
     control: &ControlService,
     request: Request<R>,
 ) -> ControlResult<Response<R::Response>> {
-    let (mut found, service) = (control.collector(), control.clone());
+    let (mut collector, service) = (control.collector(), control.clone());
     let collect = move |tx: &ReadTx| {
-        R::scan(&service, tx, request, &mut |object| found.push(object))?;
-        Ok(R::response(found.objects))
+        R::scan(&service, tx, request, &mut |object| collector.push(object))?;
+        Ok(R::response(collector.objects))
     };
     control.list(collect).await
 }
@@ -90,26 +90,26 @@ pub(super) async fn paged<R: Scan>(
             return Ok(response.map(|page| stream::iter([Ok(R::objects(page))]).boxed()));
         }
     }
-    let open = tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_lists)).await;
-    let open =
-        open.map_err(|_| ControlError::ResourceExhausted("too many large lists are open".into()))??;
-    let from = control.members.prepare_read().await?;
-    let mut scanning = Some(acquire(&control.lists).await?);
+    let list_permit = tokio::time::timeout(STALL_TIMEOUT, acquire(&control.paged_lists)).await;
+    let list_permit = list_permit
+        .map_err(|_| ControlError::ResourceExhausted("too many large lists are open".into()))??;
+    let read_from = control.members.prepare_read().await?;
+    let mut scan_permit = Some(acquire(&control.scan_permits).await?);
     let tx = control.store.view(ReadTx::clone);
     let applied = tx.applied();
     let (sender, full_pages) = mpsc::channel(1);
     let scan = tokio::task::spawn_blocking(move || -> ControlResult<_> {
-        let _open = open;
+        let _list_permit = list_permit;
         let (mut page, mut bytes) = (Vec::new(), 0);
         R::scan(&control, &tx, request, &mut |object| {
             if bytes >= PAGE_BYTES {
                 // A slow client must not block other scans.
-                drop(scanning.take());
+                drop(scan_permit.take());
                 let sent = send(&control, &sender, std::mem::take(&mut page));
-                scanning = Some(Handle::current().block_on(sent)?);
+                scan_permit = Some(Handle::current().block_on(sent)?);
                 bytes = 0;
             }
-            bytes += memory_of(&object);
+            bytes += estimated_bytes(&object);
             page.push(object);
             Ok(())
         })?;
@@ -123,7 +123,7 @@ pub(super) async fn paged<R: Scan>(
     let pages = ReceiverStream::new(full_pages)
         .map(Ok)
         .chain(stream::once(last_page));
-    Ok(with_read_metadata(pages.boxed(), applied, from))
+    Ok(with_read_metadata(pages.boxed(), applied, read_from))
 }
 
 /// Sends a page and waits for a permit to continue the scan.
@@ -144,7 +144,7 @@ async fn send<T>(
                     "cannot finish the list: the client read nothing for {STALL_TIMEOUT:?}"
                 ))
             })?;
-        acquire(&control.lists).await
+        acquire(&control.scan_permits).await
     };
     tokio::select! {
         biased;
@@ -159,6 +159,6 @@ pub(super) async fn acquire(permits: &Arc<Semaphore>) -> ControlResult<OwnedSema
 }
 
 /// Estimates the memory of a decoded object, in bytes.
-pub(super) fn memory_of<T: Message>(object: &T) -> usize {
+pub(super) fn estimated_bytes<T: Message>(object: &T) -> usize {
     size_of::<T>() + object.encoded_len()
 }

@@ -45,7 +45,8 @@ fn merged_request<T>(message: T) -> Request<T> {
     request
 }
 
-async fn list(env: &Fixture, role: NodeRole) -> Vec<String> {
+/// Lists the nodes with `role`. A pair appears under its Engine's ID, with its `swarmd`'s role.
+async fn merged_node_ids(env: &Fixture, role: NodeRole) -> Vec<String> {
     let filters = Some(list_nodes_request::Filters {
         roles: vec![role as i32],
         ..Default::default()
@@ -71,12 +72,12 @@ fn update_request(env: &Fixture, id: &str, spec: NodeSpec) -> UpdateNodeRequest 
 #[tokio::test]
 async fn pairs_are_one_to_one() {
     let env = paired_cluster().await;
-    assert_eq!(list(&env, Manager).await, ["e1", "m2"]);
-    assert_eq!(list(&env, Worker).await, ["e2"]);
+    assert_eq!(merged_node_ids(&env, Manager).await, ["e1", "m2"]);
+    assert_eq!(merged_node_ids(&env, Worker).await, ["e2"]);
     assert_eq!(pair_engine(&env, "m1", "e2").await, "OK");
-    assert_eq!(list(&env, Manager).await, ["e2", "m2"]);
+    assert_eq!(merged_node_ids(&env, Manager).await, ["e2", "m2"]);
     assert_eq!(pair_engine(&env, "m2", "e2").await, "OK");
-    assert_eq!(list(&env, Manager).await, ["e2", "m1"]);
+    assert_eq!(merged_node_ids(&env, Manager).await, ["e2", "m1"]);
     for (caller, engine) in [("m1", "m1"), ("m1", "m2"), ("e1", "e2")] {
         assert!(
             pair_engine(&env, caller, engine)
@@ -97,7 +98,8 @@ async fn engine_manager_pairs_without_losing_its_role() {
     let unchanged = update_request(&env, "e3", stored_spec(&env, "e3"));
     ok(Control::update_node(&env.control, merged_request(unchanged)).await);
     assert_eq!(stored_spec(&env, "e3").desired_role(), Manager);
-    assert_eq!(list(&env, Manager).await, ["e1", "e3", "m2"]);
+    // The pair is not merged while its Engine is a manager too.
+    assert_eq!(merged_node_ids(&env, Manager).await, ["e1", "e3", "m2"]);
 }
 
 #[tokio::test]

@@ -118,7 +118,7 @@ impl Updates {
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
-            if service.is_none_or(|service| !run.is_for(&service)) {
+            if service.is_none_or(|service| !run.targets_spec_of(&service)) {
                 run.supersede();
             }
             run.requeue_in_flight();
@@ -244,7 +244,7 @@ impl Updates {
         let service_id = survey.service.id.clone();
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
-            && run.is_for(&survey.service)
+            && run.targets_spec_of(&survey.service)
         {
             let would_stay_in_progress =
                 policy::is_in_progress(&survey.service) && !run.writes_status;

@@ -34,6 +34,7 @@ const CONTINUE_ATTEMPTS: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Status(StatusChange),
+    /// Starts or continues the update of a slot, counted towards parallelism.
     Slot(SlotKey),
     /// A slot whose task is unschedulable.
     Unplaced(SlotKey),
@@ -47,14 +48,13 @@ pub struct Run {
     /// The service as it was when the run began.
     pub service: Arc<Service>,
     pub policy: Policy,
-    /// Slots that were to be replaced at the beginning.
+    /// Number of slots to replace when the update began; the base of the failure ratio.
     total_slots: usize,
 
     /// The `UPDATING` status has not been written yet.
     begin_status_pending: bool,
     /// The run writes a final status. False when it only cleans up after a completed update.
     pub writes_status: bool,
-    /// Slots that have not been started.
     not_started: VecDeque<SlotKey>,
     /// Slots whose task is unschedulable. Nothing runs there, so they do not count towards
     /// parallelism.
@@ -66,8 +66,7 @@ pub struct Run {
     /// Slots in progress, by the ID of the new task that is not running yet.
     awaited: BTreeMap<String, SlotKey>,
     /// Like `awaited`, but not counted towards parallelism: restarts and the new tasks of
-    /// `unplaced` slots. When one starts, it may take the resources that an awaited task needs, so
-    /// one awaited task moves here to keep the update going.
+    /// `unplaced` slots.
     uncounted: HashMap<String, SlotKey>,
     /// Terminated new tasks whose restart has not been decided yet.
     exited: HashMap<String, SlotKey>,
@@ -168,7 +167,7 @@ impl Run {
         }
     }
 
-    /// Counts a failure, and ends the run if the policy tolerates no more.
+    /// Records an exit. Fails the run above the failure ratio, unless the action is `continue`.
     fn task_exited(&mut self, task_id: &str) {
         if !self.monitor.record_exit(task_id) || self.outcome.is_some() {
             return;
@@ -183,8 +182,7 @@ impl Run {
         self.monitor.failures() as f32 / slots as f32 > self.policy.max_failure_ratio
     }
 
-    /// Returns true if the run's target is the service's current spec.
-    pub(crate) fn is_for(&self, service: &Service) -> bool {
+    pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
         policy::same_target(&self.service, service)
     }
 
@@ -312,7 +310,6 @@ impl Run {
         }
     }
 
-    /// Marks all issued steps as completed.
     pub(crate) fn clear_in_flight(&mut self) {
         self.in_flight = Vec::new();
     }
@@ -331,10 +328,10 @@ impl Run {
 
     /// Returns the IDs of all tracked tasks.
     pub fn task_ids(&self) -> Vec<String> {
-        let watched = self.monitor.task_ids();
+        let monitored = self.monitor.task_ids();
         let waited_for = self.awaited.keys().chain(self.uncounted.keys());
         let waited_for = waited_for.chain(self.exited.keys());
-        let mut ids: Vec<String> = watched.chain(waited_for).cloned().collect();
+        let mut ids: Vec<String> = monitored.chain(waited_for).cloned().collect();
         ids.sort();
         ids.dedup();
         ids
@@ -411,6 +408,8 @@ impl Run {
     /// Handles a task in `uncounted` that has started or been replaced.
     fn observe_uncounted(&mut self, slot: SlotKey, is_running: bool, now: Instant) {
         if is_running {
+            // This task may have taken the resources that an awaited task needs. Stop counting one
+            // awaited task, so that the update keeps going.
             if !self.not_started.is_empty()
                 && let Some((task_id, slot)) = self.awaited.pop_first()
             {
@@ -455,7 +454,6 @@ impl Run {
         self.stalled = None;
     }
 
-    /// Returns true if a slot is waiting for its new task to run.
     fn is_waiting_for_task(&self) -> bool {
         !(self.awaited.is_empty() && self.uncounted.is_empty() && self.exited.is_empty())
     }
@@ -471,7 +469,7 @@ impl Run {
         self.policy.parallelism.saturating_sub(busy)
     }
 
-    /// Returns true if no slot is queued or in progress.
+    /// Returns true if no slot is queued, in progress or waiting out the update delay.
     fn all_slots_done(&self) -> bool {
         self.not_started.is_empty()
             && self.unplaced.is_empty()

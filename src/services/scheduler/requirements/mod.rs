@@ -167,16 +167,15 @@ impl Requirements {
             memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
             generic: reserved.map_or_else(Vec::new, |reserved| sum_by_kind(&reserved.generic)),
             host_ports: host_ports(task),
-            spread: spread(placement),
+            spread: spread_labels(placement),
             is_process: is_process(spec),
-            plugins: plugins(task, spec, container),
+            plugins: required_plugins(task, spec, container),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
             platforms: placement.platforms.iter().map(normalized).collect(),
             max_replicas: placement.max_replicas,
         }
     }
 
-    /// Returns the usage of a task with these requirements.
     pub fn usage(&self, service: Arc<str>, desired_state: i32) -> TaskUsage {
         TaskUsage::new(
             service,
@@ -187,7 +186,7 @@ impl Requirements {
         )
     }
 
-    /// Runs the filters on a known node. Returns its usage and the first filter that rejects it.
+    /// Returns a node's usage and the first filter that rejects it, or `None` for an unknown node.
     pub(crate) fn run_filters<'a>(
         &self,
         nodes: &'a Nodes,
@@ -210,7 +209,7 @@ impl Requirements {
     ) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| !match filter {
             Filter::Resource => self.has_resources(info),
-            Filter::HostPort => self.has_host_ports(info),
+            Filter::HostPort => self.host_ports_are_free(info),
             Filter::MaxReplicas => {
                 self.max_replicas == 0 || u64::from(service_tasks) < self.max_replicas
             }
@@ -227,7 +226,7 @@ impl Requirements {
 
     fn passes_static(&self, filter: Filter, node: &Node) -> bool {
         match filter {
-            Filter::Ready => is_ready(node),
+            Filter::Ready => is_ready_and_active(node),
             Filter::Executor => has_executor(node, self.is_process),
             Filter::Plugin => self.plugins.iter().all(|plugin| has_plugin(node, plugin)),
             Filter::Constraint => matches_all(&self.constraints, node),
@@ -247,7 +246,7 @@ impl Requirements {
             })
     }
 
-    fn has_host_ports(&self, info: &NodeInfo) -> bool {
+    fn host_ports_are_free(&self, info: &NodeInfo) -> bool {
         !self.host_ports.iter().any(|port| info.uses_port(*port))
     }
 
@@ -274,7 +273,7 @@ impl SpreadLabel {
     }
 }
 
-fn is_ready(node: &Node) -> bool {
+fn is_ready_and_active(node: &Node) -> bool {
     node.status().state() == node_status::State::Ready
         && node.spec().availability == Availability::Active as i32
 }
@@ -297,8 +296,8 @@ fn sum_by_kind(reservations: &[GenericResource]) -> Vec<GenericResource> {
     sums
 }
 
-/// Returns the spread labels, skipping duplicates and unsupported preferences.
-fn spread(placement: &Placement) -> Vec<SpreadLabel> {
+/// Returns the first `SPREAD_LEVELS_MAX` distinct labels, skipping unsupported preferences.
+fn spread_labels(placement: &Placement) -> Vec<SpreadLabel> {
     let mut labels = Vec::new();
     for preference in &placement.preferences {
         let Some(Preference::Spread(over)) = &preference.preference else {
@@ -317,8 +316,11 @@ fn spread(placement: &Placement) -> Vec<SpreadLabel> {
     labels
 }
 
-/// Returns the volume, network and log plugins that a task needs.
-fn plugins(task: &Task, spec: &TaskSpec, container: Option<&ContainerSpec>) -> Vec<Plugin> {
+fn required_plugins(
+    task: &Task,
+    spec: &TaskSpec,
+    container: Option<&ContainerSpec>,
+) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
     for mount in container.iter().flat_map(|container| &container.mounts) {
         let driver = mount.volume_options().driver_config.as_ref();

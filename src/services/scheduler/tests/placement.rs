@@ -44,7 +44,8 @@ impl Model {
         model_node.own_tasks + model_node.other_tasks < model_node.cpus
     }
 
-    fn best(&self, among: &[usize], levels: usize, depth: usize) -> Option<usize> {
+    /// Picks the node for the next task. `depth` of the `levels` spread labels are already applied.
+    fn best_node(&self, among: &[usize], levels: usize, depth: usize) -> Option<usize> {
         if depth == levels {
             let free = among
                 .iter()
@@ -70,7 +71,7 @@ impl Model {
             branches.entry(label).or_default().push(*index);
         }
         let usable = branches.into_iter().filter_map(|(label, nodes)| {
-            let best = self.best(&nodes, levels, depth + 1)?;
+            let best = self.best_node(&nodes, levels, depth + 1)?;
             let own_tasks: u32 = nodes
                 .iter()
                 .map(|index| u32::from(self.nodes[*index].0.own_tasks))
@@ -84,7 +85,7 @@ impl Model {
         let all: Vec<usize> = (0..self.nodes.len()).collect();
         let mut placed = Vec::new();
         while placed.len() < tasks
-            && let Some(index) = self.best(&all, levels, 0)
+            && let Some(index) = self.best_node(&all, levels, 0)
         {
             self.nodes[index].0.own_tasks += 1;
             placed.push(self.nodes[index].1.clone());
@@ -132,7 +133,7 @@ proptest! {
 }
 
 /// Counts placements per node, checking that spec versions make no difference.
-fn counts(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
+fn place_and_count(nodes: Vec<Node>, tasks: Vec<Task>) -> BTreeMap<String, usize> {
     let place = |tasks: Vec<Task>| {
         let (decisions, _) = state(nodes.clone(), tasks).pass(tokio::time::Instant::now());
         count_per_node(&summarize(&decisions).0)
@@ -160,49 +161,56 @@ fn pending_tasks(count: usize, spread: &[&str]) -> Vec<Task> {
 }
 
 #[test]
-fn uneven_starts_are_evened_out() {
+fn new_tasks_even_out_an_existing_imbalance() {
     let mut tasks = pending_tasks(6, &[]);
     tasks.extend((0..5).map(|number| running(task(&format!("old{number}"), "web", 0, &[]), "n3")));
     let nodes = ["n1", "n2", "n3"].map(|id| node(id, 1, &[])).to_vec();
-    assert_eq!(counts(nodes, tasks), expected([("n1", 3), ("n2", 3)]));
+    assert_eq!(
+        place_and_count(nodes, tasks),
+        expected([("n1", 3), ("n2", 3)])
+    );
 
     let mut tasks = pending_tasks(8, &["node.labels.zone"]);
     tasks.extend((0..10).map(|number| running(task(&format!("old{number}"), "web", 0, &[]), "n1")));
     let nodes = ["n1", "n2", "n3"]
         .map(|id| node(id, 1, &[("zone", id)]))
         .to_vec();
-    assert_eq!(counts(nodes, tasks), expected([("n2", 4), ("n3", 4)]));
+    assert_eq!(
+        place_and_count(nodes, tasks),
+        expected([("n2", 4), ("n3", 4)])
+    );
 }
 
 #[test]
-fn one_zone_with_one_node_and_one_with_four() {
+fn zones_get_equal_shares_whatever_their_size() {
     let zone = |id: &str| if id == "n1" { "az1" } else { "az2" };
     let nodes = ["n1", "n2", "n3", "n4", "n5"]
         .map(|id| node(id, 1, &[("az", zone(id))]))
         .to_vec();
     let tasks = pending_tasks(8, &["node.labels.az"]);
     let even = expected([("n1", 4), ("n2", 1), ("n3", 1), ("n4", 1), ("n5", 1)]);
-    assert_eq!(counts(nodes, tasks), even);
+    assert_eq!(place_and_count(nodes, tasks), even);
 }
 
 #[test]
-fn two_levels_with_a_node_that_is_too_small() {
+fn overflow_from_a_full_zone_is_spread_over_racks() {
     let spread = ["node.labels.az", "node.labels.rack"];
-    let place = |id, cpus, az, rack| node(id, cpus, &[("az", az), ("rack", rack)]);
+    let node_in = |id, cpus, az, rack| node(id, cpus, &[("az", az), ("rack", rack)]);
     let nodes = vec![
-        place("n1", 0, "az1", "r1"),
-        place("n2", 5, "az1", "r2"),
-        place("n3", 90, "az2", "r1"),
-        place("n4", 90, "az2", "r1"),
-        place("n5", 90, "az2", "r2"),
-        place("n6", 90, "az2", "r2"),
+        node_in("n1", 0, "az1", "r1"),
+        node_in("n2", 5, "az1", "r2"),
+        node_in("n3", 90, "az2", "r1"),
+        node_in("n4", 90, "az2", "r1"),
+        node_in("n5", 90, "az2", "r2"),
+        node_in("n6", 90, "az2", "r2"),
     ];
     let tasks = (0..12)
         .map(|number| task(&format!("new{number:02}"), "web", 1, &spread))
         .collect();
-    let placed = counts(nodes, tasks);
+    let placed = place_and_count(nodes, tasks);
     assert_eq!(placed.get("n1"), None);
     assert_eq!(placed.get("n2"), Some(&5));
+    // The other 7 tasks go to the two racks of az2.
     let racks = (placed["n3"] + placed["n4"], placed["n5"] + placed["n6"]);
     assert_eq!(racks.0.max(racks.1), 4);
     assert_eq!(racks.0.min(racks.1), 3);
@@ -215,17 +223,20 @@ fn resources_beat_spreading() {
     tasks.extend(["b", "c", "d"].map(|id| running(task(id, "web", 1, &[]), "n2")));
     tasks.extend(["e", "f"].map(|id| task(id, "web", 1, &[])));
     let nodes = vec![node("n1", 2, &[]), node("n2", 10, &[])];
-    assert_eq!(counts(nodes, tasks), expected([("n1", 1), ("n2", 1)]));
+    assert_eq!(
+        place_and_count(nodes, tasks),
+        expected([("n1", 1), ("n2", 1)])
+    );
 }
 
 #[test]
 fn spread_counts_existing_tasks_per_branch() {
     let spread = ["node.labels.dc", "node.labels.rack"];
-    let place = |id, dc, rack| node(id, 1, &[("dc", dc), ("rack", rack)]);
+    let node_in = |id, dc, rack| node(id, 1, &[("dc", dc), ("rack", rack)]);
     let nodes = vec![
-        place("n1", "dc1", "r1"),
-        place("n2", "dc1", "r2"),
-        place("n3", "dc2", "r1"),
+        node_in("n1", "dc1", "r1"),
+        node_in("n2", "dc1", "r2"),
+        node_in("n3", "dc2", "r1"),
     ];
     let mut tasks = pending_tasks(2, &spread);
     for (number, node_id) in ["n1", "n1", "n1", "n2", "n3", "n3", "n3"]
@@ -235,10 +246,13 @@ fn spread_counts_existing_tasks_per_branch() {
         let task = task(&format!("old{number}"), "web", 0, &spread);
         tasks.push(running(task, node_id));
     }
-    assert_eq!(counts(nodes, tasks), expected([("n2", 1), ("n3", 1)]));
+    assert_eq!(
+        place_and_count(nodes, tasks),
+        expected([("n2", 1), ("n3", 1)])
+    );
 }
 
-/// Uses 10,000 nodes and 100,000 tasks with `SWARM_TEST_SCALE=1`.
+/// Uses 10,000 nodes and 100,000 tasks with `SWARM_TEST_SCALE=1`, and a tenth of that by default.
 #[test]
 fn large_clusters_are_filled_evenly() {
     let scale = std::env::var("SWARM_TEST_SCALE")

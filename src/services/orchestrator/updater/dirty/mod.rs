@@ -31,6 +31,7 @@ pub fn is_dirty(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         return true;
     };
     let mut actual = actual.clone();
+    // A task that has already pulled its image needs no new registry credentials.
     if task::is_runnable(task) && (READY..=RUNNING).contains(&task::observed_state(task)) {
         ignore_pull_options(&mut actual, desired);
     }
@@ -63,7 +64,7 @@ fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
     desired.placement != actual.placement && without_placement(desired) == without_placement(actual)
 }
 
-/// Returns true if the node satisfies the new constraints.
+/// Returns true if the node is known and satisfies the constraints. Invalid ones are ignored.
 fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
@@ -167,6 +168,7 @@ mod tests {
             placement.constraints = vec![expression.to_owned()];
             service
         };
+        // An unparsable constraint is ignored, whereas one with an unknown key matches no node.
         assert!(!is_dirty(&constrained("node=node1"), &task, Some(&node)));
         assert!(is_dirty(&constrained("node!=node1"), &task, Some(&node)));
         let fits = constrained("node.id==node1");
