@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// One CPU in the unit of the API.
 pub(crate) const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 
 /// Parses a size such as `64m`, `1.5GiB` or `1048576`. The suffixes k, m, g and t are powers of
@@ -40,8 +39,13 @@ pub fn parse_cpus(text: &str) -> Result<i64, String> {
     let invalid =
         || format!("invalid CPU count {text:?}: expected a number with up to nine decimals");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
-    if fraction.len() > 9 || !digits(whole) || !digits(fraction) || text.is_empty() || text == "." {
+    let is_digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
+    if fraction.len() > 9
+        || !is_digits(whole)
+        || !is_digits(fraction)
+        || text.is_empty()
+        || text == "."
+    {
         return Err(invalid());
     }
     let whole: i64 = if whole.is_empty() {
@@ -56,7 +60,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, String> {
         .ok_or_else(invalid)
 }
 
-/// Parses `500ms`, `1m30s`, `2160h` into the API's duration.
+/// Parses a duration such as `500ms`, `1m30s` or `2160h`.
 pub fn parse_duration(text: &str) -> Result<prost_types::Duration, String> {
     let duration: Duration = if text == "0" {
         Duration::ZERO

@@ -1,6 +1,6 @@
 //! Cluster events: a watch on the local manager, converted to Docker's format and buffered.
 //!
-//! After a start, the buffer is refilled from the raft log. The log has neither the previous versions
+//! At startup, the buffer is refilled from the raft log. The log has neither the previous versions
 //! of objects nor the times of removals, so both are inferred from the preceding events.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -36,18 +36,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
 const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daemon"];
 
-/// The values whose changes an update event reports.
+/// An object's values, such as `replicas`, that events report as `KEY.old` and `KEY.new`.
 type TrackedValues = BTreeMap<&'static str, String>;
 
 /// Recent events, and the subscribers to new ones.
 pub struct EventLog {
     recent: Mutex<VecDeque<Arc<Event>>>,
-    /// Replaced to disconnect all subscribers. Locked after `recent`.
+    /// Replaced to disconnect all subscribers. Lock order: `recent` first.
     subscribers: Mutex<broadcast::Sender<Arc<Event>>>,
 }
 
 impl EventLog {
-    /// Creates an empty log.
     pub fn new() -> EventLog {
         EventLog {
             recent: Mutex::default(),
@@ -95,7 +94,7 @@ impl EventLog {
 #[derive(Default)]
 struct Recorder {
     cluster_id: String,
-    /// The log index up to which changes have been recorded.
+    /// The raft index up to which changes have been recorded.
     index: u64,
     /// The time of the latest event.
     time: Timestamp,
@@ -106,7 +105,7 @@ struct Recorder {
 impl Recorder {
     /// Records events until the watch ends.
     async fn run(&mut self, log: &EventLog, channel: &Channel) -> Result<(), Status> {
-        let (cluster_id, current) = cluster_position(channel).await?;
+        let (cluster_id, current) = cluster_id_and_applied_index(channel).await?;
         let mut replay_end = 0;
         if cluster_id != self.cluster_id {
             let index = replay_start(channel, current).await;
@@ -117,7 +116,7 @@ impl Recorder {
             };
             replay_end = current;
         }
-        // Recovery from a backup can shorten the log.
+        // Recovery from a backup can shorten the raft log.
         self.index = self.index.min(current);
         let result = self.follow(log, channel, replay_end).await;
         // Skip the past events even if replaying them failed, so that they cannot block new ones.
@@ -162,7 +161,7 @@ impl Recorder {
     fn convert(&mut self, change: watch_message::Event, replayed: bool) -> Option<Event> {
         let action = change.action();
         let object = change.object?.object?;
-        let after = tracked_attributes(&object);
+        let after = tracked_values(&object);
         let name = |annotations: Option<Annotations>| annotations.unwrap_or_default().name;
         let (kind, name, id, meta) = match object {
             Object::Node(o) => ("node", naming::node_name(&o), o.id, o.meta),
@@ -174,7 +173,7 @@ impl Recorder {
         };
         let last_seen = self.tracked.remove(&id);
         let old = change.old_object.and_then(|old| old.object);
-        let before = old.as_ref().map(tracked_attributes).or(last_seen);
+        let before = old.as_ref().map(tracked_values).or(last_seen);
         let mut attributes = before
             .map(|before| differences(&before, &after))
             .unwrap_or_default();
@@ -206,7 +205,7 @@ impl Recorder {
 }
 
 /// Returns the cluster's ID and the leader's applied index.
-async fn cluster_position(channel: &Channel) -> Result<(String, u64), Status> {
+async fn cluster_id_and_applied_index(channel: &Channel) -> Result<(String, u64), Status> {
     let mut control = ControlClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let response = control
         .list_clusters(ListClustersRequest::default())
@@ -314,7 +313,7 @@ fn differences(before: &TrackedValues, after: &TrackedValues) -> BTreeMap<String
     attributes
 }
 
-fn tracked_attributes(object: &Object) -> TrackedValues {
+fn tracked_values(object: &Object) -> TrackedValues {
     let mut values = BTreeMap::new();
     let mut set = |key, value: Option<&str>| values.extend(value.map(|value| (key, value.into())));
     match object {

@@ -60,7 +60,7 @@ static REQUEST_DURATION: LazyLock<Option<HistogramVec>> = LazyLock::new(|| {
     ))
 });
 
-/// Serves a request in its own tracing span, whose ID is returned as `X-Request-Id`.
+/// Serves, times and logs a request. Its ID is in the tracing span and the `X-Request-Id` header.
 pub(super) async fn observe(router: Router, request: Request) -> Result<Response, Infallible> {
     let (started, id) = (Instant::now(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
     let span = tracing::info_span!("request", id);

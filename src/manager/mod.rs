@@ -28,7 +28,7 @@ use crate::services::admin::backups::{BackupParts, Backups};
 use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::reclaim;
-use crate::services::control::{DirectReader, is_node_removed};
+use crate::services::control::{DirectReader, removed_node_predicate};
 use crate::services::keys::dek_rotation::Rekey;
 use crate::services::keys::kek_rotation::Autolock;
 use crate::services::monitor::http::Listeners;
@@ -183,7 +183,7 @@ impl Manager {
             spawn_until(&stop_serving, rendezvous.run());
         }
         let authorizer = Arc::new(
-            Authorizer::new(config.security.clone(), is_node_removed(&store))
+            Authorizer::new(config.security.clone(), removed_node_predicate(&store))
                 .with_epoch(directory.epoch().id),
         );
         let reader = DirectReader::new(services.control(), lookup.clone());

@@ -326,7 +326,7 @@ impl Peers for RaftPeers {
         Box::pin(consistency::request_hash(security, addr, index))
     }
 
-    fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
+    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
         let member = self.member.clone();
         Box::pin(async move { member.transfer_leadership().await })
     }
@@ -350,7 +350,7 @@ impl GroupControl for RaftMembers {
         Box::pin(async move { member.remove_member(raft_id).await })
     }
 
-    fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
+    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
         let member = self.0.clone();
         Box::pin(async move { member.transfer_leadership().await })
     }

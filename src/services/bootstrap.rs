@@ -107,7 +107,11 @@ impl BootstrapConfig {
                 .collect(),
             subnet_size: self.network.prefix_len(),
             vxlanudp_port: self.network.data_path_port,
-            unlock_keys: self.unlock_key.iter().map(kek_rotation::entry).collect(),
+            unlock_keys: self
+                .unlock_key
+                .iter()
+                .map(kek_rotation::unlock_key_entry)
+                .collect(),
             ..Default::default()
         };
         network::ensure_network_keys(&mut cluster);
@@ -296,7 +300,10 @@ mod tests {
         };
         assert_eq!(entry.subsystem, "swarm-manager");
         assert_eq!(entry.key, key.as_bytes());
-        assert_eq!(kek_rotation::current(&clusters[0]), Some(key.clone()));
+        assert_eq!(
+            kek_rotation::current_unlock_key(&clusters[0]),
+            Some(key.clone())
+        );
 
         // A later term changes nothing, except that another leader adds its own node.
         assert!(

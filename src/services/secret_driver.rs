@@ -42,7 +42,7 @@ fn failed(error: impl ToString) -> DriverError {
 /// A secret's value as returned by a plugin.
 pub struct SecretValue {
     pub data: Vec<u8>,
-    /// The value is valid for the requesting task only.
+    /// Whether the value is valid for the requesting task only.
     pub task_specific: bool,
 }
 

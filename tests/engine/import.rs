@@ -32,7 +32,7 @@ fn wait_output(engine: &Engine, script: &str, expected: &str) {
 }
 
 /// Replaces an Engine manager with a pair (`swarmd` in front of that Engine), as the migration
-/// guide does.
+/// guide does. Also checks that the import fails while the Engine runs.
 fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     let mut swarmd = Swarmd::prepare_on(host, flags);
     swarmd
@@ -59,8 +59,8 @@ fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     Pair { swarmd, engine }
 }
 
-/// Takes over a swarm of two nodes. The second node joins as `role`, and keeps its container if it
-/// is a worker.
+/// Imports the first manager of a two-node swarm with `--takeover`. The second node has the given
+/// `role`: a worker keeps its container, whereas a manager must leave and join again as a worker.
 fn take_over(role: &str) {
     let lan = Lan::new();
     let host = lan.host();
@@ -81,19 +81,19 @@ fn take_over(role: &str) {
     ));
     wait_output(&manager, "docker service ls | grep -c 1/1", "2");
     let containers = other.wait_running(1, TIMEOUT);
-    let print_identity = "docker info -f '{{.Swarm.Cluster.ID}}'
+    let print_preserved_state = "docker info -f '{{.Swarm.Cluster.ID}}'
         docker swarm ca
         docker swarm join-token -q worker
         docker service inspect -f '{{.ID}} {{.Endpoint.Ports}} {{.Endpoint.VirtualIPs}}' web
         docker inspect -f '{{.ID}} {{range .NetworksAttachments}}{{.Addresses}}{{end}}' \
             $(docker service ps -q -f desired-state=running web)";
-    let before = sh(print_identity);
-    // A loaded machine must not make the new leader reschedule the tasks.
+    let before = sh(print_preserved_state);
+    // Lengthen the heartbeat period, so that a slow test machine causes no rescheduling.
     sh("docker swarm update --dispatcher-heartbeat 20s");
 
     let pair = import(&host, manager, "--takeover", &[]);
     if role == "worker" {
-        pair.wait_output(print_identity, &before);
+        pair.wait_output(print_preserved_state, &before);
     } else {
         other.docker(&["swarm", "leave", "--force"]);
         pair.swarmd.ctl(&["node", "demote", "--wait", "host2"]);
@@ -145,12 +145,12 @@ fn in_place_import_replaces_one_of_three_managers() {
     let mut second = join(&lan.host(), &first, "manager");
     let host = lan.host();
     let third = join(&host, &first, "manager");
-    let reachable = "docker node ls | grep -c -e Leader -e Reachable";
-    wait_output(&third, reachable, "3");
+    let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
+    wait_output(&third, count_reachable, "3");
     first.docker(&["swarm", "update", "--snapshot-interval=5"]);
 
     let pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
-    wait_output(&first, reachable, "3");
+    wait_output(&first, count_reachable, "3");
     // Only the imported member can acknowledge this write, and then only it can be elected.
     second.stop();
     let list = "docker config ls --format '{{.Name}}'";
@@ -169,7 +169,7 @@ fn in_place_import_replaces_one_of_three_managers() {
             .ok_or(status.to_string())
     });
     first.restart();
-    wait_output(&first, reachable, "3");
+    wait_output(&first, count_reachable, "3");
     pair.wait_output(
         "docker node inspect -f '{{.Spec.Role}} {{.Spec.Availability}}' host3",
         "manager active",

@@ -27,7 +27,7 @@ fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[9; 32]).expect("32 bytes"))
 }
 
-/// The child process entry point. Prints each acknowledged index.
+/// The child process entry point. Prints each acknowledged index. A no-op in a normal test run.
 #[test]
 fn writing_child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
@@ -41,14 +41,18 @@ fn writing_child() {
         writeln!(out, "acknowledged {index}").expect("a pipe");
         out.flush().expect("a pipe");
         if index.is_multiple_of(COMPACT_EVERY) {
-            member.stores.db.sync_wal().expect("a sync");
+            member.stores.db.sync_wal().expect("sync the WAL");
             member
                 .stores
                 .log
                 .compact(index - COMPACT_EVERY / 2)
-                .expect("a compaction");
-            member.stores.log.purge().expect("a purge");
-            member.stores.log.update_watermark().expect("a watermark");
+                .expect("compact the log");
+            member.stores.log.purge().expect("purge log files");
+            member
+                .stores
+                .log
+                .update_watermark()
+                .expect("update the watermark");
         }
     }
 }
@@ -62,7 +66,7 @@ fn write_and_kill(dir: &Path) -> u64 {
         .stderr(Stdio::null())
         .spawn()
         .expect("a child");
-    let stop_after = rand::rng().random_range(1..400);
+    let kill_after = rand::rng().random_range(1..400);
     let (mut last, mut count) = (0, 0);
     let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     for line in lines.map_while(Result::ok) {
@@ -72,8 +76,8 @@ fn write_and_kill(dir: &Path) -> u64 {
         };
         last = index.trim().parse().expect("an index");
         count += 1;
-        if count == stop_after {
-            child.kill().expect("a kill");
+        if count == kill_after {
+            child.kill().expect("kill the child");
         }
     }
     child.wait().expect("an exit status");
@@ -96,12 +100,13 @@ fn every_acknowledged_entry_survives_a_kill() {
         assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
         assert!(member.stores.applied.index <= member.stores.log.last_index());
         assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = member.store.check().expect("a check");
+        let report = member.store.check().expect("check the store");
         assert!(report.is_clean(), "round {round}: {report:?}");
         member.store.view(|view| {
+            // Every entry but the first creates a service.
             for index in 2..=acknowledged {
                 let expected = service(index);
-                let found = view.get::<Service>(&expected.id).expect("a read");
+                let found = view.get::<Service>(&expected.id).expect("read the service");
                 assert_eq!(found.as_deref(), Some(&expected), "round {round}");
             }
         });
@@ -115,7 +120,7 @@ fn second_process_is_rejected_at_once() {
     let dir = StateDir::open(temp.path()).expect("the directory");
     create_node_key(&dir, None);
     let expected = format!("is in use by process {}", std::process::id());
-    let time_rejection = |_| {
+    let measure_rejection = |_| {
         let start = std::time::Instant::now();
         let output = Command::new(env!("CARGO_BIN_EXE_swarm-db"))
             .arg("inspect")
@@ -130,6 +135,6 @@ fn second_process_is_rejected_at_once() {
         elapsed
     };
     // Take the best of several runs, since the machine may be loaded.
-    let fastest = (0..5).map(time_rejection).min().expect("an error");
+    let fastest = (0..5).map(measure_rejection).min().expect("five timings");
     assert!(fastest < std::time::Duration::from_secs(1), "{fastest:?}");
 }

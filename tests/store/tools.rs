@@ -99,8 +99,9 @@ pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
             change.encode_to_vec(),
         ),
     ];
-    log.append(&entries, Some(&state)).expect("an append");
-    log.update_watermark().expect("a watermark");
+    log.append(&entries, Some(&state))
+        .expect("append to the log");
+    log.update_watermark().expect("update the watermark");
 }
 
 #[test]
@@ -115,6 +116,7 @@ fn log_describes_each_entry() {
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
+    // A header and seven entries.
     assert_eq!(lines.len(), 8, "{text}");
     let fifth = format!("create service {}", service(5).id);
     assert!(
@@ -127,14 +129,15 @@ fn log_describes_each_entry() {
         lines[7].ends_with("unknown add member bee node2 10.0.0.2:2377"),
         "{text}"
     );
+    // Service names contain "needle". Without `--objects`, no object contents are printed.
     assert!(!text.contains("needle"), "{text}");
 
     let found = json(&["log", dir, "--from", "4", "--to", "7", "--limit", "3"]);
-    let indexes: Vec<_> = found.as_array().expect("a list").iter().collect();
-    assert_eq!(indexes.len(), 3);
-    assert_eq!(indexes[0]["index"], 4);
-    assert_eq!(indexes[0]["actions"][0]["table"], "service");
-    assert!(indexes[0].get("objects").is_none());
+    let entries: Vec<_> = found.as_array().expect("a list").iter().collect();
+    assert_eq!(entries.len(), 3);
+    assert_eq!(entries[0]["index"], 4);
+    assert_eq!(entries[0]["actions"][0]["table"], "service");
+    assert!(entries[0].get("objects").is_none());
     let found = json(&["log", dir, "--from", "4", "--limit", "1", "--objects"]);
     assert_eq!(
         found[0]["objects"][0]["spec"]["annotations"]["name"],
@@ -151,7 +154,7 @@ fn log_reports_corrupt_entry() {
     let mut content = std::fs::read(&log).expect("a log");
     // This offset is inside the third entry's ciphertext.
     content[700] ^= 1;
-    std::fs::write(&log, content).expect("a write");
+    std::fs::write(&log, content).expect("write succeeds");
     let output = swarm_db(&["log", path_text(temp.path())]);
     assert_eq!(output.status.code(), Some(2), "{}", stdout(&output));
     let printed = stdout(&output) + &stderr(&output);
@@ -164,6 +167,7 @@ fn objects_are_found_through_indexes() {
     create_stopped_manager(temp.path(), 6, None);
     let dir = path_text(temp.path());
     let all = json(&["ls", dir, "service", "--index", "name"]);
+    // Every entry but the first creates a service.
     assert_eq!(all.as_array().map(Vec::len), Some(5));
     let name = service_name(3).to_uppercase();
     let found = json(&["ls", dir, "service", "--index", "name", "--value", &name]);
@@ -225,7 +229,7 @@ fn the_unlock_key_may_come_from_a_file() {
     create_stopped_manager(&state, 3, Some(&kek()));
     let dir = path_text(&state);
     let file = temp.path().join("key");
-    std::fs::write(&file, format!("{UNLOCK_KEY}\n")).expect("a write");
+    std::fs::write(&file, format!("{UNLOCK_KEY}\n")).expect("write succeeds");
     let locked = swarm_db(&["log", dir]);
     assert_eq!(locked.status.code(), Some(1));
     assert!(
@@ -242,11 +246,13 @@ fn the_unlock_key_may_come_from_a_file() {
         .spawn()
         .expect("swarm-db runs");
     let mut stdin = child.stdin.take().expect("a pipe");
-    stdin.write_all(UNLOCK_KEY.as_bytes()).expect("a write");
+    stdin
+        .write_all(UNLOCK_KEY.as_bytes())
+        .expect("write succeeds");
     drop(stdin);
     assert!(child.wait().expect("an exit status").success());
 
-    std::fs::write(&file, "\n").expect("a write");
+    std::fs::write(&file, "\n").expect("write succeeds");
     let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
     assert!(
         stderr(&output).contains("no unlock key"),
@@ -269,9 +275,9 @@ fn unlock_key_flag_overrides_environment() {
     create_stopped_manager(&locked, 3, Some(&kek()));
     create_stopped_manager(&unlocked, 3, None);
     let file = temp.path().join("key");
-    std::fs::write(&file, UNLOCK_KEY).expect("a write");
+    std::fs::write(&file, UNLOCK_KEY).expect("write succeeds");
     let other = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&[7; 32]));
-    for (variable, arguments) in [
+    for (key_in_env, arguments) in [
         (UNLOCK_KEY, &["check", path_text(&locked)][..]),
         (
             other.as_str(),
@@ -285,7 +291,7 @@ fn unlock_key_flag_overrides_environment() {
         ("", &["check", path_text(&unlocked)]),
     ] {
         let output = command(arguments)
-            .env("SWARM_UNLOCK_KEY", variable)
+            .env("SWARM_UNLOCK_KEY", key_in_env)
             .output()
             .expect("swarm-db runs");
         assert!(output.status.success(), "{}", stderr(&output));
@@ -298,8 +304,8 @@ fn append_request(dir: &Path, ring: &DekRing, request: InternalRaftRequest) {
     let mut member = Member::open(dir, ring);
     let data = request.encode_to_vec();
     let log = &mut member.stores.log;
-    let index = crate::member::append_request(log, data.clone()).expect("an append");
-    log.update_watermark().expect("a watermark");
+    let index = crate::member::append_request(log, data.clone()).expect("append to the log");
+    log.update_watermark().expect("update the watermark");
     apply_to(&member.store, index, data);
 }
 
@@ -340,7 +346,7 @@ fn create_secret_request() -> InternalRaftRequest {
     }
 }
 
-/// Creates a stopped member with services 2 to 6 and a secret.
+/// Creates a stopped manager with services 2 to 6 and a secret.
 fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
     let state_dir = StateDir::open(dir).expect("a directory");
     let ring = create_node_key(&state_dir, kek);
@@ -404,6 +410,7 @@ fn diff_lists_changed_objects() {
         format!("removed service {} needle-service-4", service(4).id),
         format!("added service {} needle-service-1000", service(1000).id),
         "changed secret secret-1 password spec.data".to_owned(),
+        // The summary rows, with counts per table.
         "service 3 1 1 1 0".to_owned(),
         "secret 0 0 0 1 0".to_owned(),
     ] {
@@ -440,7 +447,7 @@ fn directories_with_different_unlock_keys_are_compared() {
     create_stopped_manager(&second, 4, Some(&other));
     let file = temp.path().join("second.key");
     let key = format!("SWMKEY-1-{}", data_encoding::BASE64_NOPAD.encode(&other));
-    std::fs::write(&file, key).expect("a write");
+    std::fs::write(&file, key).expect("write succeeds");
     let output = swarm_db(&[
         "diff",
         path_text(&first),
@@ -489,7 +496,9 @@ fn one_key_on_standard_input_opens_several_directories() {
             .spawn()
             .expect("swarm-db runs");
         let mut stdin = child.stdin.take().expect("a pipe");
-        stdin.write_all(UNLOCK_KEY.as_bytes()).expect("a write");
+        stdin
+            .write_all(UNLOCK_KEY.as_bytes())
+            .expect("write succeeds");
         drop(stdin);
         child.wait_with_output().expect("an exit status")
     };
@@ -509,7 +518,7 @@ fn statistics_add_up() {
     let temp = tempfile::tempdir().expect("a directory");
     create_manager_with_secret(temp.path(), None);
     std::fs::create_dir(temp.path().join("raft/db/7")).expect("a directory");
-    std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("a write");
+    std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("write succeeds");
     let found = json(&["stats", path_text(temp.path())]);
     let tables = found["tables"].as_array().expect("a list");
     let table = |name: &str| tables.iter().find(|table| table["table"] == name);
@@ -574,9 +583,14 @@ fn export_writes_swarmkit_snapshot() {
     let before = read_files(&state);
     let file = temp.path().join("state.pb");
     let (dir, out) = (path_text(&state), path_text(&file));
-    // Without the key there is no file, not even a part of one.
+    // Without the unlock key, the export fails and leaves no partial file.
     assert_eq!(swarm_db(&["export", dir, out]).status.code(), Some(1));
-    assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 1);
+    assert_eq!(
+        std::fs::read_dir(temp.path())
+            .expect("list the directory")
+            .count(),
+        1
+    );
 
     let output = swarm_db(&["export", dir, out, "--unlock-key", UNLOCK_KEY]);
     assert!(output.status.success(), "{}", stderr(&output));
@@ -627,7 +641,12 @@ fn state_and_log_are_decrypted() {
     let plain = temp.path().join("plain");
     let (dir, out) = (path_text(&state), path_text(&plain));
     assert_eq!(swarm_db(&["decrypt", dir, out]).status.code(), Some(1));
-    assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 1);
+    assert_eq!(
+        std::fs::read_dir(temp.path())
+            .expect("list the directory")
+            .count(),
+        1
+    );
 
     let arguments = [
         "decrypt",
@@ -665,7 +684,12 @@ fn state_and_log_are_decrypted() {
         Some(1),
         "must not overwrite"
     );
-    assert_eq!(std::fs::read_dir(temp.path()).expect("a list").count(), 2);
+    assert_eq!(
+        std::fs::read_dir(temp.path())
+            .expect("list the directory")
+            .count(),
+        2
+    );
     assert!(read_files(&state) == before, "the directory was modified");
 }
 

@@ -41,10 +41,10 @@ pub struct AgentsArgs {
     /// Control socket of the manager to join
     #[arg(short, long, env = "SWARM_SOCKET", default_value = DEFAULT_SOCKET)]
     socket: PathBuf,
-    /// Join through this manager instead: host or host:port
+    /// Address of the manager to join (host or host:port), instead of --socket
     #[arg(long, requires = "join_token")]
     join_addr: Option<String>,
-    /// Token for workers; with --join-addr
+    /// Worker join token; used only with --join-addr
     #[arg(long, env = "SWARM_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
     /// Hostname prefix
@@ -152,7 +152,6 @@ async fn leader_addr(control: &Control) -> anyhow::Result<String> {
     .await
 }
 
-/// Removes the stopped nodes from the cluster.
 async fn remove_nodes(socket: &Path, ids: Vec<String>) -> anyhow::Result<()> {
     let control = Control::new(control_socket(socket).await?);
     for chunk in ids.chunks(BULK_CONCURRENCY) {

@@ -40,7 +40,7 @@ pub struct ChurnArgs {
     /// Number of simulated nodes
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     nodes: u64,
-    /// Allowed growth in percent, from the peak of the second third of the run to that of the last
+    /// Percentage by which peak use in the last third of the run may exceed the middle third's
     #[arg(long, default_value_t = 5)]
     max_growth: u32,
     #[command(flatten)]
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_and_compaction_cycles_are_level() {
+    fn warm_up_and_compactions_do_not_count_as_growth() {
         assert!(levels_off(|cycle| cycle.min(120)));
         assert!(levels_off(|cycle| 100 + cycle % 70));
     }

@@ -18,7 +18,7 @@ pub struct RecoveryArgs {
     /// Number of managers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
     managers: u8,
-    /// Number of objects
+    /// Number of objects (configs) to create before the recovery
     #[arg(long, default_value_t = 100_000)]
     objects: usize,
     /// Payload size of each object

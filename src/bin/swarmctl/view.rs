@@ -16,7 +16,7 @@ pub trait ListRow: Row {
 
     fn id(&self) -> &str;
 
-    /// Adjusts the template fields, which by default are the cells under their column titles.
+    /// Adjusts the fields of `--format` templates. By default there is one field per column.
     fn extend_fields(&self, _fields: &mut Value) {}
 }
 
@@ -61,8 +61,8 @@ impl ListArgs {
             );
         }
         for (key, field) in supported {
-            let given = self.filter.iter().filter(|(given, _)| given == key);
-            let values: Vec<_> = given.map(|(_, value)| value.as_str()).collect();
+            let filters = self.filter.iter().filter(|(name, _)| name == key);
+            let values: Vec<_> = filters.map(|(_, value)| value.as_str()).collect();
             rows.retain(|row| values.is_empty() || matches(key, &json!(row)[field], &values));
         }
         if self.quiet {
@@ -143,17 +143,17 @@ pub struct InspectArgs {
 }
 
 impl InspectArgs {
-    /// Returns `docker` as JSON or, with `--raw`, `stored`, which has the protobuf type `kind`.
+    /// Converts `api_object` to JSON. With `--raw`, converts `stored`, of protobuf type `kind`.
     pub fn document(
         &self,
         kind: &str,
         stored: &impl prost::Message,
-        docker: &impl ToJson,
+        api_object: &impl ToJson,
     ) -> anyhow::Result<Value> {
         if self.raw {
             message_json(&format!("docker.swarmkit.v1.{kind}"), stored)
         } else {
-            Ok(serde_json::from_slice(&docker.to_json())?)
+            Ok(serde_json::from_slice(&api_object.to_json())?)
         }
     }
 

@@ -15,7 +15,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// systemd discards messages larger than 4 KiB.
 const STATUS_CHARS_MAX: usize = 500;
 
-/// Reports each state of the node to the service manager, if there is one.
+/// Reports each state of the node to systemd, if `NOTIFY_SOCKET` is set. Never returns.
 ///
 /// The process is ready once it serves requests. Readiness requires neither a quorum nor an unlock
 /// key; otherwise booting this host would wait for other hosts or for an operator.

@@ -1,4 +1,4 @@
-//! The JSON form of container specs. See [`super::json`] for the table syntax.
+//! The JSON form of container specs. See [`super::json`] for the syntax of `model!`.
 
 use super::json::*;
 use crate::api::types::privileges::credential_spec::Source;
@@ -102,7 +102,7 @@ model!(privileges::CredentialSpec {} write |this, w| {
 });
 
 fn credential_source(input: Input) -> Result<Source> {
-    let mut given = vec![
+    let mut sources = vec![
         (
             "config",
             Source::Config(input.field("Config").since(40).decode()?),
@@ -113,8 +113,8 @@ fn credential_source(input: Input) -> Result<Source> {
             Source::Registry(input.field("Registry").decode()?),
         ),
     ];
-    given.retain(|(_, Source::Config(s) | Source::File(s) | Source::Registry(s))| !s.is_empty());
-    let reason = match given.as_slice() {
+    sources.retain(|(_, Source::Config(s) | Source::File(s) | Source::Registry(s))| !s.is_empty());
+    let reason = match sources.as_slice() {
         [(_, source)] => return Ok(source.clone()),
         [] => r#"must either provide "file", "registry", or "config" for credential spec"#.into(),
         [(a, _), (b, _)] => format!("cannot specify both {a:?} and {b:?} credential specs"),

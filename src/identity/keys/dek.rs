@@ -5,8 +5,7 @@
 //! the encryption of the private key, the seal is authenticated, so these headers are the
 //! definitive check of a KEK.
 //!
-//! Records are written as NaCl secretbox and read as secretbox or Fernet. With a key only encrypted
-//! records are accepted, and without one only plaintext records.
+//! Records are written as NaCl secretbox and read as secretbox or Fernet.
 
 use std::fmt;
 
@@ -23,7 +22,7 @@ use zeroize::Zeroizing;
 use crate::api::types::MaybeEncryptedRecord;
 use crate::api::types::maybe_encrypted_record::Algorithm;
 
-/// Length of a new data key.
+/// Length of a generated DEK.
 pub(crate) const DEK_BYTES: usize = 32;
 
 const CURRENT_HEADER: &str = "raft-dek";
@@ -171,11 +170,11 @@ pub enum RecordError {
     #[error("cannot decrypt: record is not encrypted")]
     NotEncrypted,
     #[error("cannot decrypt record encrypted using {0}")]
-    NoDecrypter(String),
+    UnknownAlgorithm(String),
     #[error("cannot decrypt: invalid nonce size {0}, expected {NONCE_BYTES}")]
     NonceSize(usize),
     #[error("cannot decrypt: wrong key or corrupt record")]
-    Open,
+    WrongKeyOrCorrupt,
     #[error("cannot encrypt: system random number generator failed")]
     Random,
 }
@@ -206,7 +205,7 @@ fn seal_secretbox(
 ) -> Result<MaybeEncryptedRecord, RecordError> {
     let data = secretbox(key)
         .encrypt(&Nonce::from(nonce), plain)
-        .map_err(|_| RecordError::Open)?;
+        .map_err(|_| RecordError::WrongKeyOrCorrupt)?;
     Ok(MaybeEncryptedRecord {
         algorithm: Algorithm::SecretboxSalsa20Poly1305 as i32,
         data,
@@ -218,7 +217,7 @@ fn seal_secretbox(
 pub fn open(record: &[u8], key: Option<&[u8]>) -> Result<Zeroizing<Vec<u8>>, RecordError> {
     let record = MaybeEncryptedRecord::decode(record).map_err(|_| RecordError::NotARecord)?;
     let algorithm = Algorithm::try_from(record.algorithm).map_err(|_| {
-        RecordError::NoDecrypter(format!("the unknown algorithm {}", record.algorithm))
+        RecordError::UnknownAlgorithm(format!("the unknown algorithm {}", record.algorithm))
     })?;
     match (algorithm, key.filter(|key| !key.is_empty())) {
         (Algorithm::None, None) => Ok(Zeroizing::new(record.data)),
@@ -241,7 +240,7 @@ fn open_secretbox(
     secretbox(key)
         .decrypt(&Nonce::from(nonce), record.data.as_slice())
         .map(Zeroizing::new)
-        .map_err(|_| RecordError::Open)
+        .map_err(|_| RecordError::WrongKeyOrCorrupt)
 }
 
 /// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The
@@ -251,23 +250,25 @@ fn open_fernet(token: &[u8], key: &[u8]) -> Result<Zeroizing<Vec<u8>>, RecordErr
     const HEADER_BYTES: usize = 1 + 8;
     const IV_BYTES: usize = 16;
     const MAC_BYTES: usize = 32;
-    let token = BASE64URL.decode(token).map_err(|_| RecordError::Open)?;
+    let token = BASE64URL
+        .decode(token)
+        .map_err(|_| RecordError::WrongKeyOrCorrupt)?;
     if token.len() < HEADER_BYTES + IV_BYTES + MAC_BYTES || token[0] != VERSION {
-        return Err(RecordError::Open);
+        return Err(RecordError::WrongKeyOrCorrupt);
     }
     let key = padded(key);
     let (signed, mac) = token.split_at(token.len() - MAC_BYTES);
     let signing = hmac::Key::new(hmac::HMAC_SHA256, &key[..16]);
-    hmac::verify(&signing, signed, mac).map_err(|_| RecordError::Open)?;
+    hmac::verify(&signing, signed, mac).map_err(|_| RecordError::WrongKeyOrCorrupt)?;
     let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(
         &key[16..],
         &signed[HEADER_BYTES..HEADER_BYTES + IV_BYTES],
     )
-    .map_err(|_| RecordError::Open)?;
+    .map_err(|_| RecordError::WrongKeyOrCorrupt)?;
     cipher
         .decrypt_padded_vec_mut::<Pkcs7>(&signed[HEADER_BYTES + IV_BYTES..])
         .map(Zeroizing::new)
-        .map_err(|_| RecordError::Open)
+        .map_err(|_| RecordError::WrongKeyOrCorrupt)
 }
 
 fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {
@@ -381,7 +382,10 @@ mod tests {
             "CAESFYU3aTnLaS8+avQSyLG1fiItiFk9qhoYAAECAwQFBgcICQoLDA0ODxAREhMUFRYX"
         );
         assert_eq!(open(&encoded, Some(&key())).unwrap().as_slice(), b"swarm");
-        assert_eq!(open(&encoded, Some(b"other")), Err(RecordError::Open));
+        assert_eq!(
+            open(&encoded, Some(b"other")),
+            Err(RecordError::WrongKeyOrCorrupt)
+        );
         assert_eq!(open(&encoded, None), Err(RecordError::Encrypted));
     }
 
@@ -399,7 +403,10 @@ mod tests {
         let opened = open(&record(token), Some(&key())).unwrap();
         assert_eq!(opened.as_slice(), b"swarm");
         for corrupt in ["", "!", "gAAAAA==", &token.replace("AAEC", "AAED")] {
-            assert_eq!(open(&record(corrupt), Some(&key())), Err(RecordError::Open));
+            assert_eq!(
+                open(&record(corrupt), Some(&key())),
+                Err(RecordError::WrongKeyOrCorrupt)
+            );
         }
     }
 
@@ -414,6 +421,7 @@ mod tests {
         assert_eq!(open(&plain, Some(&[])).unwrap().as_slice(), key());
         assert_eq!(open(&plain, Some(&key())), Err(RecordError::NotEncrypted));
         let sealed = seal(&key(), Some(&key())).unwrap();
+        // The prefix encodes the algorithm (secretbox) and the start of the `data` field.
         assert!(BASE64.encode(&sealed).starts_with("CAESM"));
     }
 
@@ -433,6 +441,6 @@ mod tests {
             ..Default::default()
         };
         let opened = open(&unknown.encode_to_vec(), Some(&key()));
-        assert!(matches!(opened, Err(RecordError::NoDecrypter(_))));
+        assert!(matches!(opened, Err(RecordError::UnknownAlgorithm(_))));
     }
 }

@@ -44,7 +44,7 @@ pub trait Peers: Send + Sync + 'static {
     /// Requests a member's state hash at `index`.
     fn request_hash(&self, member: &Member, index: u64) -> BoxFuture<'static, MemberState>;
     /// Transfers leadership. Completes when another leader is known.
-    fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>>;
+    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
 /// The state reported by one member.
@@ -173,7 +173,7 @@ impl ConsistencyCheck {
             return Ok(true);
         }
         tracing::error!("leader state differs from the majority; transferring leadership");
-        match self.peers.transfer().await {
+        match self.peers.transfer_leadership().await {
             Ok(()) => Ok(false),
             Err(error) => Err(format!("cannot transfer leadership: {error}")),
         }
@@ -494,7 +494,7 @@ mod tests {
             })
         }
 
-        fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
+        fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
             *self.0.transfers.lock() += 1;
             Box::pin(std::future::ready(Ok(())))
         }

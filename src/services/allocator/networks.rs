@@ -21,7 +21,7 @@ pub fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
     let subnet = Subnet::parse(config)?.cidr();
     network::check_assignable(subnet)
         .map_err(|error| AllocError::InvalidSpec(error.to_string()))?;
-    // SwarmKit accepts a range that is wider than its subnet, so stored networks may have one.
+    // `Subnet::parse` must accept a range wider than its subnet, as SwarmKit may have stored one.
     match config.range.parse::<IpNet>() {
         Ok(range) if !subnet.contains(&range) => Err(AllocError::InvalidSpec(format!(
             "ipam configuration: subnet {subnet} does not contain range {range}"
@@ -34,6 +34,7 @@ pub fn validate_ipam_config(config: &IpamConfig) -> Result<(), AllocError> {
 #[derive(Debug)]
 struct Block {
     subnet: IpNet,
+    /// The part of the subnet from which addresses are assigned (`--ip-range`).
     range: IpNet,
     owner: String,
 }
@@ -106,7 +107,7 @@ impl AddressSpace {
         }
     }
 
-    /// Excludes a network's VXLAN IDs from automatic choice, and its subnets while others are free.
+    /// Makes automatic allocation skip a network's VXLAN IDs and, if possible, its subnets.
     pub(super) fn avoid(&mut self, network: &Network) {
         self.avoided.insert(network);
     }
@@ -218,6 +219,7 @@ impl AddressSpace {
         network: &Network,
         configs: &[IpamConfig],
     ) -> Result<String, AllocError> {
+        // Each subnet needs one ID, unless both its `family` and its address are IPv6.
         let configs = configs.iter();
         let count = configs
             .filter(|config| config.family() != AddressFamily::Ipv6 || !config.subnet.contains(':'))
@@ -247,7 +249,7 @@ impl AddressSpace {
     }
 }
 
-/// Rejects overlapping subnets, except for one subnet that is divided into disjoint ranges.
+/// Rejects overlapping subnets, unless they are identical and their ranges are disjoint.
 fn check_overlap<'a>(
     block: &Block,
     others: impl Iterator<Item = &'a Block>,

@@ -179,7 +179,7 @@ impl Ca for CaService {
             .shared
             .cluster()?
             .ok_or_else(|| Status::unavailable("cluster is not initialized yet; retry shortly"))?;
-        let key = kek_rotation::current(&cluster);
+        let key = kek_rotation::current_unlock_key(&cluster);
         Ok(Response::new(GetUnlockKeyResponse {
             unlock_key: key.map_or_else(Vec::new, |key| key.as_bytes().to_vec()),
             version: Some(Version {

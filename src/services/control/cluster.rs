@@ -125,7 +125,7 @@ impl ControlService {
                     cluster.spec = Some(without_signing_ca(spec));
                     purge_expired_revocations(tx, &mut cluster)?;
                     rotate_requested_tokens(tx, &mut cluster, &root_ca, &rotation)?;
-                    kek_rotation::update(&mut cluster, rotation.manager_unlock_key)
+                    kek_rotation::update_unlock_key(&mut cluster, rotation.manager_unlock_key)
                         .map_err(|error| ControlError::Internal(error.to_string()))?;
                     Ok(tx.update(cluster)?)
                 };

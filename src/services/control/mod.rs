@@ -57,7 +57,7 @@ pub(super) use node::check_engine_promotion;
 pub use node::gc::DOWN_NODE_RETENTION_LABEL;
 pub(crate) use node::gc::NodeGc;
 pub(crate) use node::orphans::OrphanSweep;
-pub(crate) use node::removed::is_node_removed;
+pub(crate) use node::removed::removed_node_predicate;
 pub use validate::limits::MAX_REPLICAS_LABEL;
 
 /// Response metadata of reads: the log index that the response reflects.

@@ -23,8 +23,7 @@ use crate::identity::{Kek, SecurityConfig, UnlockKey};
 use crate::runtime::blocking;
 use crate::storage::{Interest, RecvError, Store, StoreObject, Table};
 
-/// Delay before retrying after a failure.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The background task that keeps the key file encrypted with the cluster's unlock key.
 pub struct Autolock {
@@ -58,7 +57,7 @@ impl Autolock {
             let retry_after = if up_to_date {
                 Duration::MAX
             } else {
-                RETRY_AFTER
+                RETRY_DELAY
             };
             // The event's content is irrelevant: the next iteration rereads the cluster.
             if let Ok(Err(RecvError::Closed)) =
@@ -75,7 +74,7 @@ impl Autolock {
         if self.security.current().role() != Role::Manager {
             return true;
         }
-        let key = current(cluster);
+        let key = current_unlock_key(cluster);
         let kek = Kek::new(
             key.as_ref().map_or(&[], |key| key.as_bytes()),
             cluster.version(),
@@ -112,7 +111,7 @@ impl Autolock {
 const SUBSYSTEM: &str = "swarm-manager";
 
 /// Builds the `Cluster.unlock_keys` entry for `key`.
-pub fn entry(key: &UnlockKey) -> EncryptionKey {
+pub fn unlock_key_entry(key: &UnlockKey) -> EncryptionKey {
     EncryptionKey {
         subsystem: SUBSYSTEM.to_owned(),
         key: key.as_bytes().to_vec(),
@@ -120,29 +119,28 @@ pub fn entry(key: &UnlockKey) -> EncryptionKey {
     }
 }
 
-/// Returns whether autolock is enabled.
-pub fn is_locked(cluster: &Cluster) -> bool {
+pub fn autolock_enabled(cluster: &Cluster) -> bool {
     cluster.spec().encryption_config().auto_lock_managers
 }
 
 /// Returns the cluster's unlock key if autolock is enabled.
-pub fn current(cluster: &Cluster) -> Option<UnlockKey> {
+pub fn current_unlock_key(cluster: &Cluster) -> Option<UnlockKey> {
     let mut entries = cluster.unlock_keys.iter();
     let entry = entries.find(|entry| entry.subsystem == SUBSYSTEM)?;
-    UnlockKey::from_bytes(&entry.key).filter(|_| is_locked(cluster))
+    UnlockKey::from_bytes(&entry.key).filter(|_| autolock_enabled(cluster))
 }
 
 /// Adds or removes the unlock key to match the cluster's spec. `rotate` replaces an existing key.
-pub fn update(cluster: &mut Cluster, rotate: bool) -> Result<(), UnlockKeyError> {
-    let is_locked = is_locked(cluster);
+pub fn update_unlock_key(cluster: &mut Cluster, rotate: bool) -> Result<(), UnlockKeyError> {
+    let autolock_enabled = autolock_enabled(cluster);
     let entries = &mut cluster.unlock_keys;
     let exists = entries.iter().any(|entry| entry.subsystem == SUBSYSTEM);
-    if is_locked && exists && !rotate {
+    if autolock_enabled && exists && !rotate {
         return Ok(());
     }
     entries.retain(|entry| entry.subsystem != SUBSYSTEM);
-    if is_locked {
-        entries.push(entry(&UnlockKey::generate()?));
+    if autolock_enabled {
+        entries.push(unlock_key_entry(&UnlockKey::generate()?));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The key manager: the keys with which Engines encrypt gossip and overlay traffic.
 //!
 //! Engines receive the keys in every session message. They require exactly [`KEYS_PER_SUBSYSTEM`]
-//! keys per subsystem, unique Lamport times, and at most one replaced key per subsystem and update.
+//! keys per subsystem, unique Lamport times, and at most one new key per subsystem in each update.
 //! They silently reject any other set, so keys are created and rotated only here.
 //!
 //! The first keys are written together with the cluster object. The time of each rotation is
@@ -23,7 +23,7 @@ use crate::storage::{StoreError, Tx};
 pub const SUBSYSTEM_GOSSIP: &str = "networking:gossip";
 /// Subsystem of the keys that encrypt overlay traffic.
 pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
-/// Keys per subsystem. The middle one encrypts and all decrypt, so nodes can be one rotation apart.
+/// Keys per subsystem. The second newest encrypts and all decrypt, so a node can lag by a rotation.
 pub const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
@@ -226,6 +226,7 @@ mod tests {
         let store = test.store();
         store.update(|tx| tx.create(cluster())).await.unwrap();
         let created = time::now().seconds;
+        // At 9000 the clock jumps ahead; it is corrected at 26, and jumps again at 9001.
         let mut rotations = Vec::new();
         for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 9001] {
             let rotated = store

@@ -43,14 +43,14 @@ const NODES_PER_PASS_MAX: usize = 64;
 pub trait GroupControl: Send + Sync + 'static {
     /// Returns this manager's raft ID.
     fn raft_id(&self) -> u64;
-    /// Returns the members, or `None` if this node is not one.
+    /// Returns the members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
     /// Returns whether an operator has forced the member's removal regardless of quorum.
     fn is_removal_forced(&self, raft_id: u64) -> bool;
     /// Removes a member. Completes when the change is applied locally.
     fn remove(&self, raft_id: u64) -> BoxFuture<'static, Result<(), RaftError>>;
     /// Transfers leadership. Completes when another leader is known.
-    fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>>;
+    fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
 /// The leader service that promotes and demotes nodes.
@@ -88,7 +88,7 @@ struct RoleReconciler {
     backoffs: BTreeMap<String, Backoff>,
 }
 
-/// One pass over some nodes.
+/// The IDs of the nodes to reconcile in one pass.
 struct Pass {
     group: Arc<dyn GroupControl>,
     nodes: Vec<String>,
@@ -207,6 +207,7 @@ async fn reconcile(
     let node = store.view(|view| view.get::<Node>(node_id))?;
     let desired = match &node {
         Some(node) => desired_role(node),
+        // A deleted node's raft member is removed, as in a demotion.
         None => Some(NodeRole::Worker),
     };
     match desired {
@@ -264,7 +265,8 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
     Ok(true)
 }
 
-/// Removes a member from the raft group. Returns whether it is gone.
+/// Removes a raft member and returns whether it is gone. If the member is this manager, tries to
+/// transfer leadership instead, so that the next leader removes it.
 async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_id: u64) -> bool {
     let id = format!("{raft_id:x}");
     if !group.is_removal_forced(raft_id)
@@ -279,8 +281,8 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
         return false;
     }
     if raft_id == group.raft_id() {
-        // Spawned because the transfer ends the term, which cancels this future.
-        let transfer = tokio::spawn(group.transfer());
+        // Spawned because the transfer ends the leadership term, which cancels this future.
+        let transfer = tokio::spawn(group.transfer_leadership());
         match transfer.await {
             Ok(Ok(())) => {
                 tracing::info!("transferred leadership; the next leader will remove this manager");
@@ -387,7 +389,7 @@ mod tests {
             .boxed()
         }
 
-        fn transfer(&self) -> BoxFuture<'static, Result<(), RaftError>> {
+        fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>> {
             let group = self.0.clone();
             async move {
                 group.operations.lock().push("transfer".to_owned());
@@ -490,7 +492,7 @@ mod tests {
             ("n5", MANAGER, WORKER),
         ];
         let fixture = Fixture::new(group, &nodes).await;
-        // A promotion requested before the term.
+        // A promotion requested before the role manager started.
         fixture.wait_for_role("n5", MANAGER).await;
         // Promotion does not change the group.
         fixture.set_desired_role("n4", MANAGER).await;
@@ -544,7 +546,7 @@ mod tests {
     #[tokio::test]
     async fn last_manager_is_not_demoted() {
         let fixture = Fixture::new(FakeGroup::new(&[true]), &[("n1", WORKER, MANAGER)]).await;
-        // Later writes give the reconciler time to see the request.
+        // These writes only give the reconciler time to act on the demotion.
         fixture.set_desired_role("n1", MANAGER).await;
         fixture.set_desired_role("n1", WORKER).await;
         assert!(fixture.group.operations().is_empty());
@@ -578,7 +580,8 @@ mod tests {
         ];
         let fixture = Fixture::new(FakeGroup::new(&[true, true]), &nodes).await;
         fixture.wait_for_operations(&["remove 2"]).await;
-        // The same during a term: the node registers right after joining.
+        // The same while the role manager runs. The no-op update of `n3` stands for the node's
+        // registration, which follows its join.
         let joined = Member {
             raft_id: 3,
             node_id: "n3".into(),

@@ -29,9 +29,8 @@ impl Gauges {
         Ok(gauges)
     }
 
-    /// Adds the memory use of the store's caches.
     pub fn add_caches(&self, store: &Store) -> Result<()> {
-        let sizes = self.family(
+        let sizes = self.register(
             "swarm_store_cache_bytes",
             "Memory used by a cache",
             &["cache"],
@@ -46,19 +45,20 @@ impl Gauges {
         Ok(())
     }
 
-    /// Returns the metrics in the text format.
+    /// Returns the metrics in the Prometheus text format.
     pub fn encode(&self) -> Result<String> {
         prometheus::TextEncoder::new().encode_to_string(&self.0.gather())
     }
 
-    fn family(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
+    fn register(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
         let family = GaugeVec::new(Opts::new(name, help), labels)?;
         self.0.register(Box::new(family.clone()))?;
         Ok(family)
     }
 
+    /// Registers a gauge without labels and sets it.
     fn set(&self, name: &str, help: &str, value: impl Into<f64>) -> Result<()> {
-        self.family(name, help, &[])?
+        self.register(name, help, &[])?
             .with_label_values(&[])
             .set(value.into());
         Ok(())
@@ -66,7 +66,7 @@ impl Gauges {
 
     fn add_manager(&self, facts: &Facts) -> Result<()> {
         let (manager, status) = (&facts.local, &facts.local.status);
-        let info = self.family(
+        let info = self.register(
             "swarm_node_info",
             "Identity of this node",
             &["swarm_id", "node_id"],
@@ -91,7 +91,7 @@ impl Gauges {
                 free as f64,
             )?;
         }
-        let expiry = self.family(
+        let expiry = self.register(
             "swarm_certificate_expiry_timestamp_seconds",
             "End of a certificate's validity",
             &["certificate"],
@@ -154,7 +154,7 @@ impl Gauges {
             "1 on the leader if managers hold different states",
             facts.consistency_check_failed(),
         )?;
-        let lags = self.family(
+        let lags = self.register(
             "swarm_raft_follower_lag_entries",
             "Committed entries that a follower lacks",
             &["node_id", "node"],
@@ -183,7 +183,7 @@ impl Gauges {
                 count,
             )?;
         }
-        let nodes = self.family("swarm_manager_nodes", "Number of nodes", &["state"])?;
+        let nodes = self.register("swarm_manager_nodes", "Number of nodes", &["state"])?;
         for state in [
             State::Unknown,
             State::Down,
@@ -199,13 +199,13 @@ impl Gauges {
                 .with_label_values(&[&state.as_str_name().to_lowercase()])
                 .set(count as f64);
         }
-        let tasks = self.family("swarm_manager_tasks_total", "Number of tasks", &["state"])?;
+        let tasks = self.register("swarm_manager_tasks_total", "Number of tasks", &["state"])?;
         for state in (0..=TaskState::Orphaned as i32).flat_map(TaskState::try_from) {
             tasks
                 .with_label_values(&[&state.as_str_name().to_lowercase()])
                 .set(workload.tasks.observed(state) as f64);
         }
-        let pending = self.family(
+        let pending = self.register(
             "swarm_manager_pending_tasks",
             "Tasks that wait for the allocator or the scheduler",
             &["reason"],
@@ -227,7 +227,7 @@ impl Gauges {
     }
 
     fn add_addresses(&self, facts: &Facts) -> Result<()> {
-        let networks = self.family(
+        let networks = self.register(
             "swarm_network_addresses",
             "IPv4 addresses of a network",
             &["network", "state"],
@@ -249,7 +249,7 @@ impl Gauges {
 
     fn add_findings(&self, facts: &Facts) -> Result<()> {
         let findings = checks::evaluate(facts);
-        let totals = self.family("swarm_doctor_findings", "Number of findings", &["severity"])?;
+        let totals = self.register("swarm_doctor_findings", "Number of findings", &["severity"])?;
         for severity in [WARNING, CRITICAL] {
             let count = findings
                 .iter()
@@ -257,7 +257,7 @@ impl Gauges {
                 .count();
             totals.with_label_values(&[severity]).set(count as f64);
         }
-        let per_finding = self.family(
+        let per_finding = self.register(
             "swarm_doctor_finding",
             "1 for each finding of swarmctl doctor",
             &["check", "severity", "subject"],

@@ -16,8 +16,8 @@ const PARENT: &str = "swarmd";
 const CPU_PERIOD_US: i64 = 100_000;
 /// The kernel's minimum CFS quota.
 const CPU_QUOTA_MIN_US: i64 = 1_000;
-/// Maximum kill rounds without `cgroup.kill`. Each catches the processes forked during the previous
-/// one.
+/// Maximum rounds of killing processes one by one, where the kernel lacks `cgroup.kill`. Each round
+/// catches the processes forked during the previous one.
 const KILL_ROUNDS: usize = 100;
 
 /// The resource limits of a task. 0 means unlimited.
@@ -146,7 +146,7 @@ fn create_v1(
 /// Returns the existing cgroups of a task.
 pub(crate) fn task_cgroups(task_id: &str) -> Vec<PathBuf> {
     let root = Path::new(ROOT);
-    // The v2 hierarchy has no controller directory.
+    // "" stands for the v2 hierarchy, which has no directory per controller.
     ["", "memory", "cpu", "pids"]
         .iter()
         .map(|controller| root.join(controller).join(PARENT).join(task_id))

@@ -175,26 +175,32 @@ mod tests {
         }))
         .unwrap()
         .unwrap();
-        let age = Duration::from_secs;
+        let secs = Duration::from_secs;
         let mut tracker = HealthTracker::new(&health);
         for n in 0..5 {
-            assert_eq!(tracker.observe(false, age(n)), HealthState::Starting);
-            assert_eq!(tracker.next_delay(&health, age(n)), age(1));
+            assert_eq!(tracker.observe(false, secs(n)), HealthState::Starting);
+            assert_eq!(tracker.next_delay(&health, secs(n)), secs(1));
         }
-        assert_eq!(tracker.observe(true, age(6)), HealthState::Healthy);
-        assert_eq!(tracker.next_delay(&health, age(6)), age(10));
+        assert_eq!(tracker.observe(true, secs(6)), HealthState::Healthy);
+        assert_eq!(tracker.next_delay(&health, secs(6)), secs(10));
         assert_eq!(
-            tracker.observe(false, age(7)),
+            tracker.observe(false, secs(7)),
             HealthState::Healthy,
             "one failure is below the limit"
         );
-        assert_eq!(tracker.observe(true, age(8)), HealthState::Healthy);
-        assert_eq!(tracker.observe(false, age(9)), HealthState::Healthy);
-        assert_eq!(tracker.observe(false, age(10)), HealthState::Unhealthy);
+        assert_eq!(tracker.observe(true, secs(8)), HealthState::Healthy);
+        assert_eq!(tracker.observe(false, secs(9)), HealthState::Healthy);
+        assert_eq!(tracker.observe(false, secs(10)), HealthState::Unhealthy);
         assert_eq!(tracker.failures(), 2);
 
-        let mut late = HealthTracker::new(&health);
-        assert_eq!(late.observe(false, age(60)), HealthState::Starting);
-        assert_eq!(late.observe(false, age(61)), HealthState::Unhealthy);
+        let mut after_start_period = HealthTracker::new(&health);
+        assert_eq!(
+            after_start_period.observe(false, secs(60)),
+            HealthState::Starting
+        );
+        assert_eq!(
+            after_start_period.observe(false, secs(61)),
+            HealthState::Unhealthy
+        );
     }
 }

@@ -46,12 +46,9 @@ const REQUEST_BYTES_MAX: u32 = 16 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for draining output after exit. A surviving descendant may hold the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for killing leftover descendants.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between kill rounds.
-const KILL_INTERVAL: Duration = Duration::from_millis(2);
-/// Delay between attempts to write the exit record.
-const EXIT_RETRY_DELAY: Duration = Duration::from_secs(1);
+const KILL_DESCENDANTS_TIMEOUT: Duration = Duration::from_secs(5);
+const KILL_ROUND_DELAY: Duration = Duration::from_millis(2);
+const EXIT_RECORD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Read buffer size, equal to the default pipe capacity.
 const READ_BYTES: usize = 64 << 10;
 
@@ -59,15 +56,18 @@ const READ_BYTES: usize = 64 << 10;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LaunchRequest {
     pub(crate) task_id: String,
+    /// The task's control directory.
     pub(crate) control: PathBuf,
     pub(crate) argv: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
+    /// The working directory.
     pub(crate) dir: PathBuf,
     pub(crate) ids: Option<UserIds>,
     pub(crate) limits: Vec<ResourceLimit>,
-    /// Directories of the control groups to join.
+    /// Directories of the cgroups to join.
     pub(crate) cgroups: Vec<PathBuf>,
     pub(crate) stop_signal: i32,
+    /// Time between `stop_signal` and `SIGKILL`.
     pub(crate) grace: Duration,
     pub(crate) ports: Vec<BoundPort>,
     pub(crate) log_key: Vec<u8>,
@@ -94,7 +94,7 @@ pub(crate) enum LaunchResponse {
 pub fn shim_main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        // There is no stderr. The agent learns of failures from the response or the records.
+        // There is no stderr. The agent sees failures in the response or the control directory.
         Err(_) => ExitCode::FAILURE,
     }
 }
@@ -157,7 +157,7 @@ pub(crate) fn encode_request(request: &LaunchRequest) -> io::Result<Vec<u8>> {
 
 fn respond(mut socket: UnixStream, response: &LaunchResponse) {
     if let Ok(text) = serde_json::to_vec(response) {
-        // If the agent is gone, its successor reads the records.
+        // If the agent is gone, it finds the result in the control directory after its restart.
         let _ = socket.write_all(&text);
     }
 }
@@ -287,7 +287,7 @@ impl Shim {
                 }
             }
         }
-        // The process is not reaped yet, so its group ID cannot have been reused.
+        // Kill the rest of the group before reaping the process, while its ID cannot be reused.
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
         self.kill_descendants();
@@ -316,9 +316,8 @@ impl Shim {
         }
     }
 
-    /// Kills all remaining descendants.
     fn kill_descendants(&self) {
-        let deadline = std::time::Instant::now() + KILL_TIMEOUT;
+        let deadline = std::time::Instant::now() + KILL_DESCENDANTS_TIMEOUT;
         for cgroup in &self.cgroups {
             cgroup::kill_all(cgroup);
         }
@@ -332,7 +331,7 @@ impl Shim {
                 // Its children are reparented to the shim and killed in the next round.
                 let _ = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::NOHANG);
             }
-            std::thread::sleep(KILL_INTERVAL);
+            std::thread::sleep(KILL_ROUND_DELAY);
         }
     }
 }
@@ -416,7 +415,7 @@ fn open_log(request: &LaunchRequest) -> io::Result<Arc<Mutex<LogWriter>>> {
     Ok(Arc::new(Mutex::new(LogWriter::open(config, key)?)))
 }
 
-/// Copies one output stream to the log on its own thread, regardless of disk errors.
+/// Copies one output stream to the log on its own thread. Keeps reading if log writes fail.
 fn copy_to_log(
     mut source: impl Read + Send + 'static,
     stream: LogStream,
@@ -439,14 +438,13 @@ fn copy_to_log(
     });
 }
 
-/// Writes the exit record, retrying until it succeeds.
+/// Writes the exit record, retrying until it succeeds or the task is removed.
 fn record_exit(control: &ControlDir, record: &ExitRecord) {
     while control.write_exit(record).is_err() {
         if !control.0.exists() {
-            // The task has been removed.
             return;
         }
-        std::thread::sleep(EXIT_RETRY_DELAY);
+        std::thread::sleep(EXIT_RECORD_RETRY_DELAY);
     }
 }
 

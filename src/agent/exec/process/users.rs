@@ -6,7 +6,7 @@ use super::spawn::UserIds;
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// The contents of both files.
+/// The contents of `/etc/passwd` and `/etc/group`.
 pub(crate) struct Users {
     /// Lines of `name:password:uid:gid:...`.
     passwd: String,
@@ -36,6 +36,7 @@ impl Users {
         let number = |text: &str| text.parse::<u32>().ok();
         let (uid, primary_gid, name) = match &entry {
             Some(fields) => (number(fields[2]), number(fields[3]), fields[0]),
+            // A numeric user need not be listed. As in Docker, its group defaults to root.
             None => (number(user), Some(0), ""),
         };
         let uid = uid.ok_or_else(|| format!("unknown user {user}"))?;
@@ -51,7 +52,7 @@ impl Users {
         for group in groups {
             gids.push(self.gid(group)?);
         }
-        // The kernel reads this ID as "leave unchanged", so the task would keep running as root.
+        // The kernel reads `u32::MAX` as "leave unchanged", so the task would keep running as root.
         if uid == u32::MAX || gids.contains(&u32::MAX) {
             return Err(format!("invalid user or group ID {}", u32::MAX));
         }

@@ -35,7 +35,7 @@ async fn container_labels_override_plan() {
     controller.prepare().await.unwrap();
     assert_eq!(started_at.elapsed(), Duration::from_secs(2));
     controller.start().await.unwrap();
-    // A cancelled wait does not restart the run.
+    // Cancelling `wait` does not reset the task's run time: it still exits after 2 s + 1 min.
     let wait = tokio::time::timeout(Duration::from_secs(20), controller.wait()).await;
     assert!(wait.is_err());
     let error = controller.wait().await.unwrap_err();
@@ -52,7 +52,7 @@ fn exit_error(code: i32) -> TaskError {
 }
 
 #[tokio::test]
-async fn description_accepts_any_service_and_changes_only_on_request() {
+async fn node_description_lists_overlay_but_no_executor_and_changes_only_on_request() {
     let executor = SimExecutor::new(Plan::default(), Capacity::default());
     let before = executor.describe().await.unwrap();
     let plugins = before.engine.clone().unwrap().plugins;

@@ -8,7 +8,7 @@ use super::Outcome;
 use crate::keys::Unlock;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
-use swarm_manager::services::admin::backups::{StoppedPlan, back_up_stopped};
+use swarm_manager::services::admin::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::state_dir::StateDir;
 
 #[derive(clap::Args)]
@@ -37,23 +37,23 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let dir = StateDir::open_shared(&arguments.dir)?;
     let keys = arguments.unlock.keys(&dir)?;
     let passphrase = arguments.passphrase.read()?;
-    let plan = StoppedPlan {
+    let options = OfflineBackupOptions {
         directory: &arguments.to,
         passphrase: passphrase.as_ref(),
         locked: keys.locked,
         without_log: arguments.without_log,
     };
     let progress = ByteProgress::start();
-    let result = back_up_stopped(&dir, &keys.ring, &plan, &mut |update| {
+    let result = back_up_stopped(&dir, &keys.ring, &options, &mut |update| {
         progress.show(update.step.name(), update.bytes_done, update.bytes_total);
         ControlFlow::Continue(())
     });
     progress.finish();
     let result = result?;
-    if result.applied_entries > 0 {
+    if result.replayed_entries > 0 {
         eprintln!(
             "applied {} log entries to the backup, {} of them not known to be committed",
-            result.applied_entries, result.uncertain_entries
+            result.replayed_entries, result.uncertain_entries
         );
     }
     if result.written.manifest.log_left_out {

@@ -91,7 +91,7 @@ impl RaftFiles {
             .find_map(|key| dek::open(&data, Some(key.as_bytes())).ok());
         plain
             .map(|mut plain| std::mem::take(&mut *plain))
-            .ok_or(RecordError::Open)
+            .ok_or(RecordError::WrongKeyOrCorrupt)
     }
 }
 

@@ -33,7 +33,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, Table, files};
 
-pub use stopped::{StoppedPlan, back_up_stopped};
+pub use stopped::{OfflineBackupOptions, back_up_stopped};
 
 /// Directory under `raft/` that holds the checkpoint during a backup.
 const STAGING_DIR: &str = "backup";

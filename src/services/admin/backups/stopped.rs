@@ -24,7 +24,7 @@ use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, files};
 
 /// Options for [`back_up_stopped`].
-pub struct StoppedPlan<'a> {
+pub struct OfflineBackupOptions<'a> {
     /// Directory in which to create the backup.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
@@ -35,10 +35,9 @@ pub struct StoppedPlan<'a> {
 }
 
 /// The result of an offline backup.
-pub struct StoppedBackup {
+pub struct OfflineBackup {
     pub written: CompletedBackup,
-    /// Log entries replayed into the backup.
-    pub applied_entries: u64,
+    pub replayed_entries: u64,
     /// Replayed entries that are not known to be committed.
     pub uncertain_entries: u64,
 }
@@ -47,24 +46,25 @@ pub struct StoppedBackup {
 pub fn back_up_stopped(
     dir: &StateDir,
     ring: &DekRing,
-    plan: &StoppedPlan<'_>,
+    options: &OfflineBackupOptions<'_>,
     observe: Observer<'_>,
-) -> Result<StoppedBackup, BackupFailure> {
-    require_outside(dir, plan.directory)?;
+) -> Result<OfflineBackup, BackupFailure> {
+    require_outside(dir, options.directory)?;
     let stores =
         ReadOnlyStores::open(dir, ring, &RaftStoreOptions::default()).map_err(BackupError::Open)?;
-    if let (Err(error), false) = (&stores.status, plan.without_log) {
+    if let (Err(error), false) = (&stores.status, options.without_log) {
         return Err(BackupFailure::Unusable(error.to_string()));
     }
-    let info = source_info(dir, &stores, plan)?;
-    backup::prepare_directory(plan.directory)?;
-    backup::remove_partials(plan.directory, &info.node_id)?;
-    // Stage under a partial backup name, so that the next backup cleans up after a crash.
-    let now = OffsetDateTime::now_utc() - Duration::SECOND;
-    let name = BackupName::begin(&info.node_id, now)?.partial();
-    let staging = plan.directory.join(name.to_string());
+    let info = source_info(dir, &stores, options)?;
+    backup::prepare_directory(options.directory)?;
+    backup::remove_partials(options.directory, &info.node_id)?;
+    // Stage under a partial backup name, so that the next backup cleans up after a crash. The name
+    // is backdated so that it differs from that of the real backup.
+    let backdated = OffsetDateTime::now_utc() - Duration::SECOND;
+    let name = BackupName::begin(&info.node_id, backdated)?.partial();
+    let staging = options.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&staging)?;
-    let result = write_from(&staging, dir, &stores, ring, &info, plan, observe);
+    let result = stage_and_write(&staging, dir, &stores, ring, &info, options, observe);
     let removed = files::remove_directory(&staging);
     let completed = result?;
     removed.map_err(|error| BackupError::Io {
@@ -75,38 +75,38 @@ pub fn back_up_stopped(
     Ok(completed)
 }
 
-fn write_from(
+fn stage_and_write(
     staging: &Path,
     dir: &StateDir,
     stores: &ReadOnlyStores,
     ring: &DekRing,
     info: &SourceInfo,
-    plan: &StoppedPlan<'_>,
+    options: &OfflineBackupOptions<'_>,
     observe: Observer<'_>,
-) -> Result<StoppedBackup, BackupFailure> {
+) -> Result<OfflineBackup, BackupFailure> {
     let copy = staging.join("tables");
     let source = stores.db.as_ref().map_err(unusable)?.path();
     copy_files(source, &copy)?;
-    let (mut applied_entries, mut uncertain_entries) = (0, 0);
+    let (mut replayed_entries, mut uncertain_entries) = (0, 0);
     if let (Ok(log), Ok(applied)) = (&stores.log, &stores.status)
         && log.last_index() > applied.index
     {
         let db = Db::open(&copy, ring, &DbOptions::default()).map_err(BackupError::Db)?;
         let store = Store::open(Arc::new(db)).map_err(BackupError::Store)?;
-        applied_entries = raft::replay(log, &store).map_err(unusable)?;
+        replayed_entries = raft::replay(log, &store).map_err(unusable)?;
         uncertain_entries = log.last_index() - log.hard_state().commit.max(applied.index);
         store.close();
     }
     let target = Plan {
-        directory: plan.directory,
-        passphrase: plan.passphrase,
+        directory: options.directory,
+        passphrase: options.passphrase,
         live_state_dir: None,
     };
     let small_files = backup::read_small_files(dir.path())?;
     let written = backup::write(&target, info, &small_files, &copy, ring, observe)?;
-    Ok(StoppedBackup {
+    Ok(OfflineBackup {
         written,
-        applied_entries,
+        replayed_entries,
         uncertain_entries,
     })
 }
@@ -118,7 +118,7 @@ fn unusable(error: impl ToString) -> BackupFailure {
 fn source_info(
     dir: &StateDir,
     stores: &ReadOnlyStores,
-    plan: &StoppedPlan<'_>,
+    options: &OfflineBackupOptions<'_>,
 ) -> Result<SourceInfo, BackupFailure> {
     if let Ok(log) = &stores.log
         && let Some(identity) = log.identity()
@@ -130,7 +130,7 @@ fn source_info(
             epoch: log.epoch().map_err(unusable)?.id,
             address: identity.address.clone(),
             term: log.hard_state().term,
-            locked: plan.locked,
+            locked: options.locked,
             unlock_key_fingerprint: None,
             log_left_out: stores.status.is_err(),
         });
@@ -157,7 +157,7 @@ fn source_info(
         epoch: raft::membership::epoch::new_epoch_id(),
         address: String::new(),
         term: 0,
-        locked: plan.locked,
+        locked: options.locked,
         unlock_key_fingerprint: None,
         log_left_out: true,
     })

@@ -92,7 +92,7 @@ impl CaFixture {
         let routes =
             Routes::new(self.service.ca_server()).add_service(self.service.node_ca_server());
         let security = security.clone();
-        let removed = crate::services::control::is_node_removed(&self.store);
+        let removed = crate::services::control::removed_node_predicate(&self.store);
         let authorizer = Arc::new(Authorizer::new(security.clone(), removed));
         tokio::spawn(serve(listener, security, authorizer, None, routes, stop));
     }

@@ -17,7 +17,7 @@ use prost_types::Timestamp;
 
 use super::orphans::{self, OrphanOutcome};
 use super::remove;
-use super::removed::{Removal, purge_expired_overflow};
+use super::removed::{Removal, purge_expired_overflowed};
 use crate::api::time;
 use crate::api::types::node_spec::Membership;
 use crate::api::types::node_status::State;
@@ -100,7 +100,7 @@ pub(crate) async fn sweep(
             tracing::info!(node_id = node.id, "removed stale node");
         }
     }
-    purge_expired_overflow(store, now).await
+    purge_expired_overflowed(store, now).await
 }
 
 /// Returns the cluster's retention for down workers, if set.

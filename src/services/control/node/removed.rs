@@ -103,16 +103,16 @@ pub(super) fn revoke(
 }
 
 /// Returns the removed node in `resource`, if its revocation overflowed.
-fn read_overflow(resource: &Resource) -> Option<RemovedNode> {
+fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
     let info = records::read::<StoredRemovedNode>(resource)?.info?;
     (info.certificate_expires_unix_seconds != 0).then_some(info)
 }
 
-/// Returns a predicate for nodes whose certificate is revoked. It runs for every request, so it
-/// keeps the cluster object, which a long list makes too large for the store's cache.
+/// Returns a predicate that tests whether a node is revoked. It runs for every request, so it
+/// caches the cluster object, which can be too large for the store's cache.
 ///
 /// A read error is reported as `UNAVAILABLE`, because a node treats a revocation as final.
-pub(crate) fn is_node_removed(
+pub(crate) fn removed_node_predicate(
     store: &Store,
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {
     let store = store.clone();
@@ -129,7 +129,7 @@ pub(crate) fn is_node_removed(
     move |node_id| {
         let record = store.view(|tx| tx.get::<Resource>(node_id));
         if let Some(record) = record.as_ref().map_err(unavailable)?
-            && read_overflow(record).is_some()
+            && read_if_overflowed(record).is_some()
         {
             return Ok(true);
         }
@@ -142,27 +142,27 @@ pub(crate) fn is_node_removed(
     }
 }
 
-fn list_overflow(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
+fn list_overflowed_revocations(tx: &ReadTx) -> Result<Vec<RemovedNode>, StoreError> {
     let mut nodes = Vec::new();
     tx.each::<Resource>(By::Kind(StoredRemovedNode::KIND.to_owned()), |resource| {
-        nodes.extend(read_overflow(resource))
+        nodes.extend(read_if_overflowed(resource))
     })?;
     Ok(nodes)
 }
 
-/// Deletes the overflow revocations that are past their grace period at `now`.
-pub(super) async fn purge_expired_overflow(store: &Store, now: Timestamp) -> ControlResult<()> {
+/// Deletes the overflowed revocations that are past their grace period at `now`.
+pub(super) async fn purge_expired_overflowed(store: &Store, now: Timestamp) -> ControlResult<()> {
     let is_expired = |node: &RemovedNode| {
         node.certificate_expires_unix_seconds <= now.seconds - REVOCATION_GRACE_SECONDS
     };
     let reader = store.clone();
-    let nodes = blocking(move || reader.view(list_overflow)).await?;
+    let nodes = blocking(move || reader.view(list_overflowed_revocations)).await?;
     let mut batch = store.batch();
     for node in nodes.into_iter().filter(is_expired) {
         let purge = |tx: &mut Tx| -> Result<(), StoreError> {
             // The node may have been restored and removed again since the scan.
             let current = tx.get::<Resource>(&node.node_id)?;
-            if current.as_deref().and_then(read_overflow).as_ref() == Some(&node) {
+            if current.as_deref().and_then(read_if_overflowed).as_ref() == Some(&node) {
                 tx.delete::<Resource>(&node.node_id)?;
             }
             Ok(())
@@ -172,7 +172,7 @@ pub(super) async fn purge_expired_overflow(store: &Store, now: Timestamp) -> Con
     Ok(batch.commit().await?)
 }
 
-/// Deletes a node's removal record, if any.
+/// Deletes a node's removal record, if any. Leaves the revocation list unchanged.
 pub(crate) fn delete_record(tx: &mut Tx, node_id: &str) -> ControlResult<()> {
     Ok(records::delete::<StoredRemovedNode>(tx, node_id)?)
 }
@@ -245,7 +245,7 @@ impl Nodes for ControlService {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
-            let mut nodes = list_overflow(tx)?;
+            let mut nodes = list_overflowed_revocations(tx)?;
             for (id, revoked) in &cluster.blacklisted_certificates {
                 let resource = tx.get::<Resource>(id)?;
                 let stored = resource.and_then(|resource| records::read(&resource));
@@ -272,7 +272,6 @@ impl Nodes for ControlService {
 }
 
 impl ControlService {
-    /// Returns the `Nodes` gRPC service.
     pub fn nodes_server(&self) -> NodesServer<ControlService> {
         NodesServer::new(self.clone())
     }
@@ -296,7 +295,7 @@ fn removal_order(node: &RemovedNode) -> (i64, &str) {
     (node.removed_unix_seconds, &node.node_id)
 }
 
-/// Lifts a node's revocation and recreates the node.
+/// Lifts a node's revocation and recreates the node as a worker that is down.
 fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let mut cluster = default_cluster(tx)?;
 
@@ -304,7 +303,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     let stored: Option<StoredRemovedNode> = resource.as_deref().and_then(records::read);
     let removed = match cluster.blacklisted_certificates.remove(id) {
         Some(revoked) => Some(describe(id, &revoked, stored.clone())),
-        None => resource.as_deref().and_then(read_overflow),
+        None => resource.as_deref().and_then(read_if_overflowed),
     };
     let removed = removed.ok_or_else(|| ControlError::not_found("removed node", id))?;
     let encoded = stored.as_ref().map(|stored| stored.node.as_slice());
@@ -329,7 +328,7 @@ fn restore(tx: &mut Tx, id: &str, clock: &Clock) -> ControlResult<RemovedNode> {
     Ok(removed)
 }
 
-/// Fails if the node's certificate is no longer valid.
+/// Fails if the node's certificate is no longer valid. Succeeds if none is stored.
 fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlResult<()> {
     if certificate_not_after(node).is_none() {
         return Ok(());

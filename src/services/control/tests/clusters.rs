@@ -332,7 +332,7 @@ async fn unlock_key_exists_only_with_autolock() {
         assert_redacted(&returned.await.unwrap());
         let stored = env.get::<Cluster>("c1").unwrap();
         assert!(stored.unlock_keys.contains(&foreign));
-        let key = crate::services::keys::kek_rotation::current(&stored);
+        let key = crate::services::keys::kek_rotation::current_unlock_key(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
             (autolock, 1 + usize::from(autolock))

@@ -454,7 +454,7 @@ async fn excess_revocations_are_stored_outside_the_cluster_object() {
         ..default_cluster()
     }])
     .await;
-    let is_removed = is_node_removed(&env.store);
+    let is_removed = removed_node_predicate(&env.store);
     let is_revoked = |id| is_removed(id).unwrap();
     assert!(is_revoked("old0"));
     for id in ["n1", "n2"] {

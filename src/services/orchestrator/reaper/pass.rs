@@ -18,9 +18,9 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 /// Number of slots read per store view.
 const SLOTS_PER_VIEW: usize = 64;
 
-/// Up to this many tasks per requested slot, reading all tasks of a global service is cheaper than
-/// reading all tasks of each node.
-const TASKS_PER_SLOT_MAX: usize = 64;
+/// The assumed number of tasks on a node. It decides whether the slots of a global service are
+/// cheaper to read through the service index or the node index.
+const TASKS_PER_NODE_ESTIMATE: usize = 64;
 
 /// Runs one pass. Each task is rechecked in the transaction that deletes it.
 pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError> {
@@ -84,8 +84,8 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     })
 }
 
-/// Deletes a task that is marked for removal, once it has stopped or has lost both its service and
-/// its node. Returns the remaining retention if it is kept for diagnosis.
+/// Deletes a task if `is_discarded` holds, or if it is marked for removal and has lost both service
+/// and node. Returns the remaining retention if a failed task is kept for diagnosis instead.
 fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duration>, StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(None);
@@ -112,7 +112,7 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ReapPlan {
     delete: Vec<String>,
-    /// Number of tasks over the limit that are still running.
+    /// Number of tasks that were skipped only because they have not finished.
     running: usize,
 }
 
@@ -139,7 +139,7 @@ fn plan_slots<'a>(
         return Ok(Vec::new());
     }
     let mut plans = Vec::with_capacity(slots.len());
-    for (slot, mut tasks) in slots.iter().zip(tasks_of(view, &service, slots)?) {
+    for (slot, mut tasks) in slots.iter().zip(tasks_of_each_slot(view, &service, slots)?) {
         // Tasks of other job iterations are removed by the orchestrator.
         tasks.retain(|task| !task::is_stale_iteration(task, &service));
         // The slot of a removed node needs no history.
@@ -163,8 +163,7 @@ fn plan_slots<'a>(
     Ok(plans)
 }
 
-/// Returns the tasks of each slot.
-fn tasks_of(
+fn tasks_of_each_slot(
     view: &ReadTx,
     service: &Service,
     slots: &[SlotKey],
@@ -181,7 +180,7 @@ fn tasks_of(
     }
     let service_tasks = view.task_counts_of_service(&service.id).total();
     let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
-    let read_by_service = service_tasks <= (slots.len() * TASKS_PER_SLOT_MAX) as u64;
+    let read_by_service = service_tasks <= (slots.len() * TASKS_PER_NODE_ESTIMATE) as u64;
     if read_by_service {
         for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
             by_node.entry(task.node_id.clone()).or_default().push(task);
@@ -199,7 +198,7 @@ fn tasks_of(
     Ok(tasks_by_slot)
 }
 
-/// Selects the oldest finished tasks until at most `limit` remain. `is_kept` exempts a task.
+/// Picks finished tasks to delete, oldest first, until `limit` remain. `is_kept` exempts a task.
 fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) -> bool) -> ReapPlan {
     let mut plan = ReapPlan::default();
     let mut remaining = tasks.len();

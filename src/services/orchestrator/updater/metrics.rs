@@ -1,4 +1,4 @@
-//! Gauges of updates, in the default registry.
+//! Gauges of service updates, in the default Prometheus registry.
 
 use std::sync::LazyLock;
 
@@ -9,7 +9,6 @@ use crate::storage::metrics::registered;
 /// A gauge, unless it could not be registered.
 pub type Gauge = LazyLock<Option<IntGauge>>;
 
-/// Updates and rollbacks in progress.
 pub static RUNNING: Gauge = LazyLock::new(|| {
     register(
         "swarm_manager_updates_running",
@@ -17,7 +16,6 @@ pub static RUNNING: Gauge = LazyLock::new(|| {
     )
 });
 
-/// Updates without progress for a minute.
 pub static STALLED: Gauge = LazyLock::new(|| {
     register(
         "swarm_manager_updates_stalled",
@@ -29,7 +27,7 @@ fn register(name: &str, help: &str) -> Option<IntGauge> {
     registered(prometheus::register_int_gauge!(name, help))
 }
 
-/// A guard that increments a gauge until it is dropped.
+/// A guard that increments a gauge when created and decrements it when dropped.
 #[derive(Debug)]
 pub struct GaugeGuard(&'static Gauge);
 

@@ -1,4 +1,5 @@
-//! Property tests: incremental accounting equals a recount for any history and event delay.
+//! Property tests: the scheduler's incremental resource accounting equals a recount from scratch,
+//! for any sequence of changes and any delay in their delivery.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,22 +19,24 @@ use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 use crate::storage::{Action, Change, StoreObject};
 
+/// A store change or scheduler action. Steps on existing tasks select one with `pick_task`.
 #[derive(Debug, Clone)]
 enum Step {
-    Node {
+    PutNode {
         number: u8,
         cpus: u8,
         ready: bool,
     },
     RemoveNode(u8),
-    Task {
+    CreateTask {
         service: u8,
         cpus: u8,
         port: bool,
+        /// Units of a generic resource to reserve.
         generic: u8,
         on_node: Option<u8>,
     },
-    Report {
+    ReportState {
         task: u8,
         state: i32,
     },
@@ -42,9 +45,10 @@ enum Step {
         state: i32,
     },
     UnassignTask(u8),
-    Delete(u8),
+    DeleteTask(u8),
     /// Delivers the next changes to the scheduler.
     Deliver(u8),
+    /// Runs a scheduling pass and commits its decisions.
     Pass,
 }
 
@@ -53,15 +57,15 @@ fn step() -> impl Strategy<Value = Step> {
     let desired_states = prop::sample::select(vec![SHUTDOWN, REMOVE]);
     prop_oneof![
         2 => (0u8..4, 0u8..8, prop::bool::weighted(0.8))
-            .prop_map(|(number, cpus, ready)| Step::Node { number, cpus, ready }),
+            .prop_map(|(number, cpus, ready)| Step::PutNode { number, cpus, ready }),
         1 => (0u8..4).prop_map(Step::RemoveNode),
         6 => (0u8..3, 0u8..3, any::<bool>(), 0u8..2, prop::option::weighted(0.2, 0u8..4)).prop_map(
-            |(service, cpus, port, generic, on_node)| Step::Task { service, cpus, port, generic, on_node }
+            |(service, cpus, port, generic, on_node)| Step::CreateTask { service, cpus, port, generic, on_node }
         ),
-        4 => (any::<u8>(), states).prop_map(|(task, state)| Step::Report { task, state }),
+        4 => (any::<u8>(), states).prop_map(|(task, state)| Step::ReportState { task, state }),
         2 => (any::<u8>(), desired_states).prop_map(|(task, state)| Step::SetDesired { task, state }),
         1 => any::<u8>().prop_map(Step::UnassignTask),
-        1 => any::<u8>().prop_map(Step::Delete),
+        1 => any::<u8>().prop_map(Step::DeleteTask),
         6 => (1u8..6).prop_map(Step::Deliver),
         4 => Just(Step::Pass),
     ]
@@ -91,7 +95,7 @@ impl FakeStore {
         self.record(Action::Update, &task);
     }
 
-    fn pick(&self, number: u8) -> Option<Task> {
+    fn pick_task(&self, number: u8) -> Option<Task> {
         let count = self.tasks.len().max(1);
         let task = self.tasks.values().nth(usize::from(number) % count);
         task.map(|task| Task::clone(task))
@@ -99,7 +103,7 @@ impl FakeStore {
 
     fn apply(&mut self, step: &Step, state: &mut State, now: Instant) {
         match step {
-            Step::Node {
+            Step::PutNode {
                 number,
                 cpus,
                 ready,
@@ -125,7 +129,7 @@ impl FakeStore {
                     self.record(Action::Remove, &node);
                 }
             }
-            Step::Task {
+            Step::CreateTask {
                 service,
                 cpus,
                 port,
@@ -146,8 +150,8 @@ impl FakeStore {
                 }
                 self.put_task(task);
             }
-            Step::Report { task, state } => {
-                if let Some(mut task) = self.pick(*task)
+            Step::ReportState { task, state } => {
+                if let Some(mut task) = self.pick_task(*task)
                     && tasks::observed_state(&task) >= ASSIGNED
                     && tasks::observed_state(&task) <= *state
                 {
@@ -156,7 +160,7 @@ impl FakeStore {
                 }
             }
             Step::SetDesired { task, state } => {
-                if let Some(mut task) = self.pick(*task)
+                if let Some(mut task) = self.pick_task(*task)
                     && task.desired_state < *state
                 {
                     task.desired_state = *state;
@@ -164,7 +168,7 @@ impl FakeStore {
                 }
             }
             Step::UnassignTask(task) => {
-                if let Some(mut task) = self.pick(*task)
+                if let Some(mut task) = self.pick_task(*task)
                     && tasks::observed_state(&task) == ASSIGNED
                 {
                     task.node_id.clear();
@@ -173,8 +177,8 @@ impl FakeStore {
                     self.put_task(task);
                 }
             }
-            Step::Delete(task) => {
-                if let Some(task) = self.pick(*task) {
+            Step::DeleteTask(task) => {
+                if let Some(task) = self.pick_task(*task) {
                     let task = self.tasks.remove(&task.id).unwrap();
                     self.record(Action::Remove, &task);
                 }
@@ -231,7 +235,7 @@ impl FakeStore {
     }
 
     /// Returns the state of a newly started scheduler.
-    fn fresh(&self, now: Instant) -> State {
+    fn fresh_state(&self, now: Instant) -> State {
         let mut state = State::default();
         observe_services(&mut state);
         for task in self.tasks.values() {
@@ -270,8 +274,8 @@ fn port_conflicts(store: &FakeStore) -> Vec<String> {
             *ports.entry(&task.node_id).or_default() += 1;
         }
     }
-    let twice = ports.into_iter().filter(|(_, count)| *count > 1);
-    twice
+    let conflicts = ports.into_iter().filter(|(_, count)| *count > 1);
+    conflicts
         .map(|(node, count)| format!("port 80 {count} times on {node}"))
         .collect()
 }
@@ -299,7 +303,7 @@ proptest! {
             }
         }
         store.deliver(usize::MAX, &mut state, now);
-        let mut fresh = store.fresh(now);
+        let mut fresh = store.fresh_state(now);
         prop_assert_eq!(state.nodes.counts(), fresh.nodes.counts());
         prop_assert_eq!(state.queue.is_empty(), fresh.queue.is_empty());
         // A new scheduler must find nothing left to place.
@@ -309,8 +313,8 @@ proptest! {
     }
 }
 
-/// Returns the reserved and total CPU of each node.
-fn reserved(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
+/// Returns nano-CPUs by node ID.
+fn reserved_and_total_cpu(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
     let cpus = |resources: Option<&crate::api::types::Resources>| {
         resources.map_or(0, |resources| resources.nano_cpus)
     };
@@ -344,14 +348,15 @@ proptest! {
         observe_services(&mut state);
         for (number, step) in steps.iter().enumerate() {
             store.apply(step, &mut state, now);
+            // Check after every tenth step, so that undelivered changes accumulate in between.
             if number % 10 != 9 {
                 continue;
             }
             store.deliver(usize::MAX, &mut state, now);
-            let before = reserved(&store);
+            let before = reserved_and_total_cpu(&store);
             store.apply(&Step::Pass, &mut state, now);
             store.deliver(usize::MAX, &mut state, now);
-            for (id, (reserved, capacity)) in reserved(&store) {
+            for (id, (reserved, capacity)) in reserved_and_total_cpu(&store) {
                 let index = state.nodes.find(&id).expect("a known node");
                 let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
                 prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));

@@ -16,16 +16,15 @@ use crate::services::members::Member;
 
 /// Interval for rechecking member addresses and quorum loss while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Lower bound on the leaderless time that counts as quorum loss.
+/// The quorum counts as lost once there has been no leader for the longer of these two periods.
 const LOST_QUORUM_MIN: Duration = Duration::from_secs(3);
-/// Ticks without a leader that count as a lost quorum.
 const LOST_QUORUM_TICKS: u32 = 10;
 
 /// The view of the raft group that routing needs.
 pub trait Group: Send + Sync + 'static {
     fn raft_id(&self) -> u64;
     fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// Returns the members, or `None` if this node is not one.
+    /// Returns the members, or `None` if this node is not a member.
     fn members(&self) -> Option<Vec<Member>>;
     /// Returns the known reasons why members are not taking part in elections, each with its
     /// remedy.
@@ -241,10 +240,10 @@ pub fn no_leader_message(
     warnings: &[String],
     name_of: &dyn Fn(&str) -> String,
 ) -> String {
-    let members: Vec<_> = members.iter().filter(|member| !member.learner).collect();
-    let needed = raft::quorum(members.len());
-    let reachable = members.iter().filter(|member| member.reachable).count();
-    let missing: Vec<String> = members
+    let voters: Vec<_> = members.iter().filter(|member| !member.learner).collect();
+    let needed = raft::quorum(voters.len());
+    let reachable = voters.iter().filter(|member| member.reachable).count();
+    let missing: Vec<String> = voters
         .iter()
         .filter(|member| !member.reachable)
         .map(|member| format!("{} at {}", name_of(&member.node_id), member.addr))
@@ -272,6 +271,6 @@ pub fn no_leader_message(
     };
     format!(
         "{NO_LEADER} {cause}{reachable} of {} managers reachable, {needed} needed{missing}. {advice}",
-        members.len()
+        voters.len()
     )
 }

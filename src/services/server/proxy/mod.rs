@@ -64,10 +64,10 @@ pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 pub struct Proxy {
     leader: LeaderLookup,
     link: LeaderLink,
-    /// Log streams stall when their client does. On a shared connection they would exhaust the
-    /// HTTP/2 window and block heartbeats.
+    /// A separate connection for log streams, which stall when their client does. On `link` they
+    /// would exhaust the HTTP/2 window and block heartbeats.
     log_link: LeaderLink,
-    /// Lists stall in the same way, and a large one would delay heartbeats.
+    /// A separate connection for `List*` calls, whose large responses would delay heartbeats.
     list_link: LeaderLink,
     /// KiB of buffered requests from authenticated callers.
     buffered: Arc<Quota>,
@@ -109,13 +109,12 @@ impl Proxy {
         }
     }
 
-    /// Wraps the leader's response so that it holds `permits` and fails once `deposed` is
-    /// cancelled.
+    /// Wraps the leader's response so that it holds `permits` and fails if the leader changes.
     fn relay(
         &self,
         method: &MethodAuth,
         response: Response<Body>,
-        deposed: CancellationToken,
+        leader_changed: CancellationToken,
         permits: CallPermits,
     ) -> Outcome {
         let stop = if method.server_stream {
@@ -125,12 +124,11 @@ impl Proxy {
             CancellationToken::new()
         };
         Outcome::Response(
-            response.map(|body| Body::new(RelayedBody::new(body, deposed, stop, permits))),
+            response.map(|body| Body::new(RelayedBody::new(body, leader_changed, stop, permits))),
         )
     }
 
-    /// Reserves capacity for one forwarded call.
-    fn reserve(&self, connection: &Connection) -> Result<CallPermits, Status> {
+    fn acquire_permits(&self, connection: &Connection) -> Result<CallPermits, Status> {
         let acquire = |quota: &Arc<Quota>| {
             quota.try_acquire(Holder::of(connection), 1).ok_or_else(|| {
                 Status::resource_exhausted(
@@ -170,7 +168,7 @@ struct CallPermits {
 }
 
 /// Returns the method if the leader must handle the request.
-fn leader_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
+fn leader_only_method<B>(request: &Request<B>) -> Option<&'static MethodAuth> {
     let connection = request.extensions().get::<Connection>()?;
     let method = roles::lookup(request.uri().path())?;
     if !connection.local {
@@ -200,8 +198,9 @@ fn is_idempotent(path: &str) -> bool {
         "Heartbeat",
         // Task states only advance.
         "UpdateTaskStatus",
-        // An existing member gets the same response.
+        // Joining again as an existing member returns the same response.
         "Join",
+        // Streams that agents reopen after any failure.
         "ListenSubscriptions",
         "Session",
         "Assignments",
@@ -209,7 +208,7 @@ fn is_idempotent(path: &str) -> bool {
         "ExplainTask",
         "ExplainService",
         "SimulateService",
-        // A repeated call counts the moves in progress towards its parallelism limit.
+        // Task moves that the first call started count towards the second call's parallelism limit.
         "Rebalance",
     ];
     is_read(path) || IDEMPOTENT.contains(&rpc_name(path))
@@ -260,7 +259,7 @@ enum Outcome {
 }
 
 impl Proxy {
-    /// Forwards a call, or returns it if this manager is the leader.
+    /// Forwards a call. Returns `Outcome::Local` instead if this manager is or becomes the leader.
     async fn forward(
         &self,
         method: &'static MethodAuth,
@@ -274,7 +273,7 @@ impl Proxy {
         let connection = request.extensions().get::<Connection>().cloned();
         let connection =
             connection.ok_or_else(|| Status::internal("request has no connection information"))?;
-        let permits = self.reserve(&connection)?;
+        let permits = self.acquire_permits(&connection)?;
         let (parts, incoming) = request.into_parts();
         let call = Call::new(method, parts, &connection)?;
         if method.client_stream {
@@ -305,8 +304,8 @@ impl Proxy {
             .send(&peer, call.outgoing(incoming))
             .await
         {
-            SendOutcome::Response(response, deposed) => {
-                Ok(self.relay(call.method, response, deposed, permits))
+            SendOutcome::Response(response, leader_changed) => {
+                Ok(self.relay(call.method, response, leader_changed, permits))
             }
             SendOutcome::NotDelivered(reason) | SendOutcome::Unknown(reason) => {
                 Err(Status::unavailable(reason))
@@ -335,7 +334,9 @@ impl Proxy {
             let request = call.outgoing(body::from_bytes(message.clone()));
             let mut changes = self.leader.changes();
             let reason = match self.link_for(call.method).send(&peer, request).await {
-                SendOutcome::Response(response, _) if is_unknown_to_engine(path, &response) => {
+                SendOutcome::Response(response, _)
+                    if is_unimplemented_by_engine(path, &response) =>
+                {
                     return Err(Status::unimplemented(format!(
                         "{} is unavailable while a Docker Engine ({}) is the leader; finish the \
                          migration with `swarmctl migrate run`",
@@ -343,8 +344,10 @@ impl Proxy {
                         peer.addr
                     )));
                 }
-                SendOutcome::Response(response, deposed) if !is_from_non_leader(&response) => {
-                    return Ok(self.relay(call.method, response, deposed, permits));
+                SendOutcome::Response(response, leader_changed)
+                    if !is_from_non_leader(&response) =>
+                {
+                    return Ok(self.relay(call.method, response, leader_changed, permits));
                 }
                 SendOutcome::Response(..) => {
                     format!("manager {} is no longer the leader", peer.addr)
@@ -386,7 +389,7 @@ fn is_from_non_leader(response: &Response<Body>) -> bool {
 }
 
 /// Returns whether the target is a Docker Engine that lacks one of our own services.
-fn is_unknown_to_engine(path: &str, response: &Response<Body>) -> bool {
+fn is_unimplemented_by_engine(path: &str, response: &Response<Body>) -> bool {
     path.starts_with("/swarmmanager.")
         && Status::from_header_map(response.headers()).is_some_and(|status| {
             status.code() == Code::Unimplemented && status.message().starts_with("unknown service")
@@ -441,7 +444,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (Some(proxy), Some(method)) = (&self.proxy, leader_method(&request)) else {
+        let (Some(proxy), Some(method)) = (&self.proxy, leader_only_method(&request)) else {
             return Either::Left(self.inner.call(request));
         };
         let is_leader = proxy.leader.is_leader();

@@ -577,7 +577,7 @@ async fn control_socket_calls_use_manager_identity() {
             .insert(METADATA_READ, READ_LOCAL.parse().unwrap());
         let local = Connection::local(CancellationToken::new());
         request.extensions_mut().insert(local);
-        leader_method(&request).is_none()
+        leader_only_method(&request).is_none()
     };
     assert!(is_served_locally("/docker.swarmkit.v1.Control/ListNodes"));
     assert!(!is_served_locally("/docker.swarmkit.v1.Control/UpdateNode"));
