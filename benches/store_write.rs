@@ -31,7 +31,7 @@ const CALLERS: [u64; 4] = [1, 16, 64, 256];
 const PAYLOAD_BYTES: usize = 1024;
 /// Payload size in bulk transactions.
 const BULK_PAYLOAD_BYTES: usize = 64;
-const CALIBRATION: Duration = Duration::from_secs(3);
+const CALIBRATION_TIME: Duration = Duration::from_secs(3);
 
 /// Accumulated results of one benchmark.
 struct Stats {
@@ -48,7 +48,7 @@ impl Default for Stats {
             objects: 0,
             elapsed: Duration::ZERO,
             cpu: Duration::ZERO,
-            latencies_us: Histogram::new(3).expect("three digits"),
+            latencies_us: Histogram::new(3).expect("valid precision"),
         }
     }
 }
@@ -152,20 +152,20 @@ impl Writer {
             Writer::Store(store) => {
                 let config = config(PAYLOAD_BYTES);
                 let created = store.update::<_, StoreError>(|tx| tx.create(config)).await;
-                black_box(created.expect("a write"));
+                black_box(created.expect("create config"));
             }
             Writer::Bulk(store) => {
                 let created = store.update::<_, StoreError>(|tx| {
                     (0..BATCH_CHANGES_MAX)
                         .try_for_each(|_| tx.create(config(BULK_PAYLOAD_BYTES)).map(drop))
                 });
-                created.await.expect("a transaction");
+                created.await.expect("create configs");
             }
             Writer::Grpc(client) => {
                 let request = CreateConfigRequest {
                     spec: Some(spec(PAYLOAD_BYTES)),
                 };
-                black_box(client.create_config(request).await.expect("a write"));
+                black_box(client.create_config(request).await.expect("create config"));
             }
         }
     }
@@ -202,12 +202,12 @@ async fn run(
         .collect();
     let mut all = Vec::new();
     for task in tasks {
-        all.extend(task.await.expect("a caller"));
+        all.extend(task.await.expect("join caller task"));
     }
     let elapsed = start.elapsed();
     let mut histogram = latencies_us.lock();
     for time in all {
-        histogram.record(time).expect("a histogram that grows");
+        histogram.record(time).expect("record latency");
     }
     elapsed
 }
@@ -231,7 +231,7 @@ fn bench(
             &callers,
             |bencher, &callers| {
                 bencher.iter_custom(|writes| {
-                    let times = Mutex::new(Histogram::new(3).expect("three digits"));
+                    let times = Mutex::new(Histogram::new(3).expect("valid precision"));
                     let before = cpu_time();
                     let elapsed = runtime.block_on(run(writer, callers, writes, &times));
                     // Ignore runs too short to keep all callers busy.
@@ -278,7 +278,7 @@ fn start_manager(
         join_addr,
         join_token,
         hostname: None,
-        listen_remote: "127.0.0.1:0".parse().expect("an address"),
+        listen_remote: "127.0.0.1:0".parse().expect("valid address"),
         advertise_remote: None,
         control_socket: dir.join(format!("{name}.sock")),
         control_group: None,
@@ -299,8 +299,8 @@ fn start_manager(
         keys: Default::default(),
         executor: Arc::new(|_| Ok(Arc::new(NoneExecutor))),
     };
-    let node = runtime.block_on(Node::start(config)).expect("a node");
-    runtime.block_on(node.ready()).expect("a ready node");
+    let node = runtime.block_on(Node::start(config)).expect("start node");
+    runtime.block_on(node.ready()).expect("node becomes ready");
     node
 }
 
@@ -310,7 +310,7 @@ fn add_two_managers(
     dir: &std::path::Path,
     first: &Node,
 ) -> [Node; 2] {
-    let manager = first.manager().expect("a manager");
+    let manager = first.manager().expect("node is a manager");
     let clusters = manager.store().view(|tx| tx.find::<Cluster>(By::All));
     let cluster = clusters.expect("clusters").remove(0);
     let tokens = cluster.root_ca.clone().and_then(|root| root.join_tokens);
@@ -319,11 +319,11 @@ fn add_two_managers(
     ["two", "three"].map(|name| start_manager(runtime, dir, name, Some(join.clone())))
 }
 
-/// Returns the leader's store. Leadership may have moved while the others joined.
+/// Finds the leader's store by trial writes, since leadership may move while managers join.
 fn leader_store(runtime: &tokio::runtime::Runtime, nodes: [&Node; 3]) -> Store {
     loop {
         for node in nodes {
-            let manager = node.manager().expect("a manager");
+            let manager = node.manager().expect("node is a manager");
             let created = manager
                 .store()
                 .update::<_, StoreError>(|tx| tx.create(config(0)));
@@ -338,19 +338,19 @@ fn leader_store(runtime: &tokio::runtime::Runtime, nodes: [&Node; 3]) -> Store {
 fn main() {
     let dir =
         tempfile::tempdir_in(std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into()))
-            .expect("a directory");
-    let disk = sync_rate(dir.path(), CALIBRATION).expect("a calibration");
+            .expect("create temp dir");
+    let disk = sync_rate(dir.path(), CALIBRATION_TIME).expect("measure sync rate");
     println!(
         "F = {:.0} appends of 4 KiB with fdatasync per second (median {:?}, p99 {:?})",
         disk.syncs_per_second, disk.median, disk.p99
     );
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("start runtime");
     let node = start_manager(&runtime, dir.path(), "one", None);
-    let store = node.manager().expect("a manager").store().clone();
+    let store = node.manager().expect("node is a manager").store().clone();
     let client = ControlClient::new(
         runtime
             .block_on(control_socket(&dir.path().join("one.sock")))
-            .expect("a connection"),
+            .expect("connect to control socket"),
     );
 
     let summary = Summary::default();
@@ -390,7 +390,7 @@ fn main() {
         &summary,
     );
     criterion.final_summary();
-    let after = sync_rate(dir.path(), CALIBRATION).expect("a calibration");
+    let after = sync_rate(dir.path(), CALIBRATION_TIME).expect("measure sync rate");
     let mean_sync_rate = (disk.syncs_per_second + after.syncs_per_second) / 2.0;
     println!(
         "\nF = {:.0} before, {:.0} after: ratios to {mean_sync_rate:.0}",
@@ -415,6 +415,6 @@ fn main() {
         );
     }
     for node in others.into_iter().chain([node]) {
-        runtime.block_on(node.stop()).expect("an orderly stop");
+        runtime.block_on(node.stop()).expect("stop node");
     }
 }

@@ -111,11 +111,11 @@ fn write_getters(out_dir: &Path, pool: &DescriptorPool) {
     let mut code = String::new();
     for message in pool.all_messages() {
         let file = message.parent_file();
-        let is_object = ["/objects.proto", "/specs.proto", "/types.proto"]
+        let has_getters = ["/objects.proto", "/specs.proto", "/types.proto"]
             .iter()
             .any(|name| file.name().ends_with(name));
         let Some(owner) =
-            rust_path(message.full_name()).filter(|_| is_object && !message.is_map_entry())
+            rust_path(message.full_name()).filter(|_| has_getters && !message.is_map_entry())
         else {
             continue;
         };
@@ -167,7 +167,7 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
 const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
 
 /// Services that followers forward to the leader on the remote port.
-const LEADER_SERVICES_REMOTE: [&str; 6] = [
+const FORWARDED_REMOTE: [&str; 6] = [
     "CA",
     "NodeCA",
     "Dispatcher",
@@ -177,7 +177,7 @@ const LEADER_SERVICES_REMOTE: [&str; 6] = [
 ];
 
 /// Services that followers forward to the leader on the control socket.
-const LEADER_SERVICES_LOCAL: [&str; 7] = [
+const FORWARDED_LOCAL: [&str; 7] = [
     "CA",
     "NodeCA",
     "Dispatcher",
@@ -188,7 +188,7 @@ const LEADER_SERVICES_LOCAL: [&str; 7] = [
 ];
 
 /// Extension services that followers forward to the leader on both listeners.
-const LEADER_SERVICES_EXTENSION: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
+const FORWARDED_EXTENSIONS: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
 /// One row of the authorization table. `api::roles::MethodAuth` describes the fields.
 #[derive(Default)]
@@ -215,8 +215,8 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
                 let method = Method {
                     roles: roles.collect(),
                     insecure: flag("insecure"),
-                    forward_remote: LEADER_SERVICES_REMOTE.contains(&service.as_str()),
-                    forward_local: LEADER_SERVICES_LOCAL.contains(&service.as_str()),
+                    forward_remote: FORWARDED_REMOTE.contains(&service.as_str()),
+                    forward_local: FORWARDED_LOCAL.contains(&service.as_str()),
                     client_stream: flag("client_stream"),
                     server_stream: flag("server_stream"),
                 };
@@ -224,14 +224,14 @@ fn write_method_auth(out_dir: &Path, descriptors: &FileDescriptorSet) {
             }
         }
     }
-    let own = descriptors
+    let extension_files = descriptors
         .file
         .iter()
         .filter(|file| file.package() == EXTENSION_PACKAGE);
-    for service in own.flat_map(|file| &file.service) {
+    for service in extension_files.flat_map(|file| &file.service) {
         for rpc in &service.method {
             let path = format!("/{EXTENSION_PACKAGE}.{}/{}", service.name(), rpc.name());
-            let leader_only = LEADER_SERVICES_EXTENSION.contains(&service.name());
+            let leader_only = FORWARDED_EXTENSIONS.contains(&service.name());
             let method = Method {
                 roles: vec!["Role::Manager"],
                 forward_remote: leader_only,

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! It speaks the same protocol as a Docker Engine's agent. Assignments are synced to disk before
-//! they are acted on, and statuses are stored before they are sent and resent until acknowledged.
+//! they are acted on. Statuses are stored first, then sent repeatedly until they are acknowledged.
 //! Tasks survive restarts and upgrades of the agent, and their data is encrypted at rest.
 //!
 //! - [`run`]: startup, shutdown and the reconnect loop.

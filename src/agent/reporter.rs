@@ -37,7 +37,7 @@ pub struct StatusQueue {
 }
 
 impl StatusQueue {
-    /// Queues a status unless it is a duplicate or older than the latest.
+    /// Queues a status unless it is a duplicate or has an earlier state than the task's latest.
     pub fn put(&mut self, id: &str, status: TaskStatus) {
         let newest = self.unacked.get(id).or_else(|| self.acked.get(id));
         if newest.is_some_and(|newest| newest.state > status.state || *newest == status) {
@@ -70,8 +70,8 @@ impl StatusQueue {
         self.next_batch_up_to(count)
     }
 
-    /// Returns up to `count` statuses after the cursor, within the size limit, and advances the
-    /// cursor.
+    /// Returns up to `count` statuses after the cursor (wrapping around), within the size limit,
+    /// and advances the cursor.
     fn next_batch_up_to(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let after = self
@@ -194,7 +194,7 @@ impl Reporter {
         }
     }
 
-    /// Sends until the session fails.
+    /// Sends until a call fails, then reports the error and waits to be cancelled. Never returns.
     async fn send_all(&self, mut channel: ReportChannel) {
         loop {
             let batch = self.pending.lock().next_batch();
@@ -221,12 +221,12 @@ impl Reporter {
             Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
             // One task is not assigned to this node. Send the statuses one by one, so that only the
             // denied one is discarded.
-            Err(status) if is_foreign_task(&status) && batch.len() > 1 => {
+            Err(status) if is_task_not_assigned(&status) && batch.len() > 1 => {
                 for single in batch {
                     Box::pin(self.send(channel, vec![single])).await?;
                 }
             }
-            Err(status) if is_foreign_task(&status) => self.pending.lock().discard(&batch),
+            Err(status) if is_task_not_assigned(&status) => self.pending.lock().discard(&batch),
             Err(status) => return Err(status),
         }
         Ok(())
@@ -234,7 +234,7 @@ impl Reporter {
 }
 
 /// Returns whether a report was denied because of one of its tasks, not because of the caller.
-fn is_foreign_task(status: &Status) -> bool {
+fn is_task_not_assigned(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && status.message().contains("task not assigned")
 }
 
@@ -386,6 +386,7 @@ mod tests {
             if batch.is_empty() {
                 break;
             }
+            // One call in ten fails, so its batch is not acknowledged.
             if rng.random_bool(0.1) {
                 continue;
             }
@@ -450,18 +451,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn not_found_drops_status_and_other_errors_end_session() {
         let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
-        manager.set_statuses(Behavior::Fail(Status::not_found("node not registered")));
+        manager.set_statuses_behavior(Behavior::Fail(Status::not_found("node not registered")));
         reporter.session_started(channel.clone(), Vec::new());
         reporter.put("a", &status(TaskState::Running));
         assert_eq!(next_report(&mut calls).await, [("a".to_owned(), RUNNING)]);
 
-        manager.set_statuses(Behavior::Fail(Status::aborted("dispatcher is stopped")));
+        manager.set_statuses_behavior(Behavior::Fail(Status::aborted("dispatcher is stopped")));
         reporter.put("b", &status(TaskState::Running));
         assert_eq!(next_report(&mut calls).await, [("b".to_owned(), RUNNING)]);
         assert_eq!(failures.recv().await.unwrap().code(), Code::Aborted);
         reporter.session_ended();
 
-        manager.set_statuses(Behavior::Succeed);
+        manager.set_statuses_behavior(Behavior::Succeed);
         reporter.session_started(channel, Vec::new());
         assert_eq!(next_report(&mut calls).await, [("b".to_owned(), RUNNING)]);
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -471,7 +472,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn denied_batch_is_retried_individually() {
         let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
-        manager.set_statuses(Behavior::Fail(Status::permission_denied(
+        manager.set_statuses_behavior(Behavior::Fail(Status::permission_denied(
             "cannot update a task not assigned this node",
         )));
         let all = (0..20).map(|n| (format!("t{n:02}"), status(TaskState::Running)));
@@ -489,7 +490,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn report_timeout_ends_session() {
         let (reporter, manager, mut calls, channel, mut failures) = start_reporter().await;
-        manager.set_statuses(Behavior::Hang);
+        manager.set_statuses_behavior(Behavior::Hang);
         reporter.session_started(channel, Vec::new());
         reporter.put("a", &status(TaskState::Running));
         next_report(&mut calls).await;

@@ -415,7 +415,7 @@ mod tests {
     impl Fixture {
         fn new() -> Fixture {
             let (manager, calls) = FakeManager::start();
-            manager.set_message(SessionMessage {
+            manager.set_first_session_message(SessionMessage {
                 node: Some(Node {
                     id: "node".to_owned(),
                     ..Default::default()
@@ -515,7 +515,7 @@ mod tests {
     }
 
     fn as_log_listen(call: &Call) -> Option<()> {
-        (*call == Call::Listen).then_some(())
+        (*call == Call::ListenSubscriptions).then_some(())
     }
 
     #[tokio::test(start_paused = true)]
@@ -663,25 +663,25 @@ mod tests {
         // Heartbeats fail or time out. Each setting applies from the next heartbeat.
         fixture
             .manager
-            .set_heartbeat(Behavior::Fail(Status::invalid_argument("session invalid")));
+            .set_heartbeat_behavior(Behavior::Fail(Status::invalid_argument("session invalid")));
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
-        fixture.manager.set_heartbeat(Behavior::Hang);
+        fixture.manager.set_heartbeat_behavior(Behavior::Hang);
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
-        fixture.manager.set_heartbeat(Behavior::Succeed);
+        fixture.manager.set_heartbeat_behavior(Behavior::Succeed);
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
 
         // A failing log broker ends the session, unlike an unimplemented one.
         fixture
             .manager
-            .set_logs(Some(Behavior::Fail(Status::unavailable("no"))));
+            .set_logs_behavior(Some(Behavior::Fail(Status::unavailable("no"))));
         fixture.manager.close_session();
         fixture.next_session().await;
         fixture.next(as_log_listen).await;
         fixture.next_session().await;
-        fixture.manager.set_logs(Some(Behavior::Succeed));
+        fixture.manager.set_logs_behavior(Some(Behavior::Succeed));
     }
 
     #[tokio::test(start_paused = true)]
@@ -689,7 +689,7 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture
             .manager
-            .set_session(Behavior::Fail(Status::unavailable(
+            .set_session_behavior(Behavior::Fail(Status::unavailable(
                 "node node exceeded rate limit count of registrations",
             )));
         let _agent = fixture.start().await;
@@ -707,7 +707,7 @@ mod tests {
             );
             last = Instant::now();
         }
-        fixture.manager.set_session(Behavior::Succeed);
+        fixture.manager.set_session_behavior(Behavior::Succeed);
         fixture.next_session().await;
         fixture.next(as_heartbeat).await;
         fixture.manager.close_session();
@@ -718,7 +718,7 @@ mod tests {
 
         // Registration times out after 5 s, followed by up to 300 ms of backoff.
         tokio::time::sleep(2 * STABLE_AFTER).await;
-        fixture.manager.set_session(Behavior::Hang);
+        fixture.manager.set_session_behavior(Behavior::Hang);
         fixture.manager.close_session();
         fixture.next_session().await;
         let last = Instant::now();
@@ -735,7 +735,9 @@ mod tests {
     async fn backoff_grows_when_sessions_fail_quickly() {
         let mut fixture = Fixture::new();
         let status = Status::unavailable("no");
-        fixture.manager.set_heartbeat(Behavior::Fail(status));
+        fixture
+            .manager
+            .set_heartbeat_behavior(Behavior::Fail(status));
         let _agent = fixture.start().await;
         let started_at = Instant::now();
         for _ in 0..20 {
@@ -782,7 +784,7 @@ mod tests {
         let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
         fixture
             .manager
-            .set_assignments(Some(complete(vec![running("a")])));
+            .set_first_assignments(Some(complete(vec![running("a")])));
         let agent = fixture.start().await;
         fixture.wait_for_state("a", TaskState::Running).await;
         fixture.manager.assign(incremental(1, vec![running("b")]));
@@ -792,7 +794,7 @@ mod tests {
         fixture.manager.assign(incremental(2, vec![remove("b")]));
 
         // A new session reports the remaining tasks again.
-        fixture.manager.set_assignments(None);
+        fixture.manager.set_first_assignments(None);
         fixture.manager.close_session();
         fixture.next_session().await;
         assert_eq!(fixture.next_state("a").await, TaskState::Running as i32);
@@ -824,7 +826,7 @@ mod tests {
         let running = |id: &str| put(task(id, TaskState::Running, TaskState::Assigned));
         fixture
             .manager
-            .set_assignments(Some(complete(vec![running("a")])));
+            .set_first_assignments(Some(complete(vec![running("a")])));
         let _agent = fixture.start().await;
         fixture.wait_for_state("a", TaskState::Running).await;
         fixture.executor.take_log();
@@ -844,7 +846,7 @@ mod tests {
         // Persistent gaps end the session instead of causing a busy loop.
         fixture
             .manager
-            .set_assignments(Some(incremental(3, vec![running("wrong")])));
+            .set_first_assignments(Some(incremental(3, vec![running("wrong")])));
         fixture.manager.close_session();
         fixture.next_session().await;
         let mut requests = 0;
@@ -865,7 +867,7 @@ mod tests {
         let (local_manager, mut local_calls) = FakeManager::start();
         fixture
             .manager
-            .set_session(Behavior::Fail(Status::unavailable("no leader")));
+            .set_session_behavior(Behavior::Fail(Status::unavailable("no leader")));
         let agent = fixture.start().await;
         for _ in 0..8 {
             fixture.next_session().await;
@@ -919,7 +921,7 @@ mod tests {
             let mut fixture = Fixture::new();
             let assigned = task("a", TaskState::Running, TaskState::Assigned);
             let list = complete(vec![put(assigned)]);
-            fixture.manager.set_assignments(Some(list));
+            fixture.manager.set_first_assignments(Some(list));
             fail::cfg("tasks::write", "return").unwrap();
             let _agent = fixture.start().await;
             fixture.wait_for_state("a", TaskState::Rejected).await;

@@ -30,7 +30,7 @@ pub(crate) struct TestExecutor {
     exits: Mutex<BTreeMap<String, Arc<Notify>>>,
     /// A removal that starts while this is set hangs forever.
     pub(crate) removals_hang: AtomicBool,
-    /// The driver of this task panics.
+    /// The ID of a task for which creating the controller panics.
     pub(crate) panicking_task: Mutex<Option<String>>,
 }
 
@@ -157,7 +157,7 @@ pub(crate) enum Call {
     Heartbeat(String),
     Assignments(String),
     Statuses(Vec<(String, TaskStatus)>),
-    Listen,
+    ListenSubscriptions,
 }
 
 /// The response of a [`FakeManager`] to one kind of call.
@@ -216,23 +216,23 @@ impl FakeManager {
                 .add_service(LogBrokerServer::new(manager.clone()))
                 .serve_with_incoming(ReceiverStream::new(incoming)),
         );
-        manager.set_assignments(Some(complete(Vec::new())));
+        manager.set_first_assignments(Some(complete(Vec::new())));
         (manager, received)
     }
 
-    pub(crate) fn set_session(&self, behavior: Behavior) {
+    pub(crate) fn set_session_behavior(&self, behavior: Behavior) {
         self.state.lock().session = behavior;
     }
 
-    pub(crate) fn set_heartbeat(&self, behavior: Behavior) {
+    pub(crate) fn set_heartbeat_behavior(&self, behavior: Behavior) {
         self.state.lock().heartbeat = behavior;
     }
 
-    pub(crate) fn set_statuses(&self, behavior: Behavior) {
+    pub(crate) fn set_statuses_behavior(&self, behavior: Behavior) {
         self.state.lock().statuses = behavior;
     }
 
-    pub(crate) fn set_logs(&self, behavior: Option<Behavior>) {
+    pub(crate) fn set_logs_behavior(&self, behavior: Option<Behavior>) {
         self.state.lock().logs = behavior;
     }
 
@@ -240,11 +240,11 @@ impl FakeManager {
         self.state.lock().period = Some(prost_types::Duration { seconds, nanos: 0 });
     }
 
-    pub(crate) fn set_message(&self, message: SessionMessage) {
+    pub(crate) fn set_first_session_message(&self, message: SessionMessage) {
         self.state.lock().message = message;
     }
 
-    pub(crate) fn set_assignments(&self, message: Option<AssignmentsMessage>) {
+    pub(crate) fn set_first_assignments(&self, message: Option<AssignmentsMessage>) {
         self.state.lock().assignments = message;
     }
 
@@ -307,10 +307,10 @@ impl FakeManager {
         let connector = tower::service_fn(move |_: http::Uri| {
             let connections = connections.clone();
             async move {
-                let (ours, theirs) = tokio::io::duplex(1 << 16);
+                let (client_io, server_io) = tokio::io::duplex(1 << 16);
                 let refused = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-                connections.send(Ok(theirs)).await.map_err(refused)?;
-                Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(ours))
+                connections.send(Ok(server_io)).await.map_err(refused)?;
+                Ok::<_, std::io::Error>(hyper_util::rt::TokioIo::new(client_io))
             }
         });
         TonicEndpoint::from_static("http://manager")
@@ -424,7 +424,7 @@ impl LogBroker for FakeManager {
         &self,
         _request: Request<ListenSubscriptionsRequest>,
     ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
-        self.record(Call::Listen);
+        self.record(Call::ListenSubscriptions);
         let behavior = self.state.lock().logs.clone();
         match behavior {
             None => Err(Status::unimplemented("no log broker")),

@@ -11,7 +11,7 @@ use super::types::generic_resource::Resource;
 use super::types::{DiscreteGenericResource, GenericResource, NamedGenericResource};
 use super::validate::Invalid;
 
-/// A generic resource error.
+/// An error in parsing or reserving generic resources.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GenericError {
     /// A reservation names a member instead of an amount.
@@ -27,7 +27,6 @@ pub enum GenericError {
     Parse(String),
 }
 
-/// Creates a discrete resource.
 pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
     let kind = kind.into();
     GenericResource {
@@ -38,7 +37,6 @@ pub fn discrete(kind: impl Into<String>, value: i64) -> GenericResource {
     }
 }
 
-/// Creates a named resource.
 pub fn named(kind: impl Into<String>, value: impl Into<String>) -> GenericResource {
     let (kind, value) = (kind.into(), value.into());
     GenericResource {
@@ -146,7 +144,7 @@ pub fn claim(
     Ok(())
 }
 
-/// Selects entries that satisfy a reservation as far as possible.
+/// Selects the full amount of a discrete kind or nothing, or up to that many named members.
 fn choose(
     available: &[GenericResource],
     requested: &DiscreteGenericResource,

@@ -5,7 +5,6 @@
 
 use rand::RngCore;
 
-/// Characters in an ID.
 pub(crate) const ID_LEN: usize = 25;
 
 /// Random bytes that go into one ID.
@@ -75,13 +74,13 @@ mod tests {
     use super::*;
 
     // 2^135 and 2^136 - 1 in base 36, without the first and the last digit.
-    const LOWEST: &str = "hvy0lj3x0b883f8e30fyp2172";
-    const HIGHEST: &str = "zrw1727u0mgg6ugs60vxe42e4";
+    const ALL_ZEROS_ID: &str = "hvy0lj3x0b883f8e30fyp2172";
+    const ALL_ONES_ID: &str = "zrw1727u0mgg6ugs60vxe42e4";
 
     #[test]
     fn known_vectors() {
-        assert_eq!(id_from_bytes([0; RANDOM_BYTES]), LOWEST);
-        assert_eq!(id_from_bytes([0xff; RANDOM_BYTES]), HIGHEST);
+        assert_eq!(id_from_bytes([0; RANDOM_BYTES]), ALL_ZEROS_ID);
+        assert_eq!(id_from_bytes([0xff; RANDOM_BYTES]), ALL_ONES_ID);
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
-/// The most distinct fields that are reported.
+/// Maximum number of distinct fields that are reported.
 const FIELDS_MAX: usize = 100;
-/// The most objects that are named for each field.
+/// Maximum number of objects that are named for each field.
 const OBJECTS_MAX: usize = 20;
 /// The number of the `id` field in every stored object.
 const ID_FIELD: u32 = 1;

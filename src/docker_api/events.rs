@@ -282,7 +282,7 @@ impl Event {
             && KINDS
                 .iter()
                 .chain(&ENGINE_KINDS)
-                .all(|key| filters.any(key, is_actor))
+                .all(|key| filters.unset_or_any(key, is_actor))
     }
 }
 

@@ -46,20 +46,19 @@ impl Filters {
         Ok(filters)
     }
 
-    /// Returns the values of a key.
     pub fn get(&self, key: &str) -> &[String] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether the key is unset or has a value that satisfies `predicate`.
-    pub fn any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
+    pub fn unset_or_any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         let values = self.get(key);
         values.is_empty() || values.iter().any(|value| predicate(value))
     }
 
     /// Returns whether the key is unset or lists `actual`.
     pub fn allows(&self, key: &str, actual: &str) -> bool {
-        self.any(key, |value| value == actual)
+        self.unset_or_any(key, |value| value == actual)
     }
 
     /// Returns whether objects of the given runtime are listed. By default only containers are.
@@ -71,7 +70,7 @@ impl Filters {
         }
     }
 
-    /// Returns whether `labels` satisfies every `name` or `name=value` of the key.
+    /// Returns whether `labels` satisfies every `name` or `name=value` filter under `key`.
     pub(crate) fn labels_match(
         &self,
         key: &str,
@@ -86,7 +85,7 @@ impl Filters {
             })
     }
 
-    /// Returns the `label` key in the form of the Control API, where an empty value matches any.
+    /// Returns the `label` filters for the Control API, where an empty value matches any value.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let pairs = self
             .get("label")

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::error::{Error, Result};
 use crate::api::types::Version;
 
-/// Fits the largest config (1000 KiB) in base64.
+/// Large enough for the largest config (1000 KiB) in base64.
 const MAX_BODY_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -160,7 +160,7 @@ impl Call {
 /// Parses seconds since 1970 with an optional decimal fraction.
 pub fn parse_unix_time(text: &str) -> Option<Timestamp> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?;
+    let nanos: u32 = format!("{fraction:0<9.9}").parse().ok()?; // Pad or cut to nine digits.
     Some(Timestamp {
         seconds: seconds.parse().ok()?,
         nanos: nanos.try_into().ok()?,

@@ -171,7 +171,7 @@ fn thread_allocated_bytes() -> u64 {
 
 fn certificates_in_pem() {
     let cluster = TestCluster::new();
-    let chain = cluster.pair("node", Role::Manager).certificate_pem;
+    let chain = cluster.cert_and_key("node", Role::Manager).certificate_pem;
     let bundle_with_root = [&chain[..], cluster.root.roots_pem()].concat();
     fuzz(
         "certificates_in_pem",
@@ -216,7 +216,7 @@ fn join_tokens() {
 
 fn node_key_files() {
     let dir = tempfile::tempdir().unwrap();
-    let pair = TestCluster::new().pair("node", Role::Manager);
+    let pair = TestCluster::new().cert_and_key("node", Role::Manager);
     let kek = Kek::new(b"unlock", 7);
     let files = [Kek::default(), kek.clone()].map(|kek| {
         let file = KeyFile::new(dir.path(), Kek::default());

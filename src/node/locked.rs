@@ -348,7 +348,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let cluster = TestCluster::new();
             let key_file = KeyFile::new(dir.path(), Kek::default());
-            let pair = cluster.pair("node", Role::Manager);
+            let pair = cluster.cert_and_key("node", Role::Manager);
             key_file
                 .write(&pair.certificate_pem, &pair.key, None)
                 .unwrap();
@@ -452,7 +452,7 @@ mod tests {
                 let crash_point = crash_point[random.random_range(0..crash_point.len())];
                 history.push((change, crash_point));
                 let before = key_file.deks();
-                let pair = files.cluster.pair("node", Role::Manager);
+                let pair = files.cluster.cert_and_key("node", Role::Manager);
                 if let Some(point) = crash_point {
                     fail::cfg(point, "panic").unwrap();
                 }

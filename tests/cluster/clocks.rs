@@ -50,7 +50,7 @@ async fn assert_stable(group: &Group, label: &str) {
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn clock_jumps_cause_no_disruption() {
     // The CA must be older than the largest backward jump.
-    let mut group = Group::start_at(3, -2 * HOUR_SECS).await;
+    let mut group = Group::start_with_clock_offset(3, -2 * HOUR_SECS).await;
     for node in &group.nodes {
         node.set_clock(0);
     }

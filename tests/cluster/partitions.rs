@@ -152,7 +152,7 @@ async fn leader_with_one_way_links_steps_down() {
 // Docker Engine's tick settings tolerate repeated two-second network stalls.
 #[tokio::test(flavor = "multi_thread")]
 async fn network_stalls_cause_no_election() {
-    let group = Group::start_slow(3).await;
+    let group = Group::start_with_slow_elections(3).await;
     let leader = group.wait_leader().await;
     let before = term(&group, leader).await;
     for round in 0..scaled(10) {

@@ -33,19 +33,19 @@ impl Group {
     }
 
     /// Starts managers on a fault-injecting network with a ten-second election timeout.
-    pub async fn start_slow(count: usize) -> Group {
+    pub async fn start_with_slow_elections(count: usize) -> Group {
         let mut group = Group::new(Some(Network::new()));
         group.flags = ["--raft-tick", "1s"].map(str::to_string).into();
         group.add_managers(count, 0).await
     }
 
-    /// Starts managers with their clocks offset by `clock_secs`.
-    pub async fn start_at(count: usize, clock_secs: i64) -> Group {
-        Group::start_with(count, None, clock_secs).await
+    /// Starts managers with their clocks offset by `offset_secs`.
+    pub async fn start_with_clock_offset(count: usize, offset_secs: i64) -> Group {
+        Group::start_with(count, None, offset_secs).await
     }
 
-    async fn start_with(count: usize, network: Option<Network>, clock_secs: i64) -> Group {
-        Group::new(network).add_managers(count, clock_secs).await
+    async fn start_with(count: usize, network: Option<Network>, offset_secs: i64) -> Group {
+        Group::new(network).add_managers(count, offset_secs).await
     }
 
     fn new(network: Option<Network>) -> Group {
@@ -56,11 +56,11 @@ impl Group {
         }
     }
 
-    async fn add_managers(mut self, count: usize, clock_secs: i64) -> Group {
+    async fn add_managers(mut self, count: usize, offset_secs: i64) -> Group {
         let mut join: Option<(String, String)> = None;
         for _ in 0..count {
             let mut node = self.prepare();
-            node.set_clock(clock_secs);
+            node.set_clock(offset_secs);
             if let Some((address, token)) = &join {
                 let flags = ["--join-addr", address, "--join-token", token];
                 node.flags.extend(flags.map(str::to_string));
@@ -76,13 +76,13 @@ impl Group {
         self
     }
 
-    /// Prepares another manager, without join flags.
+    /// Configures a manager without join flags. It is neither started nor added to `nodes`.
     pub fn prepare(&self) -> Swarmd {
         let mut node = Swarmd::prepare(NO_EXECUTOR);
         node.flags.extend(self.flags.iter().cloned());
         node.enable_test_clock();
         if let Some(network) = &self.network {
-            let target = node.remote().parse().expect("an address");
+            let target = node.remote().parse().expect("valid address");
             let address = network.add(&node.state_dir(), target).to_string();
             node.flags
                 .extend(["--advertise-remote-api".to_string(), address]);
@@ -94,7 +94,7 @@ impl Group {
     pub fn address(&self, node: &Swarmd) -> String {
         let mut flags = node.flags.iter();
         match flags.find(|flag| *flag == "--advertise-remote-api") {
-            Some(_) => flags.next().expect("an address").clone(),
+            Some(_) => flags.next().expect("flag has a value").clone(),
             None => node.remote(),
         }
     }
@@ -106,7 +106,7 @@ impl Group {
     }
 
     pub fn network(&self) -> &Network {
-        self.network.as_ref().expect("a fault-injecting network")
+        self.network.as_ref().expect("group has proxies")
     }
 
     /// Returns a manager's status, or `None` if it does not respond.
@@ -155,13 +155,13 @@ impl Group {
         }
     }
 
-    /// Waits until all members are reachable voters and have caught up with the first commit index
-    /// that a leader reports. Returns the leader's position in `nodes`.
+    /// Waits until all members are reachable voters and have caught up with the leader's commit
+    /// index as first polled. Returns the leader's position in `nodes`.
     pub async fn wait_converged(&self) -> usize {
         let started = Instant::now();
         let mut target_index = None;
         loop {
-            let mut last = None;
+            let mut last_status = None;
             for index in 0..self.nodes.len() {
                 let Some(status) = self.status(index).await.filter(|status| status.is_leader)
                 else {
@@ -174,11 +174,11 @@ impl Group {
                 if status.members.iter().filter(is_caught_up).count() == self.nodes.len() {
                     return index;
                 }
-                last = Some(status);
+                last_status = Some(status);
             }
             assert!(
                 started.elapsed() < TIMEOUT,
-                "the group has not converged: {last:?}"
+                "the group has not converged: {last_status:?}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }

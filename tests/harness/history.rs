@@ -69,6 +69,7 @@ pub struct Call {
     pub op: Op,
     pub outcome: OpResult,
     pub start_ns: u64,
+    /// `u64::MAX` if the outcome is unknown.
     pub end_ns: u64,
 }
 
@@ -79,11 +80,11 @@ pub type History = HashMap<u64, Vec<Call>>;
 struct Shared {
     started: Instant,
     prefix: String,
-    limit: u64,
+    call_limit: u64,
     /// Pause between the calls of one caller.
     interval: Duration,
     calls: AtomicU64,
-    values: AtomicU64,
+    next_value: AtomicU64,
     history: Mutex<History>,
     stop: AtomicBool,
     /// Acknowledged writes per manager.
@@ -98,16 +99,21 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `per_manager` callers at each manager, which end after `limit` calls altogether.
-    pub fn start(nodes: &[Swarmd], per_manager: usize, limit: usize, interval: Duration) -> Load {
+    /// Starts `per_manager` callers at each manager, which make `call_limit` calls in total.
+    pub fn start(
+        nodes: &[Swarmd],
+        per_manager: usize,
+        call_limit: usize,
+        interval: Duration,
+    ) -> Load {
         let sockets: Vec<PathBuf> = nodes.iter().map(Swarmd::socket).collect();
         let shared = Arc::new(Shared {
             started: Instant::now(),
             prefix: swarm_manager::api::ids::new_id(),
-            limit: limit as u64,
+            call_limit: call_limit as u64,
             interval,
             calls: AtomicU64::new(0),
-            values: AtomicU64::new(0),
+            next_value: AtomicU64::new(0),
             history: Mutex::default(),
             stop: AtomicBool::new(false),
             acknowledged: sockets.iter().map(|_| AtomicUsize::new(0)).collect(),
@@ -139,7 +145,7 @@ impl Load {
     /// Waits for the callers, then reads every name through every manager. Needs a quorum.
     pub async fn finish(mut self) -> History {
         for caller in std::mem::take(&mut self.callers) {
-            caller.await.expect("a caller");
+            caller.await.expect("join caller task");
         }
         let names: Vec<u64> = self.history().keys().copied().collect();
         for (manager, socket) in self.sockets.iter().enumerate() {
@@ -164,7 +170,7 @@ impl Load {
     }
 
     fn history(&self) -> std::sync::MutexGuard<'_, History> {
-        self.shared.history.lock().expect("a history")
+        self.shared.history.lock().expect("lock history")
     }
 }
 
@@ -175,12 +181,11 @@ struct Caller {
     socket: PathBuf,
     control: Option<ControlClient<Channel>>,
     /// The last observed state of each name. Deliberately allowed to go stale.
-    last_seen: HashMap<u64, Option<(Observed, Handle)>>,
+    last_seen: HashMap<u64, Option<(Observed, IdAndVersion)>>,
 }
 
-/// An object's ID and version.
 #[derive(Clone)]
-struct Handle {
+struct IdAndVersion {
     id: String,
     version: Option<Version>,
 }
@@ -203,7 +208,7 @@ impl Caller {
                 continue;
             }
             let call = self.shared.calls.fetch_add(1, Ordering::Relaxed);
-            if call >= self.shared.limit {
+            if call >= self.shared.call_limit {
                 return;
             }
             let name = call / CALLS_PER_NAME + rand::rng().random_range(0..ACTIVE_NAMES);
@@ -222,9 +227,9 @@ impl Caller {
     async fn random_call(&mut self, name: u64) {
         let roll = rand::rng().random_range(0..10);
         match self.last_seen.get(&name).cloned() {
-            Some(Some((seen, handle))) if roll < 6 => self.update(name, seen, handle).await,
-            Some(Some((seen, handle))) if roll < 7 => {
-                self.remove(name, seen.incarnation, handle).await
+            Some(Some((seen, target))) if roll < 6 => self.update(name, seen, target).await,
+            Some(Some((seen, target))) if roll < 7 => {
+                self.remove(name, seen.incarnation, target).await
             }
             Some(None) if roll < 8 => self.create(name).await,
             _ => {
@@ -234,7 +239,7 @@ impl Caller {
     }
 
     async fn create(&mut self, name: u64) {
-        let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
+        let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
         let seen = Observed {
             incarnation: value,
             value,
@@ -243,7 +248,7 @@ impl Caller {
             spec: Some(self.spec(name, seen)),
         };
         let op = Op::Create { value };
-        let response = self.call(name, op, async |control| {
+        let response = self.write(name, op, async |control| {
             control.create_config(with_timeout(request)).await
         });
         if let Some(response) = response.await {
@@ -251,17 +256,17 @@ impl Caller {
         }
     }
 
-    async fn update(&mut self, name: u64, seen: Observed, handle: Handle) {
-        let value = self.shared.values.fetch_add(1, Ordering::Relaxed);
+    async fn update(&mut self, name: u64, seen: Observed, target: IdAndVersion) {
+        let value = self.shared.next_value.fetch_add(1, Ordering::Relaxed);
         let incarnation = seen.incarnation;
         let request = UpdateConfigRequest {
-            config_id: handle.id,
-            config_version: handle.version,
+            config_id: target.id,
+            config_version: target.version,
             spec: Some(self.spec(name, Observed { incarnation, value })),
         };
         let op = Op::Update { seen, value };
         self.last_seen.remove(&name);
-        let response = self.call(name, op, async |control| {
+        let response = self.write(name, op, async |control| {
             control.update_config(with_timeout(request)).await
         });
         if let Some(response) = response.await {
@@ -269,19 +274,19 @@ impl Caller {
         }
     }
 
-    async fn remove(&mut self, name: u64, incarnation: u64, handle: Handle) {
+    async fn remove(&mut self, name: u64, incarnation: u64, target: IdAndVersion) {
         let request = RemoveConfigRequest {
-            config_id: handle.id,
+            config_id: target.id,
         };
         self.last_seen.remove(&name);
         let op = Op::Remove { incarnation };
-        let response = self.call(name, op, async |control| {
+        let response = self.write(name, op, async |control| {
             control.remove_config(with_timeout(request)).await
         });
         response.await;
     }
 
-    /// Reads an object by name. Returns `None` if the read failed.
+    /// Reads an object by name. Returns `None` if the read failed, `Some(None)` if it is absent.
     async fn read(&mut self, name: u64) -> Option<Option<Observed>> {
         if self.control.is_none() && !self.connect().await {
             return None;
@@ -312,8 +317,8 @@ impl Caller {
         }
     }
 
-    /// Makes a writing call and records it.
-    async fn call<T>(
+    /// Sends a write and records its outcome. Returns the response if it succeeded.
+    async fn write<T>(
         &mut self,
         name: u64,
         op: Op,
@@ -346,7 +351,7 @@ impl Caller {
                 _ => self.now_ns(),
             },
         };
-        let mut history = self.shared.history.lock().expect("a history");
+        let mut history = self.shared.history.lock().expect("lock history");
         history.entry(name).or_default().push(call);
     }
 
@@ -395,7 +400,7 @@ fn is_rejection(status: &Status) -> bool {
     }
 }
 
-fn decode(config: Config) -> Option<(Observed, Handle)> {
+fn decode(config: Config) -> Option<(Observed, IdAndVersion)> {
     let version = config.meta.and_then(|meta| meta.version);
     let labels = config.spec?.annotations?.labels;
     let number = |key: &str| labels.get(key)?.parse().ok();
@@ -404,5 +409,5 @@ fn decode(config: Config) -> Option<(Observed, Handle)> {
         value: number(VALUE_LABEL)?,
     };
     let id = config.id;
-    Some((seen, Handle { id, version }))
+    Some((seen, IdAndVersion { id, version }))
 }

@@ -16,23 +16,27 @@ use swarm_manager::storage::state_dir::StateDir;
 
 /// Creates a stopped member with SST files, a WAL and a partly compacted log.
 fn create_member(dir: &Path) -> DekRing {
-    let dir = StateDir::open(dir).expect("a directory");
+    let dir = StateDir::open(dir).expect("open state dir");
     let ring = create_node_key(&dir, None);
     let mut member = Member::open(dir, &ring);
     for index in 1..=300 {
         member.create_service();
         match index {
-            // The bottom level uses different compression.
-            100 => member.stores.db.flush_and_compact().expect("a merge"),
-            200 | 300 => member.stores.db.flush().expect("a flush"),
+            // Cover the bottom level too, which uses different compression.
+            100 => member.stores.db.flush_and_compact().expect("compact db"),
+            200 | 300 => member.stores.db.flush().expect("flush db"),
             _ => {}
         }
     }
-    member.stores.log.compact(150).expect("a compaction");
+    member.stores.log.compact(150).expect("compact log");
     for _ in 0..50 {
         member.create_service();
     }
-    member.stores.log.update_watermark().expect("a watermark");
+    member
+        .stores
+        .log
+        .update_watermark()
+        .expect("update watermark");
     ring
 }
 
@@ -67,15 +71,16 @@ fn checksummed_files(dir: &Path) -> BTreeMap<PathBuf, usize> {
 
 #[test]
 fn intact_directory_verifies_every_part() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let ring = create_member(temp.path());
     let before = read_files(temp.path());
-    let report = verify(temp.path(), &ring).expect("a verification");
+    let report = verify(temp.path(), &ring).expect("verify");
     assert!(report.is_clean() && report.notes.is_empty(), "{report:?}");
     let verified = |part| {
         let report = report.parts.iter().find(|summary| summary.part == part);
         report.map_or(0, |summary| summary.verified)
     };
+    // Of 350 entries, 150 are compacted. Every entry but the first created a service.
     assert_eq!(verified(Part::LogEntries), 200);
     assert_eq!(verified(Part::Rows), 349);
     for part in [
@@ -98,7 +103,7 @@ fn intact_directory_verifies_every_part() {
 
 #[test]
 fn flipped_bit_in_any_file_is_found() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     let ring = create_member(temp.path());
     let files = checksummed_files(temp.path());
     let has_file = |extension: &str| {
@@ -111,12 +116,12 @@ fn flipped_bit_in_any_file_is_found() {
     let mut noted_only = 0;
     let rounds = scaled(50);
     for (file, used) in &files {
-        let content = fs::read(file).expect("a file");
+        let content = fs::read(file).expect("read file");
         for _ in 0..rounds {
             let offset = rng.random_range(0..*used);
             let mut corrupt = content.clone();
             corrupt[offset] ^= 1 << rng.random_range(0..8);
-            fs::write(file, corrupt).expect("a write");
+            fs::write(file, corrupt).expect("write file");
             let location = format!("{}, offset {offset} of {used}", file.display());
             match verify(temp.path(), &ring) {
                 Ok(found) if !found.is_clean() => {}
@@ -126,25 +131,22 @@ fn flipped_bit_in_any_file_is_found() {
                 Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
             }
         }
-        fs::write(file, content).expect("a write");
+        fs::write(file, content).expect("write file");
     }
     let all = files.len() as u64 * rounds;
+    // At most one flip in ten may pass as a torn write.
     assert!(noted_only * 10 <= all, "{noted_only} of {all} only noted");
-    assert!(
-        verify(temp.path(), &ring)
-            .expect("a verification")
-            .is_clean()
-    );
+    assert!(verify(temp.path(), &ring).expect("verify").is_clean());
 }
 
 #[test]
 fn each_corrupt_file_is_reported() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create temp dir");
     create_member(temp.path());
     let flip = |file: &Path, offset: usize| {
-        let mut content = fs::read(file).expect("a file");
+        let mut content = fs::read(file).expect("read file");
         content[offset] ^= 0x40;
-        fs::write(file, content).expect("a write");
+        fs::write(file, content).expect("write file");
     };
     let files = checksummed_files(temp.path());
     let mut tables: Vec<_> = files
@@ -155,7 +157,7 @@ fn each_corrupt_file_is_reported() {
     tables.sort_by_key(|(_, used)| **used);
     // Corrupt two SST files and a compacted log entry.
     let [.., (first, _), (last, _)] = tables[..] else {
-        panic!("two table files");
+        panic!("fewer than two SST files");
     };
     for file in [first, last] {
         flip(file, 10);
@@ -166,7 +168,7 @@ fn each_corrupt_file_is_reported() {
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     let text = stdout(&output);
     for file in [first, last, &log] {
-        let name = file.file_name().expect("a name").to_string_lossy();
+        let name = file.file_name().expect("file name").to_string_lossy();
         assert!(text.contains(&*name), "{name} in {text}");
     }
     assert!(text.contains("\"clean\": false"), "{text}");
@@ -179,10 +181,10 @@ fn each_corrupt_file_is_reported() {
 }
 
 #[test]
-fn misplaced_row_is_reported() {
-    let temp = tempfile::tempdir().expect("a directory");
+fn row_stored_under_another_key_is_reported() {
+    let temp = tempfile::tempdir().expect("create temp dir");
     let ring = {
-        let dir = StateDir::open(temp.path()).expect("a directory");
+        let dir = StateDir::open(temp.path()).expect("open state dir");
         let ring = create_node_key(&dir, None);
         let mut member = Member::open(dir, &ring);
         for _ in 0..5 {
@@ -192,16 +194,20 @@ fn misplaced_row_is_reported() {
         let mut rows = Vec::new();
         let view = db.view();
         let mut stored = view.rows_with_prefix(ColumnFamily::Obj, &[]).expect("rows");
-        while let Some((key, value)) = stored.next_row().expect("a row") {
+        while let Some((key, value)) = stored.next_row().expect("read row") {
             rows.push((key.to_vec(), value.to_vec()));
         }
         let mut changes = db.changes();
         changes.put(ColumnFamily::Obj, &rows[1].0, &rows[2].1);
-        changes.commit_synced().expect("a write");
-        member.stores.log.update_watermark().expect("a watermark");
+        changes.commit_synced().expect("commit");
+        member
+            .stores
+            .log
+            .update_watermark()
+            .expect("update watermark");
         ring
     };
-    let found = verify(temp.path(), &ring).expect("a verification");
+    let found = verify(temp.path(), &ring).expect("verify");
     assert_eq!(found.fault_count, 1, "{found:?}");
     assert!(
         found.faults[0].reason.contains("the row of service"),

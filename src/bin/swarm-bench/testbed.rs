@@ -64,7 +64,7 @@ impl Testbed {
 
     /// Waits for a leader with `voters` healthy voters, and connects to it.
     pub async fn connect_to_leader(&mut self, voters: usize) -> anyhow::Result<()> {
-        self.leader_position = self.cluster.wait_leader_of(voters).await?;
+        self.leader_position = self.cluster.wait_leader_with_voters(voters).await?;
         self.control = self.leader().control().await?;
         Ok(())
     }

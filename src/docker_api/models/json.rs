@@ -86,7 +86,7 @@ impl Writer<'_> {
     }
 }
 
-/// A position in a request body.
+/// A JSON value in a request body, with its key and the API version of the request.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
     value: &'a Value,
@@ -138,17 +138,16 @@ impl<'a> Input<'a> {
     pub fn object(self) -> Result<Input<'a>> {
         match self.value {
             Value::Null | Value::Object(_) => Ok(self),
-            _ => Err(self.mismatch("an object")),
+            _ => Err(self.type_error("an object")),
         }
     }
 
-    /// Converts the value.
     pub fn decode<T: FromJson>(self) -> Result<T> {
         T::from_json(self)
     }
 
     /// Returns a type error. It names the key but not the value, which may be a secret.
-    fn mismatch(self, expected: &str) -> Error {
+    fn type_error(self, expected: &str) -> Error {
         Error::invalid(format!("invalid JSON: {} must be {expected}", self.key))
     }
 }
@@ -307,7 +306,7 @@ impl Codec<Vec<u8>> for Pem {
 pub struct Enum {
     /// Indexed by enum number. A value with an empty name is omitted from responses.
     names: &'static [&'static str],
-    /// The value of an empty name; `None` if a name is required.
+    /// The value of an empty name; with `None`, it is treated as unknown.
     default: Option<i32>,
     /// The error for an unknown name, with `{}` standing for the name. With `None`, unknown names
     /// are read as value 0, as in Docker.
@@ -379,7 +378,7 @@ impl Codec<i32> for Enum {
     }
 }
 
-/// Implements both directions through serde.
+/// Implements `ToJson` and `FromJson` through serde.
 macro_rules! primitives {
     ($($type:ty => $expected:literal,)*) => {$(
         impl ToJson for $type {
@@ -395,7 +394,7 @@ macro_rules! primitives {
         impl FromJson for $type {
             fn from_json(input: Input) -> Result<Self> {
                 let value: Option<Self> = serde::Deserialize::deserialize(input.value)
-                    .map_err(|_| input.mismatch($expected))?;
+                    .map_err(|_| input.type_error($expected))?;
                 Ok(value.unwrap_or_default())
             }
         }
@@ -476,7 +475,7 @@ impl FromJson for Vec<u8> {
         let text = input.decode::<String>()?.replace(['\r', '\n'], "");
         BASE64
             .decode(text.as_bytes())
-            .map_err(|_| input.mismatch("base64"))
+            .map_err(|_| input.type_error("base64"))
     }
 }
 
@@ -527,7 +526,7 @@ impl<T: FromJson> FromJson for Vec<T> {
             for value in input
                 .value
                 .as_array()
-                .ok_or_else(|| input.mismatch("an array"))?
+                .ok_or_else(|| input.type_error("an array"))?
             {
                 items.push(Input { value, ..input }.decode()?);
             }

@@ -29,8 +29,8 @@ use super::request::{ApiVersion, Call};
 use super::state::LocalNode;
 use response::{empty, json};
 
-/// The time allowed until the response headers. Streamed bodies have no deadline.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// The time allowed for producing the response headers. Streamed bodies have no deadline.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state shared by all requests.
 #[derive(Clone)]
@@ -80,7 +80,7 @@ pub async fn dispatch(cx: &Context, call: &Call) -> Result<Response> {
     {
         return Box::pin(lifecycle::serve(cx, call, verb)).await;
     }
-    with_deadline(DEADLINE, Box::pin(route(cx, call, &segments))).await
+    with_deadline(HEADERS_TIMEOUT, Box::pin(route(cx, call, &segments))).await
 }
 
 async fn with_deadline<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -139,13 +139,13 @@ async fn route(cx: &Context, call: &Call, segments: &[&str]) -> Result<Response>
         ("POST", ["configs", id, "update"]) => secrets::update_config(client?, call, id).await,
         ("DELETE", ["configs", id]) => secrets::remove_config(client?, id).await,
 
-        _ => engine_only(call, segments),
+        _ => stub_engine_route(call, segments),
     }
 }
 
 /// Serves the routes that need a container runtime. Lists are empty and lookups fail with status
 /// 404, because dashboards and `docker inspect` stop at any other error. Other operations get 501.
-fn engine_only(call: &Call, segments: &[&str]) -> Result<Response> {
+fn stub_engine_route(call: &Call, segments: &[&str]) -> Result<Response> {
     let missing = |message: String| Err(Error::not_found(message));
     match (call.method.as_str(), segments) {
         ("GET", ["containers" | "images", "json"] | ["plugins"]) => Ok(json(&json!([]))),
@@ -163,14 +163,15 @@ fn engine_only(call: &Call, segments: &[&str]) -> Result<Response> {
         ("GET", ["volumes", name]) => missing(format!("get {name}: no such volume")),
         (_, ["containers" | "images" | "plugins" | "volumes" | "exec", ..])
         | ("POST", ["build" | "commit" | "session" | "grpc" | "auth", ..])
-        | ("POST", ["networks", _, "connect" | "disconnect"]) => {
-            Err(needs_engine(&format!("{} {}", call.method, call.path)))
-        }
+        | ("POST", ["networks", _, "connect" | "disconnect"]) => Err(needs_engine_error(&format!(
+            "{} {}",
+            call.method, call.path
+        ))),
         _ => Err(page_not_found()),
     }
 }
 
-fn needs_engine(operation: &str) -> Error {
+fn needs_engine_error(operation: &str) -> Error {
     Error::unsupported(format!(
         "{operation} is not supported: this manager runs no containers; start swarmd with \
          --pair-engine"

@@ -10,7 +10,7 @@ use regex::Regex;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::needs_engine;
+use super::needs_engine_error;
 use super::response::{array, created, json, no_content, retain};
 use crate::api::network::{is_ingress, is_predefined};
 use crate::api::time;
@@ -150,7 +150,7 @@ fn check_swarm_scope(spec: &NetworkSpec, input: Input) -> Result<()> {
     }
     let config_only: bool = input.field("ConfigOnly").decode()?;
     if config_only || (driver != "overlay" && scope != "swarm") {
-        return Err(needs_engine("creating a node-local network"));
+        return Err(needs_engine_error("creating a node-local network"));
     }
     if input
         .field("EnableIPv4")

@@ -23,8 +23,8 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
         let hostname = description.map_or("", |description| &description.hostname);
         let engine = description.and_then(|description| description.engine.as_ref());
         let annotations = spec.and_then(|spec| spec.annotations.as_ref());
-        filters.any("id", |prefix| node.id.starts_with(prefix))
-            && filters.any("name", |prefix| hostname.starts_with(prefix))
+        filters.unset_or_any("id", |prefix| node.id.starts_with(prefix))
+            && filters.unset_or_any("name", |prefix| hostname.starts_with(prefix))
             && filters.labels_match("label", engine.map(|engine| &engine.labels))
             && filters.labels_match("node.label", annotations.map(|a| &a.labels))
             && (roles.is_empty() || roles.contains(&node.role))

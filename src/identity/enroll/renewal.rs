@@ -329,7 +329,7 @@ mod tests {
             ..RootCaParts::default()
         };
         cluster.root = RootCa::new(parts, now).unwrap();
-        let pair = cluster.pair("node", Role::Worker);
+        let pair = cluster.cert_and_key("node", Role::Worker);
         let clock = Clock::following_tokio(now + age);
         (cluster.node_with(&pair, clock.clone()), clock)
     }
@@ -403,7 +403,7 @@ mod tests {
         const DAY: i64 = 24 * HOUR;
         let cluster = TestCluster::new();
         let clock = Clock::system();
-        let node = cluster.node_with(&cluster.pair("node", Role::Worker), clock.clone());
+        let node = cluster.node_with(&cluster.cert_and_key("node", Role::Worker), clock.clone());
         let managers = Arc::new(NoManagers {
             attempts: Mutex::default(),
             clock: clock.clone(),
@@ -424,7 +424,7 @@ mod tests {
         let clock = Clock::following_tokio(SystemTime::now());
         // A long-lived certificate, so no scheduled renewal interferes.
         let cluster = TestCluster::new();
-        let pair = cluster.pair("node", Role::Worker);
+        let pair = cluster.cert_and_key("node", Role::Worker);
         let node = cluster.node_with(&pair, clock.clone());
         let managers = Arc::new(NoManagers {
             attempts: Mutex::default(),

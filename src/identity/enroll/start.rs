@@ -609,7 +609,7 @@ mod tests {
     #[tokio::test]
     async fn fips_clusters_are_rejected() {
         let cluster = TestCluster::new();
-        let pair = cluster.pair_in_organization("node", Role::Worker, "FIPS.cluster");
+        let pair = cluster.cert_and_key_in_organization("node", Role::Worker, "FIPS.cluster");
         let node = cluster.node_with(&pair, Clock::system());
         let error = start(&node.dir).await.unwrap_err();
         assert_eq!(

@@ -620,7 +620,7 @@ mod tests {
         }
 
         fn pair(&self) -> CertAndKey {
-            self.cluster.pair("node", Role::Manager)
+            self.cluster.cert_and_key("node", Role::Manager)
         }
 
         fn names(&self) -> Vec<String> {

@@ -73,7 +73,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let live = KeyFile::new(&dir.certificates(), Kek::default());
-        let key_pair = TestCluster::new().pair("node", Role::Manager);
+        let key_pair = TestCluster::new().cert_and_key("node", Role::Manager);
         live.write(&key_pair.certificate_pem, &key_pair.key, None)
             .unwrap();
         let copy = quarantine::create(&dir, Kind::Node).unwrap();
@@ -89,7 +89,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
         let live = KeyFile::new(&dir.certificates(), Kek::default());
-        let key_pair = TestCluster::new().pair("node", Role::Manager);
+        let key_pair = TestCluster::new().cert_and_key("node", Role::Manager);
         live.write(&key_pair.certificate_pem, &key_pair.key, None)
             .unwrap();
         let dek = live.ensure_dek().unwrap();

@@ -45,12 +45,12 @@ impl TestCluster {
     }
 
     /// Issues a certificate and key.
-    pub fn pair(&self, node_id: &str, role: Role) -> CertAndKey {
-        self.pair_in_organization(node_id, role, &self.id)
+    pub fn cert_and_key(&self, node_id: &str, role: Role) -> CertAndKey {
+        self.cert_and_key_in_organization(node_id, role, &self.id)
     }
 
     /// Issues a certificate and key for `organization`.
-    pub fn pair_in_organization(
+    pub fn cert_and_key_in_organization(
         &self,
         node_id: &str,
         role: Role,
@@ -73,7 +73,7 @@ impl TestCluster {
 
     /// Creates a node of this cluster.
     pub fn node(&self, node_id: &str, role: Role) -> TestNode {
-        self.node_with(&self.pair(node_id, role), Clock::system())
+        self.node_with(&self.cert_and_key(node_id, role), Clock::system())
     }
 
     /// Creates a node with the given credentials and clock.

@@ -9,7 +9,7 @@ async fn subscribers_see_replacements() {
     let node = cluster.node("node", Role::Worker);
     let mut changes = node.security.subscribe();
     let before = node.security.current();
-    let promoted = cluster.pair("node", Role::Manager);
+    let promoted = cluster.cert_and_key("node", Role::Manager);
     node.security.replace_certificate(&promoted).unwrap();
     changes.changed().await.unwrap();
     assert_eq!(changes.borrow_and_update().role(), Role::Manager);
@@ -47,14 +47,14 @@ fn root_or_certificate_of_another_cluster_is_rejected() {
     );
     assert!(Arc::ptr_eq(&before, &node.security.current()));
     drop(node.security.subscribe());
-    let pair = TestCluster::new().pair("node", Role::Worker);
+    let pair = TestCluster::new().cert_and_key("node", Role::Worker);
     assert!(node.security.replace_certificate(&pair).is_err());
 }
 
 #[test]
 fn certificate_without_common_name_is_rejected() {
     let cluster = TestCluster::new();
-    let pair = cluster.pair_in_organization("", Role::Worker, &cluster.id);
+    let pair = cluster.cert_and_key_in_organization("", Role::Worker, &cluster.id);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();

@@ -86,7 +86,7 @@ impl AdminService {
 }
 
 /// Backup events buffered for a slow client. Progress events beyond this are dropped.
-const EVENTS_MAX: usize = 16;
+const BACKUP_EVENTS_MAX: usize = 16;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
@@ -96,7 +96,7 @@ impl Admin for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        require_local(&request)?;
+        require_control_socket(&request)?;
         let parts = self.parts.clone();
         let response = blocking(move || StatusResponse {
             data_dir_bytes: disk_usage(&parts.state_dir),
@@ -109,7 +109,7 @@ impl Admin for AdminService {
         &self,
         request: Request<RotateDataKeyRequest>,
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
-        require_local(&request)?;
+        require_control_socket(&request)?;
         let rekey = self.parts.rekey.clone();
         let result = blocking(move || rekey.request()).await;
         result.map_err(|error| {
@@ -118,12 +118,12 @@ impl Admin for AdminService {
         Ok(Response::new(RotateDataKeyResponse {}))
     }
 
-    /// Always fails: a locked node serves a different implementation of `Admin`.
+    /// Always fails, as this manager is unlocked. A locked node serves a different `Admin`.
     async fn unlock(
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        require_local(&request)?;
+        require_control_socket(&request)?;
         drop(Zeroizing::new(request.into_inner().unlock_key));
         Err(Status::failed_precondition(
             "this manager is not locked; it needs no unlock key",
@@ -134,7 +134,7 @@ impl Admin for AdminService {
         &self,
         request: Request<CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        require_local(&request)?;
+        require_control_socket(&request)?;
         let request = request.into_inner();
         let passphrase = match request.passphrase.as_slice() {
             [] => None,
@@ -148,8 +148,8 @@ impl Admin for AdminService {
         self.parts
             .backups
             .directory(directory.clone())
-            .map_err(backup_status)?;
-        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+            .map_err(backup_error_status)?;
+        let (sender, receiver) = mpsc::channel(BACKUP_EVENTS_MAX);
         let backups = self.parts.backups.clone();
         tokio::spawn(async move {
             let progress_sender = sender.clone();
@@ -176,7 +176,7 @@ impl Admin for AdminService {
                 }
                 Err(error) => {
                     tracing::error!(%error, "requested backup failed");
-                    Err(backup_status(error))
+                    Err(backup_error_status(error))
                 }
             };
             let _ = sender.send(final_event).await;
@@ -188,14 +188,14 @@ impl Admin for AdminService {
         &self,
         request: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
-        require_local(&request)?;
+        require_control_socket(&request)?;
         let backups = &self.parts.backups;
         let requested = requested_directory(request.into_inner().directory);
-        let directory = backups.directory(requested).map_err(backup_status)?;
+        let directory = backups.directory(requested).map_err(backup_error_status)?;
         let listed = backups
             .list(directory.clone())
             .await
-            .map_err(backup_status)?;
+            .map_err(backup_error_status)?;
         Ok(Response::new(ListBackupsResponse {
             directory: directory.display().to_string(),
             backups: listed.iter().map(listed_info).collect(),
@@ -208,8 +208,7 @@ fn requested_directory(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-/// Maps a backup error to a gRPC status.
-fn backup_status(error: BackupFailure) -> Status {
+fn backup_error_status(error: BackupFailure) -> Status {
     let text = error.to_string();
     match &error {
         BackupFailure::Relative(_) | BackupFailure::InStateDir(_) => Status::invalid_argument(text),
@@ -225,6 +224,7 @@ fn backup_status(error: BackupFailure) -> Status {
     }
 }
 
+/// Describes a complete backup. `manifest` is `None` if it is sealed with a passphrase.
 fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> BackupInfo {
     BackupInfo {
         path: path.display().to_string(),
@@ -283,7 +283,7 @@ fn schedule(backups: &Backups) -> BackupSchedule {
     }
 }
 
-fn require_local<T>(request: &Request<T>) -> Result<(), Status> {
+fn require_control_socket<T>(request: &Request<T>) -> Result<(), Status> {
     if Caller::of(request)?.local {
         Ok(())
     } else {
@@ -317,7 +317,7 @@ impl AdminParts {
             last_index: raft.last,
             commit_index: raft.commit,
             log_repair: raft.log_repair.clone().unwrap_or_default(),
-            // Raft's applied index lags slightly behind what writers have seen acknowledged.
+            // From the store, because raft's applied index can lag behind acknowledged writes.
             applied_index: self.store.applied(),
             object_counts: Table::ALL
                 .into_iter()

@@ -52,13 +52,13 @@ impl PendingNode {
         PendingNode {
             node_id: node.id.clone(),
             hostname: node.description().hostname.clone(),
-            reason: reason(node),
+            reason: pending_reason(node),
         }
     }
 }
 
 /// Explains why a node is pending, with a remedy if it needs one.
-fn reason(node: &Node) -> String {
+fn pending_reason(node: &Node) -> String {
     let state = node.status().state();
     if node.description.is_none() {
         return "has never registered; remove it if it is gone".to_owned();

@@ -18,7 +18,7 @@ use crate::services::scheduler::requirements::Requirements;
 use crate::services::scheduler::survey::Trial;
 use crate::storage::By;
 
-/// Maximum number of replicas to simulate, equal to one scheduler pass.
+/// Maximum number of replicas to simulate: as many as one scheduler pass places.
 const TASKS_MAX: u64 = 10_000;
 
 /// Maximum total size of the simulated tasks, each of which holds a copy of the spec.
@@ -42,7 +42,7 @@ pub(super) fn run(
     let mut trial = trial.ok_or_else(not_leader_error)?;
     let (desired, mut slots) = slots_to_simulate(&service, &trial);
     slots.truncate(TASK_BYTES_MAX / service.encoded_len());
-    let tasks = tasks(context, &service, &slots)?;
+    let tasks = build_tasks(context, &service, &slots)?;
     let placed = trial.place(&tasks, Instant::now());
 
     let mut per_node: BTreeMap<Arc<str>, u64> = BTreeMap::new();
@@ -70,7 +70,7 @@ pub(super) fn run(
         let spec = task.spec.clone().unwrap_or_default();
         response.rejections = text::rejections(&survey.rejections, &spec);
     }
-    response.nodes = shares(&trial, &per_node);
+    response.nodes = node_shares(&trial, &per_node);
     let omitted = per_node.len() - response.nodes.len();
     response.nodes_left_out = u32::try_from(omitted).unwrap_or(u32::MAX);
     Ok(response)
@@ -95,7 +95,7 @@ fn slots_to_simulate(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String
 }
 
 /// Builds the tasks as the scheduler would receive them.
-fn tasks(
+fn build_tasks(
     context: &ExplainContext<'_>,
     service: &Service,
     slots: &[(u64, String)],
@@ -132,7 +132,7 @@ fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<S
 }
 
 /// Lists the nodes that receive tasks, those with the most first.
-fn shares(trial: &Trial, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
+fn node_shares(trial: &Trial, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
     let shares = per_node.iter().filter_map(|(id, tasks)| {
         let (node, active) = trial.node(id)?;
         Some(NodeShare {

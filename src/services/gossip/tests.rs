@@ -49,6 +49,7 @@ impl Sim {
             .map(|host| (addr(host), Swim::new(addr(host), now)))
             .collect();
         let mut sim = Sim { members, now };
+        // The second round tells early joiners about later ones.
         for _ in 0..2 {
             (2..=hosts).for_each(|host| sim.push_pull(host, 1));
         }
@@ -66,8 +67,8 @@ impl Sim {
         }
     }
 
-    /// Runs for some seconds, dropping packets on the links for which `cut` holds either way.
-    fn run(&mut self, seconds: u64, cut: impl Fn(SocketAddr, SocketAddr) -> bool) {
+    /// Runs for some seconds, dropping packets on the links for which `is_cut` holds either way.
+    fn run(&mut self, seconds: u64, is_cut: impl Fn(SocketAddr, SocketAddr) -> bool) {
         let end = self.now + Duration::from_secs(seconds);
         while self.now < end {
             self.now += TICK;
@@ -77,7 +78,7 @@ impl Sim {
             let mut senders: Vec<_> = self.members.keys().copied().collect();
             while let Some(from) = senders.pop() {
                 for (to, packet) in self.members.get_mut(&from).unwrap().take_packets() {
-                    if cut(from, to) || cut(to, from) {
+                    if is_cut(from, to) || is_cut(to, from) {
                         continue;
                     }
                     for message in wire::decode(&packet).unwrap() {
@@ -127,7 +128,7 @@ fn broken_link_is_bridged_by_indirect_probes() {
 }
 
 #[test]
-fn suspect_member_refutes() {
+fn suspected_member_refutes_with_higher_incarnation() {
     let mut sim = Sim::new(2);
     sim.run(3, |_, _| true);
     sim.push_pull(1, 2);
@@ -177,6 +178,7 @@ fn ping_with_raw_address_is_acknowledged_to_its_source() {
     let now = Instant::now();
     let mut member = Swim::new(addr(1), now);
     member.receive(addr(2), wire::decode(packet).unwrap().remove(0), now);
+    // A ping addressed to another node gets no response.
     member.receive(
         addr(2),
         Message::Ping(Ping {
@@ -192,7 +194,7 @@ fn ping_with_raw_address_is_acknowledged_to_its_source() {
 }
 
 #[test]
-fn wrappers_are_removed() {
+fn checksummed_compressed_and_compound_packets_decode() {
     let state = Message::PushPull(Sim::new(80).host(1).state());
     let plain = state.encode();
     let compressed = wire::compress(&plain).unwrap();
@@ -203,7 +205,7 @@ fn wrappers_are_removed() {
 }
 
 #[test]
-fn members_may_be_one_rotation_apart() {
+fn keyrings_interoperate_up_to_one_rotation_apart() {
     let keyrings = keyrings();
     for (sender_rotations, sender) in keyrings.iter().enumerate() {
         let packet = sender.seal(&[], b"hello".to_vec()).unwrap();
@@ -222,6 +224,7 @@ fn legacy_padding_is_accepted_and_plaintext_is_not() {
     let mut packet = keys
         .seal(&[], b"thirteen byte\x03\x03\x03".to_vec())
         .unwrap();
+    // Encryption version 0 pads the plaintext with PKCS#7.
     packet[0] = 0;
     assert_eq!(keys.open(&[], &packet).unwrap(), b"thirteen byte");
     let ping = Message::Ping(Ping::default()).encode();
@@ -237,6 +240,7 @@ fn oversized_input_is_rejected() {
     let ack = Message::Ack(Ack { seq_no: 1 }).encode();
     let nested = (0..100).fold(ack.clone(), |inner, _| checksummed(&inner));
     assert_eq!(wire::decode(&nested), Err(WireError::Oversized));
+    // A small packet that would decompress to 25 MB.
     let inflating = wire::compress(&[ack, vec![0; 100_000]].concat()).unwrap();
     assert_eq!(
         wire::decode(&wire::compound(&vec![inflating; 255])),
@@ -272,6 +276,7 @@ fn mutated_packets_never_panic() {
         }
         member.take_packets();
     }
+    // Whatever it has received, its packets must fit memberlist's 1400-byte UDP limit.
     member.tick(now + Duration::from_secs(60));
     assert!(
         member

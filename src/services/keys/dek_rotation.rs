@@ -21,8 +21,7 @@ use crate::storage::dek_rotation::{self, Phase, RotationError, RotationProgress}
 
 /// Interval between checks, and between retries of a failed rotation.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between progress log lines.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
@@ -113,8 +112,8 @@ impl Shared {
         }
     }
 
-    /// Deletes the checkpoints sealed with the old key. On failure, returns false to keep the key.
-    fn drop_checkpoints(&self) -> bool {
+    /// Deletes all checkpoints, which may need the old key. Returns whether it succeeded.
+    fn delete_checkpoints(&self) -> bool {
         let removed = self.checkpoints.keep_newest(0);
         if let Err(error) = &removed {
             tracing::error!(%error, "failed to remove checkpoints sealed with the old data key");
@@ -130,14 +129,14 @@ impl Shared {
         let started = Instant::now();
         let mut logged_at = started;
         let mut observe = |progress: &RotationProgress| {
-            if progress.phase == Phase::Pending || logged_at.elapsed() >= REPORT_INTERVAL {
+            if progress.phase == Phase::Pending || logged_at.elapsed() >= PROGRESS_LOG_INTERVAL {
                 logged_at = Instant::now();
                 log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
             // Checkpoints taken from this phase on use only the new key.
-            let blocked = progress.phase == Phase::Finishing && !self.drop_checkpoints();
-            if self.is_stopped() || blocked {
+            let keep_old_key = progress.phase == Phase::Finishing && !self.delete_checkpoints();
+            if self.is_stopped() || keep_old_key {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

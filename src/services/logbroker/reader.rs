@@ -14,7 +14,7 @@ use crate::api::types::{
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time without a subscription after which the reader fails.
+/// How long to retry subscribing before the reader fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A log subscription that is reopened when the leader changes. Lines that were delivered before
@@ -25,7 +25,7 @@ pub struct LogReader {
     options: LogSubscriptionOptions,
     stream: Option<Streaming<SubscribeLogsMessage>>,
     started_ns: i128,
-    /// Whether a stream has been interrupted. An election may then be in progress.
+    /// Set once a stream has broken. Subscribing then retries any error, to outlast an election.
     interrupted: bool,
     delivered: Positions,
     stream_id: u64,

@@ -1,8 +1,8 @@
 //! The scheduler, which assigns pending tasks to nodes.
 //!
 //! An assignment is permanent. A task with a preassigned node, such as a global task, is only
-//! confirmed there. A task that fits nowhere stays pending with the reason in its status, and is
-//! retried after a relevant change.
+//! checked against that node. A task that fits nowhere stays pending with the reason in its status,
+//! and is retried after a relevant change.
 //!
 //! The scheduler keeps an in-memory model of the cluster. Each pass makes decisions on the model
 //! without I/O, and the decisions are then revalidated and committed in batches.
@@ -57,13 +57,12 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns a view of the scheduler's model.
     pub(crate) fn shared_view(&self) -> SchedulerView {
         self.view.clone()
     }
 }
 
-/// A read-only handle to the current term's model. It is empty until a term has loaded it.
+/// A read-only handle to the current leadership term's model, which is empty until loaded.
 #[derive(Debug, Default, Clone)]
 pub struct SchedulerView(Arc<Mutex<Weak<Mutex<State>>>>);
 
@@ -95,7 +94,7 @@ impl LeaderService for Scheduler {
 /// The scheduler's reconciler.
 #[derive(Debug, Default)]
 pub struct SchedulerLoop {
-    /// Not shared between terms: an old term's load may still be running beside its successor.
+    /// One per leadership term, because the previous term's `load` may still be running.
     state: Arc<Mutex<State>>,
     /// The time of the next pass if nothing changes.
     next_pass_at: Option<Instant>,
@@ -156,8 +155,8 @@ impl Reconciler for SchedulerLoop {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let changes = self.state.lock().debounce.due();
-        changes.into_iter().chain(self.next_pass_at).min()
+        let debounce_due = self.state.lock().debounce.due();
+        debounce_due.into_iter().chain(self.next_pass_at).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass> {

@@ -62,15 +62,15 @@ impl SchedulerView {
     /// is loaded.
     pub fn survey(
         &self,
-        service: &str,
+        service_id: &str,
         requirements: &Requirements,
         preassigned_node: Option<&str>,
     ) -> Option<Survey> {
         let state = self.state();
         let state = state.lock();
         state.loaded.then(|| {
-            let skip = |id: &str| preassigned_node.is_some_and(|own| own != id);
-            survey(&state.nodes, service, requirements, skip)
+            let skip = |id: &str| preassigned_node.is_some_and(|only| only != id);
+            survey(&state.nodes, service_id, requirements, skip)
         })
     }
 
@@ -110,11 +110,11 @@ impl Trial {
     /// Evaluates the nodes outside `except` for one more task.
     pub fn survey(
         &self,
-        service: &str,
+        service_id: &str,
         requirements: &Requirements,
         except: &HashSet<Arc<str>>,
     ) -> Survey {
-        survey(&self.0.nodes, service, requirements, |id| {
+        survey(&self.0.nodes, service_id, requirements, |id| {
             except.contains(id)
         })
     }
@@ -125,7 +125,7 @@ impl Trial {
         Some((node, info.active()))
     }
 
-    /// Iterates over the node IDs, best first.
+    /// Iterates over the node IDs, those with the fewest active tasks first.
     pub fn node_ids(&self) -> impl Iterator<Item = &Arc<str>> {
         let nodes = &self.0.nodes;
         nodes
@@ -136,7 +136,7 @@ impl Trial {
 
 fn survey(
     nodes: &Nodes,
-    service: &str,
+    service_id: &str,
     requirements: &Requirements,
     skip: impl Fn(&str) -> bool,
 ) -> Survey {
@@ -145,7 +145,7 @@ fn survey(
     for (_, _, index) in nodes.ranking() {
         let info = nodes.info(*index).filter(|info| !skip(&info.id));
         let Some((info, rejected)) =
-            info.and_then(|_| requirements.run_filters(nodes, *index, service))
+            info.and_then(|_| requirements.run_filters(nodes, *index, service_id))
         else {
             continue;
         };
@@ -181,8 +181,8 @@ fn survey(
 impl RejectionGroup {
     /// Adds an example, keeping only those with the smallest shortages.
     fn add_example(&mut self, example: Example) {
-        let is_closer = |other: &Example| other.sort_key() <= example.sort_key();
-        let at = self.examples.partition_point(is_closer);
+        let sorts_before = |other: &Example| other.sort_key() <= example.sort_key();
+        let at = self.examples.partition_point(sorts_before);
         if at < EXAMPLES_MAX {
             self.examples.insert(at, example);
             self.examples.truncate(EXAMPLES_MAX);

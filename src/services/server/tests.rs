@@ -218,7 +218,7 @@ async fn handlers_see_the_certificate_chain() {
 async fn foreign_certificates_are_rejected() {
     let mut server = server().await;
     let other = TestCluster::new();
-    let foreign = other.pair("peer", Role::Manager);
+    let foreign = other.cert_and_key("peer", Role::Manager);
     let trusted_root = server.cluster.root.without_signer();
     let chain = chain_and_key(&foreign);
     let config =
@@ -233,7 +233,7 @@ async fn foreign_certificates_are_rejected() {
 
     let pair = server
         .cluster
-        .pair_in_organization("peer", Role::Worker, "another");
+        .cert_and_key_in_organization("peer", Role::Worker, "another");
     let node = server.cluster.node_with(&pair, Clock::system());
     let heartbeat = HeartbeatRequest::default();
     let channel = server.dial(&node).await;
@@ -344,7 +344,7 @@ async fn unknown_methods_are_unimplemented() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
     let mut server = server().await;
-    let peer = server.cluster.pair("peer", Role::Manager);
+    let peer = server.cluster.cert_and_key("peer", Role::Manager);
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (chain, key) = chain_and_key(&peer);
         let mut config = rustls::ClientConfig::builder_with_provider(Arc::new(

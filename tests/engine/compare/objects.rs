@@ -21,22 +21,23 @@ pub fn setup_cases() -> Vec<Case> {
             ..Default::default()
         }),
         case("list clusters", |_| ListClustersRequest::default()),
+        // Wait until the node is listed as a reachable leader.
         case("list nodes", |_| ListNodesRequest::default())
             .until("Manager desired Manager Accepted 0 {} manager Some((true, Reachable))"),
     ];
-    cases.extend(creating_secrets());
-    cases.extend(creating_configs());
+    cases.extend(secret_creation_cases());
+    cases.extend(config_creation_cases());
     cases
 }
 
 /// Returns the cases that run last. Some need the services of earlier cases.
 pub fn final_cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    cases.extend(secrets());
-    cases.extend(configs());
-    cases.extend(other_kinds());
-    cases.extend(networks());
-    cases.extend(health());
+    cases.extend(secret_cases());
+    cases.extend(config_cases());
+    cases.extend(other_kind_cases());
+    cases.extend(network_cases());
+    cases.extend(health_cases());
     cases
 }
 
@@ -44,7 +45,7 @@ fn create_secret(name: &'static str, spec: impl Fn() -> Option<SecretSpec> + 'st
     case(name, move |_| CreateSecretRequest { spec: spec() })
 }
 
-fn creating_secrets() -> Vec<Case> {
+fn secret_creation_cases() -> Vec<Case> {
     vec![
         create_secret("secret without spec", || None).expect_error("invalid argument"),
         create_secret("secret without name", || secret("", b"x")),
@@ -78,7 +79,7 @@ fn create_config(name: &'static str, spec: impl Fn() -> Option<ConfigSpec> + 'st
     case(name, move |_| CreateConfigRequest { spec: spec() })
 }
 
-fn creating_configs() -> Vec<Case> {
+fn config_creation_cases() -> Vec<Case> {
     vec![
         create_config("config without spec", || None).expect_error("invalid argument"),
         create_config("config with a blank", || config("a b", b"x")),
@@ -118,7 +119,7 @@ fn remove_secret(name: &'static str, id: impl Fn(&LastObjects) -> String + 'stat
     })
 }
 
-fn secrets() -> Vec<Case> {
+fn secret_cases() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
         case(name, move |objects| GetSecretRequest {
             secret_id: id(objects),
@@ -192,7 +193,7 @@ fn update_config(name: &'static str, change: fn(&mut ConfigSpec)) -> Case {
     .retry_conflicts()
 }
 
-fn configs() -> Vec<Case> {
+fn config_cases() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
         case(name, move |objects| GetConfigRequest {
             config_id: id(objects),
@@ -227,7 +228,7 @@ fn configs() -> Vec<Case> {
     ]
 }
 
-fn other_kinds() -> Vec<Case> {
+fn other_kind_cases() -> Vec<Case> {
     vec![
         case("get extension without ID", |_| {
             GetExtensionRequest::default()
@@ -280,7 +281,7 @@ fn named_network(name: &str) -> NetworkSpec {
     }
 }
 
-fn networks() -> Vec<Case> {
+fn network_cases() -> Vec<Case> {
     let get = |name, id: fn(&LastObjects) -> String| {
         case(name, move |objects| GetNetworkRequest {
             network_id: id(objects),
@@ -320,7 +321,7 @@ fn networks() -> Vec<Case> {
     ]
 }
 
-fn health() -> Vec<Case> {
+fn health_cases() -> Vec<Case> {
     let check = |name, service: &'static str| {
         case(name, move |_| HealthCheckRequest {
             service: service.to_owned(),

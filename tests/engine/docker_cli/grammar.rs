@@ -56,7 +56,7 @@ impl Client {
             self.manager.dir.path().display(),
             self.manager.socket().display(),
         );
-        // Retry version conflicts with the manager's own status writes. The docker CLI does not.
+        // Retry version conflicts with the manager's own status writes; the docker CLI never does.
         let mut results = (0..20).map(|_| shell(&api_socket(&self.manager), &script));
         let is_conflict = |error: &String| error.contains("out of sequence");
         results
@@ -94,7 +94,7 @@ impl Client {
         spec
     }
 
-    fn registry_login(&self, service: &str) -> [Value; 3] {
+    fn stored_registry_auth(&self, service: &str) -> [Value; 3] {
         let template = "{{.spec.task.container.pullOptions.registryAuth}}";
         let encoded = self
             .manager
@@ -144,14 +144,14 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         }
         if line.contains("--with-registry-auth") {
             assert_eq!(
-                ours.registry_login(&service),
-                docker.registry_login(&service)
+                ours.stored_registry_auth(&service),
+                docker.stored_registry_auth(&service)
             );
         }
     }
     assert!(differences.is_empty(), "{differences}");
 
-    // Any difference in the template or the endpoint would restart the tasks.
+    // An update by the other CLI must keep the task template and endpoint, or tasks would restart.
     for (client, other) in [(&ours, docker.program), (&docker, ours.program)] {
         let template = "{{.spec.task}} {{.spec.endpoint}}";
         let stored = || {
@@ -165,6 +165,7 @@ fn swarmctl_and_docker_produce_equal_specs_and_columns() {
         assert_eq!(stored(), before, "updated by {other}");
     }
 
+    // `sed 1!d` keeps only the header line.
     for command in [
         "service ls | sed 1!d",
         "service ps s00 | sed 1!d",

@@ -92,7 +92,7 @@ pub struct ProcessConfig {
     pub hostname: Option<String>,
     /// `<state directory>/worker`.
     pub worker_dir: PathBuf,
-    /// A tmpfs directory for task files. For root it defaults to `/run/swarmd`, if on a tmpfs.
+    /// A tmpfs directory for task files. Default when running as root: `/run/swarmd`, if a tmpfs.
     pub task_tmpfs: Option<PathBuf>,
     /// Engine labels set by the operator.
     pub engine_labels: BTreeMap<String, String>,
@@ -188,7 +188,7 @@ fn create_root_dirs(config: &ProcessConfig) -> io::Result<RootDirs> {
     let run = Path::new(RUN_DIR);
     let parent_is_tmpfs = |dir: &Path| {
         dir.parent()
-            .is_some_and(|run| is_tmpfs(run).unwrap_or(false))
+            .is_some_and(|parent| is_tmpfs(parent).unwrap_or(false))
     };
     if rustix::process::geteuid().is_root() && parent_is_tmpfs(run) {
         return create_on_tmpfs(run);
@@ -232,7 +232,7 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     description.engine = Some(EngineDescription {
         engine_version: host::engine_version(),
         labels: config.engine_labels.clone(),
-        // Sorted by type and name. The scheduler treats an empty list as having every plugin.
+        // Sorted by type and name. Without a `Log` entry, the scheduler would allow any log driver.
         plugins: vec![
             plugin("Executor", "process"),
             plugin("Log", "local"),

@@ -5,7 +5,7 @@
 //! | File | Writer | Meaning |
 //! |---|---|---|
 //! | `lock` | shim, held for its lifetime | at most one shim per task |
-//! | `shim.json` | shim, before and after the start | identity of the shim and the process |
+//! | `shim.json` | shim, before and after starting the process | identity of both |
 //! | `exit.json` | shim, once | exit status |
 //! | `void` | agent | the task must never be started |
 //!
@@ -138,7 +138,7 @@ fn boot_id() -> io::Result<String> {
     Ok(id.trim().to_owned())
 }
 
-/// A host port chosen for a task, which binds it itself.
+/// A host port chosen for a task. The task's process binds it, not the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BoundPort {
     pub(crate) target: u32,
@@ -242,7 +242,7 @@ impl ControlDir {
         read(&self.0.join("exit.json"))
     }
 
-    /// Preallocates `exit.json`.
+    /// Creates `exit.json.new` at its full size.
     pub(crate) fn preallocate_exit(&self) -> io::Result<()> {
         files::write_new(&self.preallocated_exit_path(), &[b' '; EXIT_BYTES], 0o600)
     }
@@ -327,7 +327,7 @@ mod tests {
         let control = ControlDir(dir.path().to_owned());
         assert_eq!(control.read_exit().unwrap(), None);
         control.preallocate_exit().unwrap();
-        assert_eq!(control.read_exit().unwrap(), None, "prepared, not written");
+        assert_eq!(control.read_exit().unwrap(), None, "only preallocated");
         let record = ExitRecord {
             code: i32::MIN,
             signal: Some(i32::MAX),

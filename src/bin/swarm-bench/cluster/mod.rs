@@ -98,12 +98,12 @@ impl Cluster {
     /// Waits until there is a leader and all managers are caught up. Returns the leader's position
     /// in [`Self::managers`].
     pub async fn wait_healthy(&self) -> anyhow::Result<usize> {
-        self.wait_leader_of(self.managers.len()).await
+        self.wait_leader_with_voters(self.managers.len()).await
     }
 
-    /// Waits for a leader with `voters` healthy voters, itself included. Returns its position in
-    /// `managers`.
-    pub async fn wait_leader_of(&self, voters: usize) -> anyhow::Result<usize> {
+    /// Waits for a leader with at least `voters` healthy voters, itself included. Returns its
+    /// position in `managers`.
+    pub async fn wait_leader_with_voters(&self, voters: usize) -> anyhow::Result<usize> {
         let find_leader = async || {
             for (position, manager) in self.managers.iter().enumerate() {
                 if manager.is_healthy_leader(voters).await.unwrap_or(false) {

@@ -13,7 +13,7 @@ use swarm_manager::services::scheduler::requirements::rejection::Resource;
 const TASKS_SHOWN: usize = 5;
 
 /// Formats the CPU and memory reservations of `tasks` on their node.
-pub fn text(node: &Node, tasks: &[Task]) -> String {
+pub fn summary(node: &Node, tasks: &[Task]) -> String {
     let cpus = usage_line(node, tasks, Resource::Cpu, |r| r.nano_cpus);
     let memory = usage_line(node, tasks, Resource::Memory, |r| r.memory_bytes);
     format!("CPUs:    {cpus}\nMemory:  {memory}\n")
@@ -115,9 +115,9 @@ mod tests {
         ];
         let expected = "CPUs:    4 free of 4, 0 reserved\n\
                         Memory:  1 GiB free of 4 GiB, 3 GiB reserved (db.2 2 GiB, db.1 1 GiB)\n";
-        assert_eq!(text(&node, &tasks), expected);
+        assert_eq!(summary(&node, &tasks), expected);
         // A node that loses memory can be overcommitted.
         let overcommitted = [tasks[1].clone(), task(4, TaskState::Running, 3 * GIB)];
-        assert!(text(&node, &overcommitted).contains("-1 GiB free"));
+        assert!(summary(&node, &overcommitted).contains("-1 GiB free"));
     }
 }

@@ -362,7 +362,7 @@ async fn inspect(context: &mut Context, args: &InspectArgs) -> anyhow::Result<()
             ..Default::default()
         };
         let tasks = resolve::tasks(context, filters).await?;
-        print_text(&capacity::text(&node, &tasks))?;
+        print_text(&capacity::summary(&node, &tasks))?;
     }
     args.print(context, &documents)
 }

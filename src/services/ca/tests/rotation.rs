@@ -499,7 +499,7 @@ async fn old_certificates_are_rejected_after_rotation() {
 
     // Root and certificate are swapped while the port stays open.
     server.replace_root(both).unwrap();
-    let pair = cluster.pair("manager", Role::Manager);
+    let pair = cluster.cert_and_key("manager", Role::Manager);
     server.replace_certificate(&pair).unwrap();
     server.replace_root(new_root.without_signer()).unwrap();
     let error = call(outdated.security.clone()).await;

@@ -50,7 +50,7 @@ impl ControlService {
             let mut node = fetch::<Node>(tx, "node", id)?;
             members::fill_manager_status(&members, &mut node);
             if merged {
-                node = pairs::merge(tx, &members, node)?
+                node = pairs::merged_view(tx, &members, node)?
                     .ok_or_else(|| ControlError::not_found("node", id))?;
             }
             Ok(GetNodeResponse { node: Some(node) })
@@ -93,7 +93,7 @@ impl ControlService {
                         }
                         Ok(())
                     };
-                    if let Some(id) = pairs::hidden_swarmd(&node).filter(|_| merged) {
+                    if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merged) {
                         // The role belongs to the swarmd node; the Engine stays a worker.
                         let mut swarmd = fetch_for_update::<Node>(tx, "node", id)?;
                         check_role(tx, &swarmd)?;
@@ -183,7 +183,7 @@ impl Scan for ListNodesRequest {
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
             let node = if merged {
-                pairs::merge(tx, &members, node)?
+                pairs::merged_view(tx, &members, node)?
             } else {
                 Some(node)
             };

@@ -43,7 +43,7 @@ pub(super) fn create(
         )));
     }
     // An Engine that joins again has a new ID, so it inherits the labels and availability of its
-    // previous node to keep satisfying placement constraints.
+    // previous node (or else of `swarmd`) to keep satisfying placement constraints.
     let previous = pair::engine_id(&swarmd)
         .map(|id| tx.get::<Node>(id))
         .transpose()?
@@ -104,7 +104,7 @@ pub(super) fn remove_swarmd<T>(
 
 /// Returns `node` as the Docker API shows it: a paired Engine takes the role and manager status of
 /// its `swarmd`, and that `swarmd` is hidden (`None`).
-pub(super) fn merge(
+pub(super) fn merged_view(
     tx: &ReadTx,
     members: &[Member],
     mut node: Node,
@@ -112,11 +112,11 @@ pub(super) fn merge(
     if let Some(id) = pair::engine_id(&node)
         && tx
             .get::<Node>(id)?
-            .is_some_and(|engine| hidden_swarmd(&engine).is_some())
+            .is_some_and(|engine| hidden_swarmd_id(&engine).is_some())
     {
         return Ok(None);
     }
-    if let Some(id) = hidden_swarmd(&node) {
+    if let Some(id) = hidden_swarmd_id(&node) {
         let mut swarmd = fetch::<Node>(tx, "node", id)?;
         members::fill_manager_status(members, &mut swarmd);
         node.role = swarmd.role;
@@ -128,9 +128,9 @@ pub(super) fn merge(
     Ok(Some(node))
 }
 
-/// Returns the `swarmd` node that the merged view hides behind an Engine. While the Engine is
+/// Returns the `swarmd` node ID that the merged view hides behind an Engine. While the Engine is
 /// itself a manager, both are raft members and are shown.
-pub(super) fn hidden_swarmd(engine: &Node) -> Option<&str> {
+pub(super) fn hidden_swarmd_id(engine: &Node) -> Option<&str> {
     pair::swarmd_id(engine).filter(|_| is_worker(engine))
 }
 

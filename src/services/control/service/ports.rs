@@ -65,7 +65,7 @@ impl PortIndex {
         let service_id: Arc<str> = service_id.into();
         if !ports.is_empty() {
             let mut state = self.state.lock();
-            state.stored(&self.store)?;
+            state.refresh_stored(&self.store)?;
             for port in &ports {
                 let owners = state.pending.entry(key(port)).or_default();
                 owners.push(service_id.clone());
@@ -93,8 +93,8 @@ impl State {
         self.stored.take_if(|stored| stored.catch_up().is_err());
     }
 
-    /// Returns the current ports of stored services.
-    fn stored(&mut self, store: &Store) -> Result<&StoredPorts, StoreError> {
+    /// Brings the ports of stored services up to date, loading them if needed, and returns them.
+    fn refresh_stored(&mut self, store: &Store) -> Result<&StoredPorts, StoreError> {
         self.catch_up();
         match &mut self.stored {
             Some(stored) => Ok(stored),
@@ -187,7 +187,7 @@ impl PortClaim {
         for key in self.ports.iter().flat_map(conflicting_keys) {
             candidates.extend(state.pending.get(&key).into_iter().flatten().cloned());
         }
-        let stored = state.stored(&self.index.store)?;
+        let stored = state.refresh_stored(&self.index.store)?;
         for key in self.ports.iter().flat_map(conflicting_keys) {
             candidates.extend(stored.owners.get(&key).into_iter().flatten().cloned());
         }

@@ -288,7 +288,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
 async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let mut env = setup().await;
     let passphrases = Arc::new(CaPassphrases::new(b"word", b""));
-    let pair = env.authority.pair("manager", Role::Manager);
+    let pair = env.authority.cert_and_key("manager", Role::Manager);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), Kek::default()));
     let (root, clock) = (env.authority.root.clone(), Clock::system());

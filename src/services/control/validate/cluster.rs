@@ -6,9 +6,9 @@ use crate::services::bootstrap::DEFAULT_CLUSTER;
 use crate::services::control::error::{ControlError, ControlResult};
 
 /// Minimum lifetime of node certificates. One hour leaves enough time for renewal.
-const NODE_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
+const CERT_EXPIRY_NANOS_MIN: i128 = 3_600 * 1_000_000_000;
 
-/// The only algorithm for the secret of an acceptance policy.
+/// The only hash algorithm allowed for the secret of an acceptance policy.
 const POLICY_ALGORITHM: &str = "bcrypt";
 
 /// Tick counts that apply when the spec has zero.
@@ -17,7 +17,7 @@ const DEFAULT_ELECTION_TICK: u32 = 10;
 
 /// Validates a spec and returns the first error.
 pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
-    check_node_expiry(spec)?;
+    check_cert_expiry(spec)?;
     check_acceptance_policy(spec)?;
     let period = spec.dispatcher().heartbeat_period.as_ref();
     validate::non_negative_duration("heartbeat time period", period)?;
@@ -27,15 +27,15 @@ pub(crate) fn check_spec(spec: &ClusterSpec) -> ControlResult<()> {
             "modification of cluster name is not allowed: it must be {DEFAULT_CLUSTER:?}"
         )));
     }
-    super::limits::max_replicas(spec)?;
-    check_raft(spec)
+    super::limits::max_replicas(spec)?; // Checks that the replica limit label parses.
+    check_raft_ticks(spec)
 }
 
-fn check_node_expiry(spec: &ClusterSpec) -> ControlResult<()> {
+fn check_cert_expiry(spec: &ClusterSpec) -> ControlResult<()> {
     let Some(expiry) = spec.ca_config().node_cert_expiry.as_ref() else {
         return Ok(());
     };
-    if validate::duration_nanos("node certificate expiry", expiry)? < NODE_EXPIRY_NANOS_MIN {
+    if validate::duration_nanos("node certificate expiry", expiry)? < CERT_EXPIRY_NANOS_MIN {
         return Err(ControlError::invalid(
             "minimum certificate expiry time is: 1h0m0s",
         ));
@@ -61,7 +61,7 @@ fn check_acceptance_policy(spec: &ClusterSpec) -> ControlResult<()> {
 }
 
 /// Checks that the election timeout exceeds the heartbeat interval, after applying defaults.
-fn check_raft(spec: &ClusterSpec) -> ControlResult<()> {
+fn check_raft_ticks(spec: &ClusterSpec) -> ControlResult<()> {
     let raft = spec.raft();
     let or_default = |ticks, default| if ticks == 0 { default } else { ticks };
     let heartbeat = or_default(raft.heartbeat_tick, DEFAULT_HEARTBEAT_TICK);

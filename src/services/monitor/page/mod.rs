@@ -70,7 +70,7 @@ impl Phase {
     }
 }
 
-/// Counts the tasks of every node in one scan, which does not evict cached objects.
+/// Counts the tasks of every node in one scan, without evicting objects from the store's cache.
 pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
     let mut grid = Grid::new();
     let nodes = view.count::<Node>(By::All)?;
@@ -89,7 +89,7 @@ pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
 
 /// Returns the content of `/status.json`.
 pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
-    let (local, group) = (&facts.local.status, facts.raft_status());
+    let (local, raft) = (&facts.local.status, facts.raft_status());
     let findings = checks::evaluate(facts).into_iter().map(|finding| {
         json!({
             "check": finding.check,
@@ -98,7 +98,7 @@ pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
             "fix": finding.fix,
         })
     });
-    let managers = group
+    let managers = raft
         .members
         .iter()
         .map(|member| manager_json(facts, member));
@@ -106,7 +106,7 @@ pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
         "cluster": local.cluster_id,
         "servedBy": facts.node_name(&local.node_id),
         "version": local.version,
-        "term": group.term,
+        "term": raft.term,
         "quorum": facts.quorum(),
         "findings": Value::from_iter(findings),
         "managers": Value::from_iter(managers),

@@ -38,10 +38,10 @@ pub struct Additions {
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     container_label: Vec<(String, String)>,
     /// [PUBLISHED:]TARGET[/PROTOCOL], or target=80[,published=8080][,protocol=udp][,mode=host]
-    #[arg(short, long, value_name = "PORT", value_parser = network::ports)]
+    #[arg(short, long, value_name = "PORT", value_parser = network::parse_ports)]
     publish: Vec<Ports>,
     /// NAME, or name=NAME[,alias=ALIAS][,driver-opt=KEY=VALUE]
-    #[arg(long, value_parser = network::attachment)]
+    #[arg(long, value_parser = network::parse_attachment)]
     network: Vec<NetworkAttachmentConfig>,
     /// [type=volume|bind|tmpfs,][source=SOURCE,]target=PATH[,readonly]
     #[arg(long, value_parser = parse::mount)]
@@ -93,7 +93,7 @@ pub struct Removals {
     label_rm: Vec<String>,
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
-    #[arg(long, value_name = "TARGET PORT", value_parser = network::ports)]
+    #[arg(long, value_name = "TARGET PORT", value_parser = network::parse_ports)]
     publish_rm: Vec<Ports>,
     #[arg(long, value_name = "NAME")]
     network_rm: Vec<String>,

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use swarm_manager::api::types::port_config::{Protocol, PublishMode};
 use swarm_manager::api::types::{NetworkAttachmentConfig, PortConfig};
 
-/// The ports of one flag, which may give a range.
+/// The ports of one `--publish` flag: several if it specifies a range.
 pub type Ports = Vec<PortConfig>;
 
-pub fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
+pub fn parse_attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
     let mut config = NetworkAttachmentConfig::default();
     for field in text.split(',') {
         match field.split_once('=').unwrap_or(("name", field)) {
@@ -32,7 +32,7 @@ pub fn attachment(text: &str) -> anyhow::Result<NetworkAttachmentConfig> {
     Ok(config)
 }
 
-pub fn ports(text: &str) -> anyhow::Result<Ports> {
+pub fn parse_ports(text: &str) -> anyhow::Result<Ports> {
     let (mut published, mut target, mut protocol, mut mode) = ("0", "0", "tcp", "ingress");
     if text.contains('=') {
         for field in text.split(',') {
@@ -52,7 +52,7 @@ pub fn ports(text: &str) -> anyhow::Result<Ports> {
         .context("protocol must be tcp, udp or sctp")?;
     let mode =
         PublishMode::from_str_name(&mode.to_uppercase()).context("mode must be ingress or host")?;
-    let (mut published, targets) = (port_range(published)?, port_range(target)?);
+    let (mut published, targets) = (parse_port_range(published)?, parse_port_range(target)?);
     ensure!(!targets.contains(&0), "missing target port");
     ensure!(
         published == (0..=0) || published.len() == targets.len(),
@@ -69,7 +69,7 @@ pub fn ports(text: &str) -> anyhow::Result<Ports> {
 }
 
 /// Parses `PORT` or `FIRST-LAST`.
-fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
+fn parse_port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u16>(), last.parse::<u16>()) {
         (Ok(first), Ok(last)) if first <= last => Ok(first..=last),
@@ -100,7 +100,7 @@ mod tests {
                     p.published_port, p.target_port
                 )
             };
-            let parsed: Vec<_> = ports(text).unwrap().iter().map(format).collect();
+            let parsed: Vec<_> = parse_ports(text).unwrap().iter().map(format).collect();
             assert_eq!(parsed.join(", "), expected);
         }
         for text in [
@@ -113,18 +113,18 @@ mod tests {
             "2-1",
             "published=1",
         ] {
-            assert!(ports(text).is_err(), "{text}");
+            assert!(parse_ports(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn network_accepts_short_and_long_syntax() {
-        assert_eq!(attachment("app").unwrap().target, "app");
-        let config = attachment("name=app,alias=a,alias=b,driver-opt=k=v").unwrap();
+        assert_eq!(parse_attachment("app").unwrap().target, "app");
+        let config = parse_attachment("name=app,alias=a,alias=b,driver-opt=k=v").unwrap();
         assert_eq!(config.aliases, ["a", "b"]);
         assert_eq!(config.driver_attachment_opts["k"], "v");
         for text in ["", "alias=a", "a,b", "name=a,ip=1"] {
-            assert!(attachment(text).is_err(), "{text}");
+            assert!(parse_attachment(text).is_err(), "{text}");
         }
     }
 }
