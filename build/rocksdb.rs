@@ -23,28 +23,28 @@ const TRANSLATION_UNITS: usize = 6;
 pub fn link() {
     println!("cargo:rerun-if-env-changed=PKG_CONFIG_PATH");
     let is_static = cfg!(feature = "static-rocksdb");
-    let system = system_library_dir().filter(|dir| !is_static || has_archives(dir));
+    let system = system_library_dir().filter(|dir| !is_static || has_static_libraries(dir));
     let dir = match system {
         Some(dir) => {
             if is_static {
-                link_archive("rocksdb");
-                COMPRESSION_LIBRARIES.into_iter().for_each(link_archive);
+                link_statically("rocksdb");
+                COMPRESSION_LIBRARIES.into_iter().for_each(link_statically);
             }
             dir
         }
         None => {
-            link_archive("rocksdb");
+            link_statically("rocksdb");
             compile_bundled()
         }
     };
     println!("cargo:rustc-link-search=native={}", dir.display());
 }
 
-fn link_archive(name: &str) {
+fn link_statically(name: &str) {
     println!("cargo:rustc-link-lib=static:-bundle={name}");
 }
 
-fn has_archives(dir: &Path) -> bool {
+fn has_static_libraries(dir: &Path) -> bool {
     let mut names = COMPRESSION_LIBRARIES.into_iter().chain(["rocksdb"]);
     names.all(|name| dir.join(format!("lib{name}.a")).exists())
 }

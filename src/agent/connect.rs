@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use super::remotes::{NoRemotes, OBSERVATION, Remote, SharedRemotes};
+use super::remotes::{NoRemotes, Remote, SUCCESS_WEIGHT, SharedRemotes};
 
 /// Timeout for connecting, including the TLS handshake.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,7 +115,7 @@ impl Broker {
             Ok(Err(error)) => error,
             Err(_) => DialError::Failed(format!("timed out after {DIAL_TIMEOUT:?}")),
         };
-        self.remotes.observe_if_exists(&remote, -OBSERVATION);
+        self.remotes.observe_if_exists(&remote, -SUCCESS_WEIGHT);
         Err(ConnectError::Dial {
             addr: remote.addr,
             error,
@@ -156,7 +156,7 @@ impl Connection {
     /// Closes the connection after a failure and lowers the manager's weight.
     pub fn close_failed(self) {
         if let Some(remote) = &self.remote {
-            self.remotes.observe_if_exists(remote, -OBSERVATION);
+            self.remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
         }
     }
 }

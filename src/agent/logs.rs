@@ -109,7 +109,7 @@ struct TaskLog {
     context: LogContext,
     /// `None` once the log has ended or failed.
     cursor: Option<Box<dyn LogCursor>>,
-    /// A second cursor that locates the tail before the first read, and the tail's length.
+    /// A second cursor that locates the tail before the first read, and the number of tail lines.
     tail: Option<(Box<dyn LogCursor>, u64)>,
     /// Lines still to skip from the start.
     skip: u64,
@@ -123,7 +123,7 @@ struct TaskLog {
 impl TaskLog {
     fn new(executor: &dyn Executor, task: &Task, options: &LogSubscriptionOptions) -> TaskLog {
         // A `tail` of `-n - 1` selects the last `n` lines, and a positive one skips that many.
-        let tail = u64::try_from(-1 - options.tail).ok();
+        let tail_lines = u64::try_from(-1 - options.tail).ok();
         TaskLog {
             context: LogContext {
                 service_id: task.service_id.clone(),
@@ -131,7 +131,7 @@ impl TaskLog {
                 task_id: task.id.clone(),
             },
             cursor: executor.log(&task.id),
-            tail: tail.and_then(|lines| Some((executor.log(&task.id)?, lines))),
+            tail: tail_lines.and_then(|lines| Some((executor.log(&task.id)?, lines))),
             skip: u64::try_from(options.tail).unwrap_or(0),
             streams: options.streams.clone(),
             since_ns: options
@@ -146,7 +146,7 @@ impl TaskLog {
         }
     }
 
-    /// Returns the next lines, or none at the current end. An error becomes the log's last line.
+    /// Returns the next lines, or none if no more exist yet. An error becomes the log's last line.
     fn read(&mut self) -> Vec<LogMessage> {
         self.try_read().unwrap_or_else(|error| {
             self.cursor = None;

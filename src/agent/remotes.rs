@@ -20,11 +20,11 @@ use crate::runtime::blocking;
 
 /// Bound on the magnitude of weights and observations.
 pub(crate) const WEIGHT_MAX: i64 = 256;
-/// The observation for one success; a failure counts as its negative. Each observation moves a
+/// The weight observed on a success; a failure observes its negative. Each *observation* moves a
 /// manager's weight halfway towards the observed value.
-pub(crate) const OBSERVATION: i64 = 10;
-/// Added to each weight during selection, so that managers with weight 0 remain eligible.
-const BIAS: f64 = 0.001;
+pub(crate) const SUCCESS_WEIGHT: i64 = 10;
+/// Added to each weight (a negative one counts as 0), so that every manager remains eligible.
+const SELECTION_BIAS: f64 = 0.001;
 /// Maximum number of managers, to bound a hostile list. Far above any raft group's size.
 const REMOTES_MAX: usize = 1024;
 /// Maximum size of `state.json`.
@@ -80,7 +80,6 @@ impl Remotes {
         }
     }
 
-    /// Returns the weight of a known manager.
     pub(crate) fn weight(&self, remote: &Remote) -> Option<i64> {
         self.weights.get(remote).copied()
     }
@@ -95,7 +94,7 @@ impl Remotes {
                     .iter()
                     .any(|exclude| remote.node_id == *exclude || remote.addr == *exclude)
             })
-            .map(|(remote, weight)| (remote, (*weight).max(0) as f64 + BIAS))
+            .map(|(remote, weight)| (remote, (*weight).max(0) as f64 + SELECTION_BIAS))
             .collect();
         let total: f64 = candidates.iter().map(|(_, share)| share).sum();
         let (last, _) = candidates.last().ok_or(NoRemotes)?;
@@ -159,7 +158,7 @@ impl SharedRemotes {
     pub fn new(initial: impl IntoIterator<Item = Remote>) -> SharedRemotes {
         let mut remotes = Remotes::default();
         for remote in initial {
-            remotes.observe(&remote, OBSERVATION);
+            remotes.observe(&remote, SUCCESS_WEIGHT);
         }
         let list = watch::Sender::new(remotes.list());
         SharedRemotes {
@@ -349,6 +348,7 @@ mod tests {
             let chosen = remotes.select(&[], &mut rng).unwrap();
             *counts.entry(chosen.node_id).or_default() += 1;
         }
+        // At weight 0, `c` is expected to be selected once in 20,000 draws.
         assert!(counts.get("c").copied().unwrap_or(0) < 20, "{counts:?}");
         assert!(counts["a"] > 9_000 && counts["b"] > 9_000, "{counts:?}");
 
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_observations_are_clipped() {
+    fn extreme_observations_are_clamped() {
         let mut remotes = Remotes::default();
         let peer = remote("a", "a");
         for _ in 0..40 {
@@ -455,12 +455,13 @@ mod tests {
         let shared = SharedRemotes::new([join_target.clone()]);
         shared.add_fallbacks([remote("m1", "a:1"), join_target.clone()]);
         assert_eq!(shared.watch().borrow().len(), 2);
-        let fallbacks = |shared: &SharedRemotes| {
+        let fallback_draws = |shared: &SharedRemotes| {
             let chosen = (0..200).map(|_| shared.select(&[]).unwrap());
             chosen.filter(|chosen| *chosen != join_target).count()
         };
-        assert!(fallbacks(&shared) < 10);
-        shared.observe_if_exists(&join_target, -OBSERVATION);
-        assert!(fallbacks(&shared) > 50);
+        assert!(fallback_draws(&shared) < 10);
+        shared.observe_if_exists(&join_target, -SUCCESS_WEIGHT);
+        // Neither weight is positive now, so each manager gets about half of the 200 draws.
+        assert!(fallback_draws(&shared) > 50);
     }
 }

@@ -25,17 +25,15 @@ use crate::runtime::blocking;
 /// Capacity of the request queue. Sessions send one request at a time.
 const REQUESTS_MAX: usize = 16;
 
-/// Maximum restarts of a panicking driver per agent process.
-const PANICS_MAX: u32 = 2;
+/// Maximum restarts of one task's driver after panics. The count is not persisted.
+const RESTARTS_MAX: u32 = 2;
 
-/// The type of an assignment set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AssignmentKind {
     Complete,
     Incremental,
 }
 
-/// An error from a [`Worker`] request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WorkerError {
     #[error("the worker has stopped")]
@@ -47,7 +45,6 @@ pub enum WorkerError {
 /// The result of removing all tasks when the node leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaveOutcome {
-    /// All tasks were removed.
     Clean,
     /// This many tasks could not be removed in time.
     Remaining(usize),
@@ -125,7 +122,6 @@ impl Worker {
         self.call(request).await?
     }
 
-    /// Returns the current status of every task.
     pub async fn statuses(&self) -> Result<Vec<(String, TaskStatus)>, WorkerError> {
         self.call(Request::Statuses).await
     }
@@ -175,7 +171,6 @@ struct TaskEntry {
     panics: u32,
     /// Whether the driver has a newer version of the task than the database.
     unstored: bool,
-    /// Whether the task is being removed.
     removing: bool,
     /// The task, if it was assigned again during its removal. It starts once the removal completes.
     reassignment: Option<Arc<Task>>,
@@ -211,9 +206,9 @@ impl Actor {
             tokio::select! {
                 Some(exit) = self.driver_exits.join_next() => self.on_driver_exit(exit).await,
                 request = inbox.recv() => match request {
-                    None => return self.close_all().await,
+                    None => return self.stop_drivers().await,
                     Some(Request::Stop(reply)) => {
-                        self.close_all().await;
+                        self.stop_drivers().await;
                         // The caller may have given up waiting.
                         let _ = reply.send(());
                         return;
@@ -258,21 +253,21 @@ impl Actor {
                 .get(id)
                 .is_some_and(|entry| !entry.removing || entry.reassignment.is_some())
         });
-        let put: Vec<Arc<Task>> = updates
+        let changed: Vec<Arc<Task>> = updates
             .into_values()
             .filter(|task| self.is_new_or_changed(task))
             .collect();
         let stored = self.db.assign(Assignments {
-            put: put.clone(),
+            put: changed.clone(),
             unassign: removals.iter().cloned().collect(),
         });
         if let Err(error) = stored.await {
-            self.reject(&put, &error);
-            self.stop_without_storing(&put, &removals);
+            self.reject_new_tasks(&changed, &error);
+            self.stop_without_storing(&changed, &removals);
             return Err(error.into());
         }
-        for task in put {
-            self.put(task);
+        for task in changed {
+            self.start_or_update(task);
         }
         for id in &removals {
             self.start_removal(id);
@@ -285,7 +280,7 @@ impl Actor {
     }
 
     /// Reports new tasks that could not be stored as rejected, so the managers reschedule them.
-    fn reject(&self, tasks: &[Arc<Task>], error: &DbError) {
+    fn reject_new_tasks(&self, tasks: &[Arc<Task>], error: &DbError) {
         for task in tasks {
             let status = task.status.clone().unwrap_or_default();
             if self.tasks.contains_key(&task.id) || status.state > TaskState::Assigned as i32 {
@@ -302,8 +297,8 @@ impl Actor {
         }
     }
 
-    /// Stops tasks after a failed write. Removals wait until an assignment set can be stored. An
-    /// agent that restarts before then finds that the tasks have exited.
+    /// Stops the tasks that a failed write would have stopped or removed. They are removed only
+    /// once an assignment set can be stored; an agent that restarts earlier finds them exited.
     fn stop_without_storing(&mut self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
@@ -329,7 +324,7 @@ impl Actor {
         }
     }
 
-    fn put(&mut self, task: Arc<Task>) {
+    fn start_or_update(&mut self, task: Arc<Task>) {
         match self.tasks.get_mut(&task.id) {
             Some(entry) if entry.removing => entry.reassignment = Some(task),
             Some(entry) => {
@@ -404,7 +399,7 @@ impl Actor {
         }
     }
 
-    /// Marks the task of a panicked driver as failed and restarts the driver, up to `PANICS_MAX`
+    /// Marks the task of a panicked driver as failed and restarts the driver, up to `RESTARTS_MAX`
     /// times, so that the task can still be removed.
     fn restart_after_panic(&mut self, id: &str, entry: TaskEntry) {
         tracing::error!(task = %id, "task driver panicked; marking the task as failed");
@@ -417,7 +412,7 @@ impl Actor {
             self.db.put_status(id, status.clone());
         }
         task.status = Some(status);
-        if entry.panics >= PANICS_MAX {
+        if entry.panics >= RESTARTS_MAX {
             return;
         }
         self.spawn(Arc::new(task));
@@ -463,7 +458,7 @@ impl Actor {
     }
 
     /// Stops all drivers. Removals in progress resume at the next start.
-    async fn close_all(&mut self) {
+    async fn stop_drivers(&mut self) {
         for entry in self.tasks.values() {
             if entry.removing {
                 entry.driver.abort();
@@ -544,14 +539,14 @@ mod tests {
             }
         }
 
-        async fn complete(&self, changes: Vec<AssignmentChange>) {
+        async fn assign_complete(&self, changes: Vec<AssignmentChange>) {
             self.worker
                 .assign(AssignmentKind::Complete, changes)
                 .await
                 .unwrap();
         }
 
-        async fn incremental(&self, changes: Vec<AssignmentChange>) {
+        async fn assign_incremental(&self, changes: Vec<AssignmentChange>) {
             self.worker
                 .assign(AssignmentKind::Incremental, changes)
                 .await
@@ -636,7 +631,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .complete(vec![
+            .assign_complete(vec![
                 assign_running("a"),
                 assign_running("b"),
                 secret("s1", Update),
@@ -645,7 +640,7 @@ mod tests {
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
-            .complete(vec![
+            .assign_complete(vec![
                 assign_running("b"),
                 assign_running("c"),
                 secret("s2", Update),
@@ -661,7 +656,9 @@ mod tests {
             "nothing new for b: {log:?}"
         );
         // A set with only an empty change.
-        fixture.complete(vec![AssignmentChange::default()]).await;
+        fixture
+            .assign_complete(vec![AssignmentChange::default()])
+            .await;
         fixture.wait_for_states(&[]).await;
         let dir_path = fixture.stop().await;
         assert!(on_disk(&dir_path).is_empty());
@@ -671,9 +668,9 @@ mod tests {
     async fn incremental_sets_add_and_remove() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![]).await;
+        fixture.assign_complete(vec![]).await;
         fixture
-            .incremental(vec![
+            .assign_incremental(vec![
                 assign_running("a"),
                 assign_running("b"),
                 remove("unknown"),
@@ -683,7 +680,7 @@ mod tests {
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
-            .incremental(vec![
+            .assign_incremental(vec![
                 put(task("a", TaskState::Shutdown, TaskState::Running)),
                 remove("b"),
                 // Within a list the last change wins.
@@ -700,7 +697,7 @@ mod tests {
         assert_eq!((secrets, configs), (vec![], vec!["c1".to_owned()]));
         // The desired state never moves backwards.
         fixture
-            .incremental(vec![put(task(
+            .assign_incremental(vec![put(task(
                 "a",
                 TaskState::Running,
                 TaskState::Assigned,
@@ -719,7 +716,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![assign_running("a"), assign_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture.executor.exit("b");
@@ -733,7 +730,7 @@ mod tests {
             "nothing is started twice"
         );
         fixture
-            .complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![assign_running("a"), assign_running("b")])
             .await;
         fixture.executor.exit("a");
         fixture.wait_for_states(&["a Complete", "b Complete"]).await;
@@ -745,13 +742,13 @@ mod tests {
     async fn removal_survives_restart_and_reassignment() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![assign_running("a")]).await;
         fixture.wait_for_states(&["a Running"]).await;
         fixture
             .executor
             .removals_hang
             .store(true, Ordering::Release);
-        fixture.complete(vec![]).await;
+        fixture.assign_complete(vec![]).await;
         fixture.wait_for_states(&[]).await;
         let path = fixture.stop().await;
         assert_eq!(on_disk(&path), ["a Running unassigned"]);
@@ -760,7 +757,7 @@ mod tests {
         executor.removals_hang.store(true, Ordering::Release);
         let fixture = Fixture::start_with(dir.path(), executor);
         fixture.wait_for_states(&[]).await;
-        fixture.complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![assign_running("a")]).await;
         assert_eq!(fixture.executor.take_log(), ["retain a"]);
         let path = fixture.stop().await;
         assert_eq!(
@@ -770,9 +767,9 @@ mod tests {
         );
 
         let fixture = Fixture::start(dir.path());
-        fixture.complete(vec![]).await;
+        fixture.assign_complete(vec![]).await;
         fixture.wait_for_states(&[]).await;
-        fixture.complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![assign_running("a")]).await;
         fixture.wait_for_states(&["a Running"]).await;
         fixture.stop().await;
     }
@@ -782,7 +779,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![assign_running("a"), assign_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
@@ -800,7 +797,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![assign_running("a"), assign_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
@@ -819,7 +816,7 @@ mod tests {
         *executor.panicking_task.lock() = Some("bad".to_owned());
         let fixture = Fixture::start_with(dir.path(), executor);
         fixture
-            .complete(vec![assign_running("bad"), assign_running("good")])
+            .assign_complete(vec![assign_running("bad"), assign_running("good")])
             .await;
         // The driver is restarted a few times and then dropped.
         fixture.wait_for_states(&["good Running"]).await;
@@ -840,7 +837,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let fixture = Fixture::start(dir.path());
             fixture
-                .complete(vec![
+                .assign_complete(vec![
                     assign_running("a"),
                     assign_running("b"),
                     assign_running("c"),
@@ -863,7 +860,9 @@ mod tests {
 
             fail::remove("tasks::write");
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
-            fixture.complete(vec![stopped, assign_running("c")]).await;
+            fixture
+                .assign_complete(vec![stopped, assign_running("c")])
+                .await;
             fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
             let (_, stored) = open_db(&fixture.stop().await);
             let stopped = stored.iter().find(|stored| stored.task.id == "a").unwrap();

@@ -38,7 +38,7 @@ pub(crate) const STATUS_TYPE: &str = "type.googleapis.com/swarmmanager.v1.Networ
 /// Label that marked the ingress network before `NetworkSpec.ingress` existed.
 const LEGACY_INGRESS_LABEL: &str = "com.docker.swarm.internal";
 /// The longest prefix that has addresses for a gateway, a node, a VIP and a task.
-const SUBNET_SIZE_MAX: u32 = 29;
+const PREFIX_LEN_MAX: u32 = 29;
 
 /// Network settings that are fixed when a cluster is created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -79,18 +79,18 @@ impl NetworkConfig {
         }
         let size = self.prefix_len();
         for pool in self.pools() {
-            if !(u32::from(pool.prefix_len())..=SUBNET_SIZE_MAX).contains(&size) {
+            if !(u32::from(pool.prefix_len())..=PREFIX_LEN_MAX).contains(&size) {
                 return Err(Invalid(format!(
                     "invalid subnet size /{size}: must fit into address pool {pool} and be \
-                     /{SUBNET_SIZE_MAX} or larger"
+                     /{PREFIX_LEN_MAX} or larger"
                 )));
             }
         }
         if let Some(subnet) = self.ingress_subnet
-            && u32::from(subnet.prefix_len()) > SUBNET_SIZE_MAX
+            && u32::from(subnet.prefix_len()) > PREFIX_LEN_MAX
         {
             return Err(Invalid(format!(
-                "invalid ingress subnet {subnet}: must be /{SUBNET_SIZE_MAX} or larger"
+                "invalid ingress subnet {subnet}: must be /{PREFIX_LEN_MAX} or larger"
             )));
         }
         match self.data_path_port {
@@ -117,12 +117,11 @@ fn label<'a>(network: &'a Network, key: &str) -> Option<&'a str> {
     labels.get(key).map(String::as_str)
 }
 
-/// Returns the network's name.
 pub fn name(network: &Network) -> &str {
     &network.spec().annotations().name
 }
 
-/// Returns the name of the network's driver.
+/// Returns the name of the network's driver, which defaults to `overlay`.
 pub fn driver(network: &Network) -> &str {
     match network.spec().driver_config.as_ref() {
         Some(driver) if !driver.name.is_empty() => &driver.name,
@@ -199,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn config_limits() {
+    fn validate_enforces_subnet_and_port_limits() {
         for (pool, subnet_size, data_path_port, ingress, valid) in [
             ("", 0, 0, "", true),
             ("10.1.0.0/16", 16, 1024, "10.2.0.0/29", true),

@@ -32,7 +32,6 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Returns the system clock.
     pub fn system() -> Clock {
         Clock::with_offset(0)
     }
@@ -93,7 +92,7 @@ impl rustls::time_provider::TimeProvider for Clock {
     }
 }
 
-/// Converts `time` to Unix seconds, saturating at 0.
+/// Converts `time` to Unix seconds. Times before 1970 become 0.
 pub fn unix_secs(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| {
         i64::try_from(since.as_secs()).unwrap_or(i64::MAX)

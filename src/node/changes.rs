@@ -51,7 +51,7 @@ impl ChangeHandler {
             }
             // The CA now issues this role, so retry a pending renewal immediately.
             NodeChange::Role(role) => {
-                if self.renew.expected() == Some(role_of(role)) {
+                if self.renew.expected_role() == Some(role_of(role)) {
                     self.renew.request();
                 }
             }
@@ -66,7 +66,7 @@ impl ChangeHandler {
         };
         if desired == self.security.current().role() {
             self.renew.clear_expected_role();
-        } else if self.renew.expected() != Some(desired) {
+        } else if self.renew.expected_role() != Some(desired) {
             tracing::info!(role = desired.unit(), "desired role changed");
             self.renew.expect_role(desired);
         }

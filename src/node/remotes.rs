@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 use super::supervisor::RunningManager;
 use crate::agent::connect::{DialError, Dialer};
-use crate::agent::remotes::{OBSERVATION, Remote, SharedRemotes};
+use crate::agent::remotes::{Remote, SUCCESS_WEIGHT, SharedRemotes};
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::join::Managers;
 use crate::identity::tls::connect::{Address, connect_manager};
@@ -50,7 +50,11 @@ impl Managers for NodeManagers {
         let Address::Tcp(addr) = address else {
             return;
         };
-        let weight = if succeeded { OBSERVATION } else { -OBSERVATION };
+        let weight = if succeeded {
+            SUCCESS_WEIGHT
+        } else {
+            -SUCCESS_WEIGHT
+        };
         let remotes: Vec<Remote> = self.remotes.watch().borrow().clone();
         for remote in remotes.iter().filter(|remote| remote.addr == *addr) {
             self.remotes.observe_if_exists(remote, weight);

@@ -85,7 +85,7 @@ impl Node {
             security: security.clone(),
             remotes: remotes.clone(),
             renew: renew.clone(),
-            renewals: renewer.outcome(),
+            renewals: renewer.status(),
             running,
             cancel: cancel.clone(),
         };

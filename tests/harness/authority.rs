@@ -42,7 +42,7 @@ impl Authority {
         }
     }
 
-    /// Issues a certificate for this cluster.
+    /// Issues a certificate for a new node of this cluster.
     pub fn issue(&self, role: Role) -> Identity {
         self.issue_for(role, &new_id(), &self.cluster_id, SystemTime::now())
     }
@@ -92,7 +92,7 @@ impl Authority {
             None => builder.with_no_client_auth(),
             Some(identity) => builder
                 .with_client_auth_cert(identity.chain(), identity.key())
-                .expect("a pair"),
+                .expect("the key matches the certificate"),
         };
         config.alpn_protocols = vec![options.protocol.as_bytes().to_vec()];
         Arc::new(config)
@@ -103,7 +103,7 @@ impl Authority {
         let config = self.client(identity, &TlsOptions::default());
         let security = TransportSecurity::Tls(config, PeerName::Manager);
         let channel = connect(&Address::tcp(remote), security).await;
-        channel.expect("the remote port answers")
+        channel.expect("the remote port accepts the connection")
     }
 }
 
@@ -141,7 +141,7 @@ impl Default for TlsOptions {
 pub async fn handshake(remote: &str, config: Arc<ClientConfig>) -> Result<(), AlertDescription> {
     let connecting = async {
         let stream = TcpStream::connect(remote).await.expect("a connection");
-        let name = ServerName::try_from("swarm-manager").expect("a name");
+        let name = ServerName::try_from("swarm-manager").expect("a valid server name");
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
         // In TLS 1.3 the client finishes before the server has verified the client certificate.
         stream.read_u8().await

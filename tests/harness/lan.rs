@@ -46,6 +46,7 @@ impl Namespace {
             .spawn()
             .expect("unshare starts");
         let stdout = holder.stdout.as_mut().expect("a pipe");
+        // The output of `echo` signals that the namespace exists.
         stdout.read_exact(&mut [0]).expect("a new namespace");
         Arc::new(Namespace(holder))
     }
@@ -126,7 +127,7 @@ impl Host {
         self.namespace.command(program)
     }
 
-    /// Fetches a URL from this host. Returns the body or the client's error output.
+    /// Runs `wget` on this host. Returns the body or the client's error output.
     pub fn get(&self, url: &str) -> Result<String, String> {
         let mut wget = self.command("timeout");
         wget.args(["5", "busybox", "wget", "-qO-", url]);

@@ -68,8 +68,8 @@ pub async fn run(format: Format, args: ElectionsArgs) -> anyhow::Result<()> {
     args.cluster.require_swarmd()?;
     let disk = DiskSpeed::baseline(&args.cluster.dir)?;
     let cluster = Cluster::start(&args.cluster, managers).await?;
-    let first_term = highest_term(&cluster).await?;
-    let count_elections = async || anyhow::Ok(highest_term(&cluster).await? - first_term);
+    let initial_term = highest_term(&cluster).await?;
+    let count_elections = async || anyhow::Ok(highest_term(&cluster).await? - initial_term);
 
     let start = Instant::now();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);

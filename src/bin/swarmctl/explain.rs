@@ -20,8 +20,8 @@ pub async fn task(context: &mut Context, reference: &str) -> anyhow::Result<()> 
         .await?
         .into_inner();
     let result = response.explanation.unwrap_or_default();
-    let text = || explain::task(&result, &time::now());
-    print(context, "TaskExplanation", &result, text)
+    let render = || explain::task(&result, &time::now());
+    print(context, "TaskExplanation", &result, render)
 }
 
 pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<()> {
@@ -34,8 +34,8 @@ pub async fn service(context: &mut Context, reference: &str) -> anyhow::Result<(
         .explain_service(request)
         .await?
         .into_inner();
-    let text = || explain::service(&result, &time::now());
-    print(context, "ExplainServiceResponse", &result, text)
+    let render = || explain::service(&result, &time::now());
+    print(context, "ExplainServiceResponse", &result, render)
 }
 
 pub async fn simulate(context: &mut Context, spec: &ServiceSpec) -> anyhow::Result<()> {
@@ -56,10 +56,10 @@ fn print<M: prost::Message>(
     context: &Context,
     type_name: &str,
     result: &M,
-    text: impl Fn() -> String,
+    render: impl Fn() -> String,
 ) -> anyhow::Result<()> {
     match context.format {
-        Format::Table => print_text(&text())?,
+        Format::Table => print_text(&render())?,
         Format::Json => print_message(&format!("swarmmanager.v1.{type_name}"), result)?,
     }
     Ok(())

@@ -25,13 +25,13 @@ use swarm_manager::services::orchestrator::task::{
 pub enum Command {
     /// List tasks that should run
     Ls {
-        /// Also tasks that should no longer run
+        /// Include tasks that should no longer run
         #[arg(short, long)]
         all: bool,
         #[command(flatten)]
         args: ListArgs,
     },
-    /// Show tasks
+    /// Show the details of tasks
     Inspect(InspectArgs),
     /// Explain what a task is waiting for and suggest fixes
     #[command(
@@ -70,7 +70,7 @@ struct TaskRow<'a> {
     desired_state: String,
     state: String,
     since: String,
-    /// The last update of the node, if it is down and the task has not ended; otherwise empty.
+    /// Roughly when the node went down, if the task has not terminated; otherwise empty.
     stale_since: String,
     node: String,
     node_id: String,
@@ -81,7 +81,7 @@ struct TaskRow<'a> {
     error: String,
     #[serde(skip)]
     age: String,
-    /// Whether the slot has a newer task.
+    /// Whether the row is indented below a newer task of its slot. Never set with `--filter`.
     #[serde(skip)]
     is_history: bool,
     #[serde(skip)]
@@ -242,8 +242,8 @@ pub async fn list(
                 .map(|task| (row(&names, task, &args), Reverse(slot_order_key(task)))),
         );
     }
-    sorted.sort_by(|(a, age_a), (b, age_b)| {
-        (&a.service, a.slot, &a.name, age_a).cmp(&(&b.service, b.slot, &b.name, age_b))
+    sorted.sort_by(|(a, order_a), (b, order_b)| {
+        (&a.service, a.slot, &a.name, order_a).cmp(&(&b.service, b.slot, &b.name, order_b))
     });
     let mut rows: Vec<TaskRow> = Vec::with_capacity(sorted.len());
     for (mut row, _) in sorted {

@@ -46,7 +46,7 @@ pub struct Cli {
 
 #[derive(Args)]
 pub struct ConfigFlag {
-    /// TOML file whose keys are the long flags; flags override it (default:
+    /// TOML file whose keys are long flag names; the command line overrides it (default:
     /// /etc/swarmd/swarmd.toml, if it exists)
     #[arg(
         long,
@@ -124,7 +124,7 @@ impl LogLevel {
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum ExecutorName {
-    /// Run tasks with the image `host` as supervised processes
+    /// Run tasks whose image is `host` as supervised processes
     #[default]
     Process,
     /// Run no tasks
@@ -193,7 +193,7 @@ pub struct NodeFlags {
         conflicts_with = "join_token"
     )]
     pub wait_for_init: bool,
-    /// Form one node with the Docker Engine at this socket, which runs the containers
+    /// Pair with the Docker Engine at this socket: it runs the containers, and both act as one node
     #[arg(long, value_name = "SOCKET", help_heading = "Docker", conflicts_with_all = ["executor", "generic_node_resources"])]
     pub pair_engine: Option<PathBuf>,
     /// Listen address for /metrics and /healthz, such as 127.0.0.1:9323
@@ -248,7 +248,7 @@ pub struct NodeFlags {
     /// Share the raft group with Docker Engine managers, for `swarmctl migrate`
     #[arg(long)]
     pub allow_engine_managers: bool,
-    /// Whether this manager introduces Engines to each other on port 7946, as overlays require
+    /// Gossip listener on port 7946, through which Engines find each other for overlay networks
     #[arg(long, value_enum, default_value_t)]
     pub gossip: GossipMode,
 }
@@ -351,7 +351,7 @@ impl Cli {
     /// Returns the first unsupported flag or combination.
     pub fn unsupported_flag(&self) -> Option<&'static str> {
         let unsupported = &self.unsupported;
-        let given = [
+        let checks = [
             (!unsupported.external_ca.is_empty(), "--external-ca"),
             (unsupported.listen_debug.is_some(), "--listen-debug"),
             (
@@ -364,9 +364,9 @@ impl Cli {
                 "--generic-node-resources without --executor process",
             ),
         ];
-        given
+        checks
             .into_iter()
-            .find(|(given, _)| *given)
+            .find(|(is_used, _)| *is_used)
             .map(|(_, flag)| flag)
     }
 }

@@ -36,7 +36,6 @@ const ROLE_BACKOFF: JitteredBackoff = JitteredBackoff {
     max: Duration::from_secs(60),
 };
 
-/// A certificate renewal error.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
     #[error(transparent)]
@@ -49,7 +48,6 @@ pub enum RenewalError {
     RolePending(Role),
 }
 
-/// The status of a [`Renewer`].
 #[derive(Debug, Clone, Default)]
 pub struct RenewalStatus {
     /// Successful renewals since the start.
@@ -65,7 +63,7 @@ pub struct Renewer {
     security: Arc<SecurityConfig>,
     managers: Arc<dyn Managers>,
     trigger: RenewalTrigger,
-    outcome: watch::Sender<RenewalStatus>,
+    status: watch::Sender<RenewalStatus>,
 }
 
 /// A handle that requests early renewal. Pending requests are coalesced.
@@ -100,8 +98,7 @@ impl RenewalTrigger {
         }
     }
 
-    /// Returns the role being waited for.
-    pub fn expected(&self) -> Option<Role> {
+    pub fn expected_role(&self) -> Option<Role> {
         *self.expected.lock()
     }
 }
@@ -112,7 +109,7 @@ impl Renewer {
             security,
             managers,
             trigger: RenewalTrigger::default(),
-            outcome: watch::Sender::new(RenewalStatus::default()),
+            status: watch::Sender::new(RenewalStatus::default()),
         }
     }
 
@@ -121,8 +118,8 @@ impl Renewer {
     }
 
     /// Subscribes to the result of each renewal.
-    pub fn outcome(&self) -> watch::Receiver<RenewalStatus> {
-        self.outcome.subscribe()
+    pub fn status(&self) -> watch::Receiver<RenewalStatus> {
+        self.status.subscribe()
     }
 
     /// Runs until cancelled.
@@ -154,7 +151,7 @@ impl Renewer {
 
     /// Returns whether a clock jump has invalidated the schedule.
     fn schedule_is_outdated(&self, wait: Duration) -> bool {
-        match self.outcome.borrow().failures {
+        match self.status.borrow().failures {
             0 => !self.certificate_is_valid(),
             _ => wait > FAILURE_BACKOFF.max,
         }
@@ -169,10 +166,10 @@ impl Renewer {
     fn next_attempt_time(&self) -> i64 {
         let (not_before, not_after) = self.security.current().validity();
         let now = self.security.clock().unix_secs();
-        let outcome = self.outcome.borrow();
-        let failures = outcome.failures;
+        let status = self.status.borrow();
+        let failures = status.failures;
         if failures > 0 || !self.certificate_is_valid() {
-            let backoff = match outcome.error.as_deref() {
+            let backoff = match status.error.as_deref() {
                 Some(RenewalError::RolePending(_)) => ROLE_BACKOFF,
                 _ => FAILURE_BACKOFF,
             };
@@ -183,11 +180,11 @@ impl Renewer {
     }
 
     fn record(&self, result: Result<(), RenewalError>) {
-        self.outcome.send_modify(|outcome| match result {
+        self.status.send_modify(|status| match result {
             Ok(()) => {
-                outcome.renewed += 1;
-                outcome.failures = 0;
-                outcome.error = None;
+                status.renewed += 1;
+                status.failures = 0;
+                status.error = None;
             }
             Err(error) => {
                 match &error {
@@ -196,8 +193,8 @@ impl Renewer {
                     }
                     error => tracing::error!(%error, "failed to renew node certificate"),
                 }
-                outcome.failures = outcome.failures.saturating_add(1);
-                outcome.error = Some(Arc::new(error));
+                status.failures = status.failures.saturating_add(1);
+                status.error = Some(Arc::new(error));
             }
         });
     }
@@ -214,7 +211,7 @@ impl Renewer {
             }
             issued => issued?,
         };
-        let expected = self.trigger.expected();
+        let expected = self.trigger.expected_role();
         let pending_role = expected.filter(|role| *role != issued.role);
         if let Some(role) = pending_role
             && issued.role != self.security.current().role()
@@ -337,7 +334,7 @@ mod tests {
     struct Fixture {
         clock: Clock,
         managers: Arc<NoManagers>,
-        outcome: watch::Receiver<RenewalStatus>,
+        status: watch::Receiver<RenewalStatus>,
         cancel: CancellationToken,
         issued_at: i64,
         _node: TestNode,
@@ -354,7 +351,7 @@ mod tests {
         let fixture = Fixture {
             clock,
             managers,
-            outcome: renewer.outcome(),
+            status: renewer.status(),
             cancel: cancel.clone(),
             issued_at: node.security.current().validity().0 + HOUR,
             _node: node,
@@ -366,8 +363,8 @@ mod tests {
     impl Fixture {
         /// Waits for failures; returns the time of the first attempt.
         async fn wait_for_failures(&mut self, count: u32) -> i64 {
-            self.outcome
-                .wait_for(|outcome| outcome.failures >= count)
+            self.status
+                .wait_for(|status| status.failures >= count)
                 .await
                 .unwrap();
             self.managers.attempts.lock()[0]
@@ -378,10 +375,11 @@ mod tests {
     async fn first_attempt_is_within_renewal_window() {
         let mut fixture = fixture(Duration::ZERO);
         let first = fixture.wait_for_failures(1).await;
-        // The certificate is backdated by an hour, so half its validity has already passed.
+        // The certificate is backdated by an hour, so it is valid for 120 minutes and the window
+        // from 50% to 80% is 0 to 36 minutes after issuance.
         let minutes = (first - fixture.issued_at) / 60;
         assert!((0..=36).contains(&minutes), "{minutes}");
-        let error = fixture.outcome.borrow().error.clone().unwrap();
+        let error = fixture.status.borrow().error.clone().unwrap();
         assert!(error.to_string().contains("no known managers"), "{error}");
         fixture.cancel.cancel();
     }
@@ -431,7 +429,7 @@ mod tests {
             clock,
         });
         let renewer = Renewer::new(node.security.clone(), managers.clone());
-        let mut outcome = renewer.outcome();
+        let mut status = renewer.status();
         let trigger = renewer.trigger();
         let cancel = CancellationToken::new();
         let running = tokio::spawn(renewer.run(cancel.clone()));
@@ -440,8 +438,8 @@ mod tests {
         let started = tokio::time::Instant::now();
         trigger.request();
         trigger.request();
-        outcome
-            .wait_for(|outcome| outcome.failures >= 1)
+        status
+            .wait_for(|status| status.failures >= 1)
             .await
             .unwrap();
         assert!(started.elapsed() >= COALESCE_DELAY);

@@ -99,8 +99,8 @@ impl JoinToken {
     }
 }
 
-/// Derives an object ID from a digest, so that a stored token is found without a scan.
-pub fn id_of(digest: &Digest) -> String {
+/// Derives a stored token's object ID from its secret's digest, so that a lookup needs no scan.
+pub fn token_id(digest: &Digest) -> String {
     let (first, _) = digest.split_at(SECRET_BYTES);
     to_base36(first, SECRET_LEN)
 }
@@ -111,8 +111,8 @@ pub fn same_digest(one: &Digest, other: &[u8]) -> bool {
 }
 
 /// Compares two tokens in constant time. An empty stored token matches nothing.
-pub fn same_token(given: &str, stored: &str) -> bool {
-    !stored.is_empty() && bool::from(given.as_bytes().ct_eq(stored.as_bytes()))
+pub fn same_token(presented: &str, stored: &str) -> bool {
+    !stored.is_empty() && bool::from(presented.as_bytes().ct_eq(stored.as_bytes()))
 }
 
 /// Encodes a big-endian number in lowercase base 36, zero-padded to `digits`.
@@ -223,8 +223,8 @@ mod tests {
             [true, false].map(|fips| JoinToken::from_secret(&digest, fips, sequential_secret()));
         let stored = sha256(b"000avh9he7dy896m08s18udxr");
         assert!(tokens.iter().all(|token| token.secret_digest() == stored));
-        assert!(crate::api::ids::is_valid_id(&id_of(&stored)));
-        assert_ne!(id_of(&stored), id_of(&digest));
+        assert!(crate::api::ids::is_valid_id(&token_id(&stored)));
+        assert_ne!(token_id(&stored), token_id(&digest));
         assert!(same_digest(&stored, &stored) && !same_digest(&stored, &digest));
         assert!(!same_digest(&stored, &[]));
     }

@@ -16,7 +16,7 @@ use crate::api::admin::{JoinToken as TokenInfo, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
 use crate::identity::JoinToken;
-use crate::identity::enroll::token::{id_of, same_digest};
+use crate::identity::enroll::token::{same_digest, token_id};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::records::{self, Record};
 use crate::storage::{By, Store, StoreError, Tx};
@@ -178,7 +178,7 @@ pub(super) fn find(
 ) -> Result<ValidToken, AdmissionError> {
     let token = JoinToken::parse(text).map_err(|_| AdmissionError::InvalidToken)?;
     let digest = token.secret_digest();
-    let resource = tx.get::<Resource>(&id_of(&digest))?;
+    let resource = tx.get::<Resource>(&token_id(&digest))?;
     let found = resource.and_then(|resource| Some((read(&resource)?, resource)));
     let Some((stored, resource)) =
         found.filter(|(stored, _)| same_digest(&digest, &stored.secret_sha256))

@@ -11,7 +11,7 @@ use crate::api::admin::join_tokens_server::{JoinTokens, JoinTokensServer};
 use crate::api::admin::*;
 use crate::api::types::{Cluster, NodeRole, Resource};
 use crate::identity::JoinToken as TokenText;
-use crate::identity::enroll::token::id_of;
+use crate::identity::enroll::token::token_id;
 use crate::services::ca::tokens::{self, State};
 use crate::services::{members, records};
 use crate::storage::{By, Tx};
@@ -74,7 +74,7 @@ impl JoinTokens for ControlService {
     ) -> Result<Response<RevokeJoinTokenResponse>, Status> {
         let id_or_text = request.into_inner().token;
         let id = match TokenText::parse(required(&id_or_text)?) {
-            Ok(token) => id_of(&token.secret_digest()),
+            Ok(token) => token_id(&token.secret_digest()),
             Err(_) => id_or_text,
         };
         let now = self.security.clock().unix_secs();
@@ -141,7 +141,7 @@ fn create(
     let lifetime = i64::try_from(request.lifetime_seconds).map_err(|error| internal(&error))?;
     let stored = StoredJoinToken {
         token: Some(JoinToken {
-            id: id_of(&secret_digest),
+            id: token_id(&secret_digest),
             role: request.role,
             created_unix_seconds: now,
             expires_unix_seconds: now.saturating_add(lifetime),

@@ -81,7 +81,7 @@ impl Sim {
                     if is_cut(from, to) || is_cut(to, from) {
                         continue;
                     }
-                    for message in wire::decode(&packet).unwrap() {
+                    for message in wire::decode_packet(&packet).unwrap() {
                         self.members
                             .get_mut(&to)
                             .unwrap()
@@ -177,7 +177,7 @@ fn ping_with_raw_address_is_acknowledged_to_its_source() {
         b"\0\x84\xa5SeqNo\x07\xaaSourceAddr\xa4\xc0\0\x02\x09\xaaSourcePort\xcd\x1f\x0a\xa3New\xc0";
     let now = Instant::now();
     let mut member = Swim::new(addr(1), now);
-    member.receive(addr(2), wire::decode(packet).unwrap().remove(0), now);
+    member.receive(addr(2), wire::decode_packet(packet).unwrap().remove(0), now);
     // A ping addressed to another node gets no response.
     member.receive(
         addr(2),
@@ -200,7 +200,7 @@ fn checksummed_compressed_and_compound_packets_decode() {
     let compressed = wire::compress(&plain).unwrap();
     let bundled = wire::compound(&[checksummed(&compressed)]);
     for packet in [checksummed(&plain), plain, compressed, bundled] {
-        assert_eq!(wire::decode(&packet), Ok(vec![state.clone()]));
+        assert_eq!(wire::decode_packet(&packet), Ok(vec![state.clone()]));
     }
 }
 
@@ -239,16 +239,16 @@ fn oversized_input_is_rejected() {
     );
     let ack = Message::Ack(Ack { seq_no: 1 }).encode();
     let nested = (0..100).fold(ack.clone(), |inner, _| checksummed(&inner));
-    assert_eq!(wire::decode(&nested), Err(WireError::Oversized));
+    assert_eq!(wire::decode_packet(&nested), Err(WireError::Oversized));
     // A small packet that would decompress to 25 MB.
     let inflating = wire::compress(&[ack, vec![0; 100_000]].concat()).unwrap();
     assert_eq!(
-        wire::decode(&wire::compound(&vec![inflating; 255])),
+        wire::decode_packet(&wire::compound(&vec![inflating; 255])),
         Err(WireError::Oversized)
     );
     // A ping with a field of 60,000 nested arrays.
     let deep_value = [&b"\0\x81\xa1X"[..], &[0x91; 60_000]].concat();
-    assert_eq!(wire::decode(&deep_value), Err(WireError::Malformed));
+    assert_eq!(wire::decode_packet(&deep_value), Err(WireError::Malformed));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn mutated_packets_never_panic() {
             packet[at] = rng.random();
         }
         packet.truncate(rng.random_range(0..4 * packet.len()));
-        for message in wire::decode(&packet).unwrap_or_default() {
+        for message in wire::decode_packet(&packet).unwrap_or_default() {
             match message {
                 Message::PushPull(state) => member.merge(state, now),
                 message => member.receive(addr(2), message, now),
@@ -289,10 +289,10 @@ fn mutated_packets_never_panic() {
 #[test]
 fn small_input_cannot_decode_to_many_objects() {
     let pings = wire::compound(&vec![b"\0\x80".to_vec(); 255]);
-    assert_eq!(wire::decode(&pings).unwrap().len(), 255);
+    assert_eq!(wire::decode_packet(&pings).unwrap().len(), 255);
     assert_eq!(wire::decode_frame(&pings), Err(WireError::Oversized));
     assert_eq!(
-        wire::decode(&wire::compound(&vec![pings; 5])),
+        wire::decode_packet(&wire::compound(&vec![pings; 5])),
         Err(WireError::Oversized)
     );
     for (entries, accepted) in [(100, true), (wire::NETWORK_ENTRIES_MAX + 1, false)] {

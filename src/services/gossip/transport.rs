@@ -95,7 +95,7 @@ impl<'a> Transport<'a> {
                 }
                 Ok((length, from)) = self.udp.recv_from(&mut buffer) => {
                     let plain = keys.open(&[], &buffer[..length]);
-                    let messages = plain.and_then(|plain| wire::decode(&plain));
+                    let messages = plain.and_then(|plain| wire::decode_packet(&plain));
                     for message in messages.inspect_err(count_dropped).unwrap_or_default() {
                         self.swim.lock().receive(from, message, Instant::now());
                     }

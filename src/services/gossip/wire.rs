@@ -74,7 +74,7 @@ pub enum WireError {
 
 type Result<T> = std::result::Result<T, WireError>;
 
-/// The cluster's gossip keys. The second oldest encrypts; all decrypt.
+/// The cluster's gossip keys. As in the Engine, the second oldest encrypts and all decrypt.
 pub struct Keyring(Vec<LessSafeKey>);
 
 impl Keyring {
@@ -163,7 +163,6 @@ pub fn socket_addr(ip: &Bytes, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.ok()?.to_canonical(), port))
 }
 
-/// Encodes an address in 4 or 16 bytes.
 pub fn ip_bytes(ip: IpAddr) -> Bytes {
     Some(match ip {
         IpAddr::V4(ip) => ByteBuf::from(ip.octets()),
@@ -222,7 +221,7 @@ pub enum Health {
     Dead = 2,
 }
 
-/// A member's full state, exchanged over TCP.
+/// A member's view of all members and their networks, exchanged over TCP.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PushPull {
     pub members: Vec<(Alive, Health)>,
@@ -397,13 +396,13 @@ impl PushPull {
             };
             members.push((alive, health));
         }
-        let envelope: Envelope = protobuf(take(&mut body, header.user_state_len)?)?;
-        if protobuf::<EntryCount>(&envelope.data)?.entries.len() > NETWORK_ENTRIES_MAX {
+        let envelope: Envelope = decode_proto(take(&mut body, header.user_state_len)?)?;
+        if decode_proto::<EntryCount>(&envelope.data)?.entries.len() > NETWORK_ENTRIES_MAX {
             return Err(WireError::Oversized);
         }
         Ok(PushPull {
             members,
-            networks: protobuf(&envelope.data)?,
+            networks: decode_proto(&envelope.data)?,
         })
     }
 }
@@ -427,12 +426,12 @@ pub fn compress(message: &[u8]) -> Result<Vec<u8>> {
     Ok(pack(vec![COMPRESSED], &Compressed { algo: 0, buf }))
 }
 
-/// Decodes a decrypted UDP packet. Skips endpoint tables, which only Engines keep.
-pub fn decode(plain: &[u8]) -> Result<Vec<Message>> {
+/// Decodes a decrypted UDP packet. Skips updates to endpoint tables, which only Engines keep.
+pub fn decode_packet(plain: &[u8]) -> Result<Vec<Message>> {
     Decoder::run(plain, PACKET_INFLATED_BYTES_MAX, MESSAGES_MAX)
 }
 
-/// Decodes a decrypted TCP frame: one message, which may be compressed.
+/// Decodes a decrypted TCP frame, which holds one message and at most one (compression) wrapper.
 pub fn decode_frame(plain: &[u8]) -> Result<Option<Message>> {
     Ok(Decoder::run(plain, FRAME_INFLATED_BYTES_MAX, 2)?.pop())
 }
@@ -469,11 +468,11 @@ impl Decoder {
             SUSPECT => Message::Suspect(unpack(&mut body)?),
             DEAD => Message::Dead(unpack(&mut body)?),
             PUSH_PULL => Message::PushPull(PushPull::decode(body)?),
-            USER => match protobuf(body)? {
+            USER => match decode_proto(body)? {
                 Envelope {
                     kind: NETWORK_EVENT | NODE_EVENT,
                     data,
-                } => Message::Event(protobuf(&data)?),
+                } => Message::Event(decode_proto(&data)?),
                 _ => return Ok(()),
             },
             COMPOUND => {
@@ -532,7 +531,7 @@ fn unpack<T: DeserializeOwned>(input: &mut &[u8]) -> Result<T> {
     T::deserialize(&mut deserializer).map_err(|_| WireError::Malformed)
 }
 
-fn protobuf<T: prost::Message + Default>(bytes: &[u8]) -> Result<T> {
+fn decode_proto<T: prost::Message + Default>(bytes: &[u8]) -> Result<T> {
     T::decode(bytes).map_err(|_| WireError::Malformed)
 }
 

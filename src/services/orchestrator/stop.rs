@@ -25,7 +25,7 @@ pub enum StopReason {
     Rebalance,
     /// The task ended by itself, or could not be run.
     Terminated,
-    /// Holds a description of the node and its outage.
+    /// Holds a clause such as "ID is down since TIME". The variants below hold only the node.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),
@@ -66,7 +66,7 @@ impl StopReason {
             StopReason::Surplus => "another task has its slot".to_owned(),
             StopReason::Rebalance => "it was moved to another node".to_owned(),
             StopReason::Terminated => "it terminated".to_owned(),
-            StopReason::NodeDown(node) => format!("node {node}"),
+            StopReason::NodeDown(outage) => format!("node {outage}"),
             StopReason::NodeDrained(node) => format!("node {node} is drained"),
             StopReason::NodeRemoved(node) => format!("node {node} was removed"),
             StopReason::NodeDisconnected(node) => {

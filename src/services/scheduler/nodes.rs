@@ -3,7 +3,8 @@
 //! Usage is updated incrementally and always equals a recount over all tasks. A task holds its
 //! reservations and ports until it terminates, but is *active* only while it is desired to run.
 //!
-//! A task can be seen before its node. Its usage is then tracked, but the node is not a candidate.
+//! A task can be seen before its node. Its usage is tracked, but only *known* nodes, whose object
+//! has been seen, are candidates.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -143,7 +144,7 @@ impl NodeInfo {
         self.order
     }
 
-    pub fn active(&self) -> u32 {
+    pub fn active_tasks(&self) -> u32 {
         self.active
     }
 
@@ -166,7 +167,6 @@ impl NodeInfo {
         self.capacity().map_or(&[], |resources| &resources.generic)
     }
 
-    /// Recomputes the unassigned generic resources.
     fn recount_generic(&mut self) {
         let mut left = self.generic_capacity().to_vec();
         for assigned in self.generic_assigned.values() {
@@ -189,13 +189,12 @@ pub struct Nodes {
     services: HashMap<Arc<str>, HashMap<NodeIndex, u32>>,
     /// Nodes changed since the last [`Nodes::take_changed`].
     changed_nodes: BTreeSet<NodeIndex>,
-    /// Number of filter evaluations.
     evaluations: AtomicU64,
 }
 
 impl Nodes {
     /// Returns a copy for simulation that has the task counts of only one service.
-    pub fn copy_for(&self, service: &str) -> Nodes {
+    pub fn copy_for_service(&self, service: &str) -> Nodes {
         let counts = self.services.get_key_value(service);
         let counts = counts.map(|(service, nodes)| (Arc::clone(service), nodes.clone()));
         Nodes {
@@ -214,7 +213,7 @@ impl Nodes {
     pub fn copy(&self) -> Nodes {
         Nodes {
             services: self.services.clone(),
-            ..self.copy_for("")
+            ..self.copy_for_service("")
         }
     }
 
@@ -242,7 +241,6 @@ impl Nodes {
         self.evaluations.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of filter runs.
     pub fn evaluations(&self) -> u64 {
         self.evaluations.load(Ordering::Relaxed)
     }
@@ -284,7 +282,6 @@ impl Nodes {
         std::mem::take(&mut self.changed_nodes)
     }
 
-    /// Adds or updates a node.
     pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
         let index = self.find_or_allocate(&node.id);
         self.unrank(index);
@@ -309,7 +306,6 @@ impl Nodes {
         self.release_if_empty(index);
     }
 
-    /// Returns the index of a node, allocating one if needed.
     pub fn find_or_allocate(&mut self, id: &str) -> NodeIndex {
         if let Some(index) = self.find(id) {
             return index;
@@ -344,7 +340,7 @@ impl Nodes {
     }
 
     /// Adds a task's usage and its `assigned` generic resources to a node.
-    pub fn add(
+    pub fn add_task(
         &mut self,
         index: NodeIndex,
         task_id: &Arc<str>,
@@ -371,8 +367,8 @@ impl Nodes {
         self.rank(index);
     }
 
-    /// Reverses [`Nodes::add`].
-    pub fn remove(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
+    /// Reverses [`Nodes::add_task`].
+    pub fn remove_task(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
         self.unrank(index);
         if let Some(info) = self.info_mut(index) {
             info.nano_cpus_reserved -= i128::from(usage.nano_cpus);
@@ -399,7 +395,7 @@ impl Nodes {
     }
 
     /// Updates whether a task is active. Returns true if it has just become inactive.
-    pub fn set_active(
+    pub fn set_desired_state(
         &mut self,
         index: NodeIndex,
         usage: &mut TaskUsage,
@@ -431,6 +427,7 @@ impl Nodes {
         Some(assigned)
     }
 
+    /// Returns a node's usage for modification, and marks the node as changed.
     fn info_mut(&mut self, index: NodeIndex) -> Option<&mut NodeInfo> {
         self.changed_nodes.insert(index);
         self.infos.get_mut(index.position())?.as_mut()

@@ -43,7 +43,7 @@ impl Ranking {
         Some(SortKey {
             failures: self.faulty.get(&index).copied().unwrap_or(0),
             service_tasks: nodes.service_tasks(&self.service, index),
-            active_tasks: info.active(),
+            active_tasks: info.active_tasks(),
             order: info.order(),
             index,
         })

@@ -67,7 +67,7 @@ impl State {
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
         let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
         let usage = TaskUsage::of(Arc::clone(&service_id), &example);
-        self.nodes.remove(from, &task_id, &usage);
+        self.nodes.remove_task(from, &task_id, &usage);
 
         let version = example.spec_version.map_or(0, |version| version.index);
         let ranking = self.ranking(&service_id, version, now);
@@ -87,10 +87,10 @@ impl State {
         let Some((to, generic)) = better else {
             let generic = self.nodes.select_generic(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
-            self.nodes.add(from, &task_id, &usage, &generic);
+            self.nodes.add_task(from, &task_id, &usage, &generic);
             return None;
         };
-        self.nodes.add(to, &task_id, &usage, &generic);
+        self.nodes.add_task(to, &task_id, &usage, &generic);
         Some(Move {
             task_id,
             from: from_id,
@@ -147,7 +147,7 @@ impl BranchCounts {
     ) -> SpreadScore {
         let branches = branches_of(nodes, spread, index).into_iter();
         let counts = branches.map(|branch| self.0.get(&branch).copied().unwrap_or(0));
-        let active = nodes.info(index).map_or(0, |info| info.active());
+        let active = nodes.info(index).map_or(0, |info| info.active_tasks());
         (
             counts.collect(),
             nodes.service_tasks(service, index),

@@ -127,9 +127,9 @@ impl State {
     }
 
     /// Copies the node usage, without individual tasks, to simulate one service.
-    pub(crate) fn copy_for(&self, service: &str) -> State {
+    pub(crate) fn copy_for_service(&self, service: &str) -> State {
         State {
-            nodes: self.nodes.copy_for(service),
+            nodes: self.nodes.copy_for_service(service),
             failures: self.failures.clone(),
             ..State::default()
         }
@@ -241,7 +241,7 @@ impl State {
             }
             Stage::Holding { index, usage, .. } => {
                 let node = self.nodes.info(index).map(|info| Arc::clone(&info.id));
-                self.nodes.remove(index, task_id, &usage);
+                self.nodes.remove_task(index, task_id, &usage);
                 let waiting = node.is_some_and(|node| self.unconfirmed.recheck_node(&node));
                 waiting || !self.queue.is_empty()
             }
@@ -272,7 +272,7 @@ impl State {
         usage: TaskUsage,
         generic: &[GenericResource],
     ) {
-        self.nodes.add(index, task_id, &usage, generic);
+        self.nodes.add_task(index, task_id, &usage, generic);
         let stage = Stage::Holding {
             index,
             usage,
@@ -371,7 +371,9 @@ impl State {
             && *index == on_node
         {
             *tentative = false;
-            let deactivated = self.nodes.set_active(on_node, usage, task.desired_state);
+            let deactivated = self
+                .nodes
+                .set_desired_state(on_node, usage, task.desired_state);
             return deactivated && !self.queue.is_empty();
         }
         let preassigned = self.tasks.get(id).is_some_and(|task| task.preassigned);
@@ -380,7 +382,7 @@ impl State {
         let index = self.nodes.find_or_allocate(&task.node_id);
         let usage = TaskUsage::of(self.intern_service_id(&task.service_id), task);
         self.nodes
-            .add(index, id, &usage, &task.assigned_generic_resources);
+            .add_task(index, id, &usage, &task.assigned_generic_resources);
         let stage = Stage::Holding {
             index,
             usage,

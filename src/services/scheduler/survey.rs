@@ -78,7 +78,7 @@ impl SchedulerView {
     pub fn trial(&self, service: &Service) -> Option<Trial> {
         let live = self.state();
         let live = live.lock();
-        let mut state = live.loaded.then(|| live.copy_for(&service.id))?;
+        let mut state = live.loaded.then(|| live.copy_for_service(&service.id))?;
         drop(live);
         state.observe_service(service, false);
         Some(Trial(state))
@@ -122,7 +122,7 @@ impl Trial {
     /// Returns a node and its number of active tasks.
     pub fn node(&self, id: &str) -> Option<(&Arc<Node>, u32)> {
         let (node, info) = self.0.nodes.node_and_info(self.0.nodes.find(id)?)?;
-        Some((node, info.active()))
+        Some((node, info.active_tasks()))
     }
 
     /// Iterates over the node IDs, those with the fewest active tasks first.

@@ -7,7 +7,7 @@
 //! A component can hang while raft heartbeats continue, so no election would replace the leader.
 //! The raft thread watches the applier and [`Liveness`] watches the store's writer lock; both
 //! transfer leadership on a stall. After a leader service fails, the manager is unhealthy until the
-//! next term may start.
+//! next leadership term may start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ pub struct Liveness {
     raft: Handle,
     /// Set while the writer lock is stuck.
     writer_failure: Arc<Mutex<Option<Unhealthy>>>,
-    /// The leader service whose failure ended the last term.
+    /// The leader service whose failure ended the last leadership term.
     service_failure: Arc<Mutex<Option<Unhealthy>>>,
 }
 
@@ -123,7 +123,6 @@ impl Liveness {
         liveness
     }
 
-    /// Returns the unhealthy components.
     pub fn unhealthy(&self) -> Vec<Unhealthy> {
         let apply = self.raft.status().wedged.then(|| Unhealthy {
             component: "apply",

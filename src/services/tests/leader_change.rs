@@ -20,8 +20,8 @@ use crate::services::testutil::objects::{node, service};
 /// A service and an event that affects it.
 struct Scenario {
     mode: Mode,
-    /// True if its tasks exit successfully.
-    completes: bool,
+    /// A job's tasks exit successfully, and its `event` happens before the first of them starts.
+    is_job: bool,
     event: fn(&World),
     /// Maximum concurrently running tasks, in total and per node.
     running_max: usize,
@@ -30,13 +30,14 @@ struct Scenario {
 }
 
 impl Scenario {
+    /// Runs the scenario with a leader change at each listed step. Returns the number of steps.
     fn run(&self, leader_changes: &[usize]) -> usize {
         let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
         let mut service = service("web");
         service.spec_version = Some(Version::default());
         let spec = service.spec.get_or_insert_default();
         spec.mode = Some(self.mode);
-        if self.completes {
+        if self.is_job {
             spec.task = Some(TaskSpec {
                 runtime: Some(Runtime::Container(ContainerSpec {
                     image: "completes".to_owned(),
@@ -47,11 +48,11 @@ impl Scenario {
             service.job_status = Some(JobStatus::default());
         }
         world.put(service);
-        if !self.completes {
+        if !self.is_job {
             world.advance(Duration::from_secs(1));
         }
         (self.event)(&world);
-        let steps = world.run_with_leader_changes(leader_changes, |world, turn| {
+        let steps = world.run_with_leader_changes(leader_changes, |world, step| {
             let tasks = world.tasks();
             let running: Vec<&Arc<Task>> = tasks
                 .iter()
@@ -64,7 +65,7 @@ impl Scenario {
             let most_on_one_node = most_on_one_node.max().unwrap_or_default();
             assert!(
                 running.len() <= self.running_max && most_on_one_node <= self.running_per_node_max,
-                "{leader_changes:?}, turn {turn}: {} tasks run, {most_on_one_node} on one node\n{}",
+                "{leader_changes:?}, step {step}: {} tasks run, {most_on_one_node} on one node\n{}",
                 running.len(),
                 world.trace
             );
@@ -75,6 +76,7 @@ impl Scenario {
 
     fn run_with_leader_change_at_every_step(&self) {
         let steps = self.run(&[]);
+        // Guard against a scenario that ends before a leader change could matter.
         assert!(steps > 3, "{steps}");
         for first in 0..steps {
             self.run(&[first]);
@@ -92,7 +94,7 @@ fn set_node(world: &World, id: &str, state: NodeState, availability: Availabilit
 }
 
 /// Returns the nodes of the runnable tasks, asserting that all are in `state`.
-fn nodes_of(world: &World, state: i32) -> Vec<String> {
+fn nodes_of_tasks_in(world: &World, state: i32) -> Vec<String> {
     let mut nodes = Vec::new();
     for task in world.tasks() {
         if task::is_runnable(&task) {
@@ -114,12 +116,12 @@ fn nodes_of(world: &World, state: i32) -> Vec<String> {
 fn drain_converges() {
     Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 6 }),
-        completes: false,
+        is_job: false,
         event: |world| set_node(world, "n1", NodeState::Ready, Availability::Drain),
         running_max: 6,
         running_per_node_max: 6,
         check_final_state: |world| {
-            let nodes = nodes_of(world, RUNNING);
+            let nodes = nodes_of_tasks_in(world, RUNNING);
             assert_eq!(nodes.len(), 6, "{nodes:?}\n{}", world.trace);
             assert!(
                 !nodes.contains(&"n1".to_owned()),
@@ -138,7 +140,7 @@ fn job_converges() {
             max_concurrent: 2,
             total_completions: 5,
         }),
-        completes: true,
+        is_job: true,
         event: |world| set_node(world, "n2", NodeState::Ready, Availability::Drain),
         running_max: 2,
         running_per_node_max: 2,
@@ -159,7 +161,7 @@ fn job_converges() {
 fn global_service_converges() {
     Scenario {
         mode: Mode::Global(GlobalService {}),
-        completes: false,
+        is_job: false,
         event: |world| {
             set_node(world, "n1", NodeState::Ready, Availability::Drain);
             set_node(world, "n2", NodeState::Ready, Availability::Pause);
@@ -167,7 +169,9 @@ fn global_service_converges() {
         },
         running_max: 4,
         running_per_node_max: 1,
-        check_final_state: |world| assert_eq!(nodes_of(world, RUNNING), ["n2", "n3", "n4"]),
+        check_final_state: |world| {
+            assert_eq!(nodes_of_tasks_in(world, RUNNING), ["n2", "n3", "n4"])
+        },
     }
     .run_with_leader_change_at_every_step();
 }
@@ -176,11 +180,13 @@ fn global_service_converges() {
 fn global_job_converges() {
     Scenario {
         mode: Mode::GlobalJob(GlobalJob {}),
-        completes: true,
+        is_job: true,
         event: |world| set_node(world, "n4", NodeState::Ready, Availability::Active),
         running_max: 4,
         running_per_node_max: 1,
-        check_final_state: |world| assert_eq!(nodes_of(world, COMPLETE), ["n1", "n2", "n3", "n4"]),
+        check_final_state: |world| {
+            assert_eq!(nodes_of_tasks_in(world, COMPLETE), ["n1", "n2", "n3", "n4"])
+        },
     }
     .run_with_leader_change_at_every_step();
 }
@@ -196,11 +202,11 @@ fn scale(world: &World, replicas: u64) {
 fn scale_up_converges() {
     Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 2 }),
-        completes: false,
+        is_job: false,
         event: |world| scale(world, 7),
         running_max: 7,
         running_per_node_max: 3,
-        check_final_state: |world| assert_eq!(nodes_of(world, RUNNING).len(), 7),
+        check_final_state: |world| assert_eq!(nodes_of_tasks_in(world, RUNNING).len(), 7),
     }
     .run_with_leader_change_at_every_step();
 }
@@ -209,12 +215,12 @@ fn scale_up_converges() {
 fn scale_down_converges() {
     Scenario {
         mode: Mode::Replicated(ReplicatedService { replicas: 7 }),
-        completes: false,
+        is_job: false,
         event: |world| scale(world, 2),
         running_max: 7,
         running_per_node_max: 3,
         check_final_state: |world| {
-            assert_eq!(nodes_of(world, RUNNING).len(), 2);
+            assert_eq!(nodes_of_tasks_in(world, RUNNING).len(), 2);
             assert_eq!(world.tasks().len(), 2, "{}", world.trace);
         },
     }

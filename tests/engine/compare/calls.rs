@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRIES_MAX: usize = 100;
 
 /// The suffix of a version conflict error.
-const CONFLICT: &str = "update out of sequence";
+const VERSION_CONFLICT: &str = "update out of sequence";
 
 /// A well-formed ID that does not exist.
 pub const MISSING_ID: &str = "0000000000000000000000000";
@@ -113,7 +113,7 @@ pub trait Request: Sized + Send + 'static {
 
     fn send(self, channel: Channel) -> BoxFuture<'static, Result<Self::Response, Status>>;
 
-    /// Records the response and returns a summary that must match on both sides.
+    /// Records the returned objects and returns a summary that must match on both sides.
     fn summarize(response: Self::Response, objects: &mut LastObjects) -> String;
 }
 
@@ -248,7 +248,7 @@ impl Case {
         self
     }
 
-    /// Repeats the call until its response has this summary.
+    /// Repeats the call until its response has this summary, for at most `SETTLE_TIMEOUT`.
     pub fn until(mut self, summary: &'static str) -> Case {
         self.awaited_summary = Some(summary);
         self
@@ -268,7 +268,7 @@ impl Case {
                 }
                 (Err(status), _)
                     if self.retries_conflicts
-                        && status.message().ends_with(CONFLICT)
+                        && status.message().ends_with(VERSION_CONFLICT)
                         && retries < RETRIES_MAX =>
                 {
                     retries += 1;

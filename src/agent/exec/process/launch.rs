@@ -27,13 +27,13 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 
 /// Starts a shim for the task and returns its response.
 pub(crate) fn launch(
-    shared: &ExecutorState,
+    executor: &ExecutorState,
     workspace: &Workspace,
     task: &Task,
     plan: &Plan,
 ) -> Result<LaunchResponse, TaskError> {
     let ports = choose_ports(&plan.ports)?;
-    let key = shared
+    let key = executor
         .key
         .log_key(&workspace.id)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
@@ -41,7 +41,7 @@ pub(crate) fn launch(
         task_id: workspace.id.clone(),
         control: workspace.control.0.clone(),
         argv: plan.argv.clone(),
-        env: environment(shared, workspace, task, plan, &ports),
+        env: environment(executor, workspace, task, plan, &ports),
         dir: working_dir(workspace, plan),
         ids: resolve_user(plan)?,
         limits: plan.ulimits.clone(),
@@ -50,12 +50,12 @@ pub(crate) fn launch(
         grace: plan.grace,
         ports,
         log_key: key.expose().to_vec(),
-        log_file_bytes_max: shared.config.log_file_bytes_max,
-        log_files_max: shared.config.log_files_max,
+        log_file_bytes_max: executor.config.log_file_bytes_max,
+        log_files_max: executor.config.log_files_max,
     };
     let request = encode_request(&request)
         .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
-    spawn_shim(shared, &request).map_err(|error| match error.kind() {
+    spawn_shim(executor, &request).map_err(|error| match error.kind() {
         // The shim may have started the task anyway. The retry will find out.
         io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => TaskError::Temporary(format!(
             "process executor: no response from the shim: {error}"
@@ -64,9 +64,9 @@ pub(crate) fn launch(
     })
 }
 
-fn spawn_shim(shared: &ExecutorState, request: &[u8]) -> io::Result<LaunchResponse> {
+fn spawn_shim(executor: &ExecutorState, request: &[u8]) -> io::Result<LaunchResponse> {
     let (mut ours, theirs) = UnixStream::pair()?;
-    let shim = &shared.config.shim;
+    let shim = &executor.config.shim;
     let child = Spawn {
         arg0: Some("swarmd-shim".into()),
         args: shim.args.iter().map(Into::into).collect(),
@@ -102,7 +102,7 @@ fn reap_later(mut child: Child) {
 
 /// Returns the complete environment of a task's process.
 pub(crate) fn environment(
-    shared: &ExecutorState,
+    executor: &ExecutorState,
     workspace: &Workspace,
     task: &Task,
     plan: &Plan,
@@ -116,7 +116,7 @@ pub(crate) fn environment(
         ("SWARM_TASK_ID", task.id.clone()),
         ("SWARM_TASK_NAME", plan.context.task_name.clone()),
         ("SWARM_SERVICE_NAME", plan.context.service_name.clone()),
-        ("SWARM_NODE_ID", shared.config.node_id.clone()),
+        ("SWARM_NODE_ID", executor.config.node_id.clone()),
         ("SWARM_TASK_DIR", text(workspace.dir.clone())),
         ("SWARM_SECRETS_DIR", text(workspace.dir.join("secrets"))),
     ];
@@ -134,13 +134,13 @@ pub(crate) fn working_dir(workspace: &Workspace, plan: &Plan) -> PathBuf {
     plan.dir.clone().unwrap_or_else(|| workspace.dir.clone())
 }
 
-/// Chooses the task's host ports, asking the kernel for free ones. The task binds them itself.
+/// Chooses a free host port wherever the spec sets none. The task binds its ports itself.
 fn choose_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
     let mut sockets: Vec<Box<dyn std::any::Any>> = Vec::new();
     let mut ports = Vec::with_capacity(plans.len());
     for plan in plans {
         let published = match plan.published {
-            0 => free_port(plan.is_udp(), &mut sockets)
+            0 => reserve_free_port(plan.is_udp(), &mut sockets)
                 .map_err(|error| classify_io_error("find a free port", &error))?,
             published => published,
         };
@@ -154,7 +154,7 @@ fn choose_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
 }
 
 /// Finds a free port. Its socket is kept in `sockets`, so that no port is chosen twice.
-fn free_port(udp: bool, sockets: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
+fn reserve_free_port(udp: bool, sockets: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
     let any_port = ("0.0.0.0", 0);
     let port = if udp {
         let socket = UdpSocket::bind(any_port)?;
@@ -186,6 +186,7 @@ pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
     let ids = users.ids(&user, &plan.groups).map_err(reject)?;
     if agent_uid != 0 {
         let gid = rustix::process::getegid().as_raw();
+        // Without root, a task may name only the agent's own user and, as `user:group`, its group.
         if ids.uid == agent_uid && (ids.gid == gid || !user.contains(':')) && plan.groups.is_empty()
         {
             return Ok(None);

@@ -1,6 +1,6 @@
 //! The contents of a task's secret and config files, with templates expanded.
 //!
-//! A config that includes a secret is treated as a secret.
+//! A config whose template reads a secret is treated as a secret.
 
 use std::cell::{Cell, RefCell};
 
@@ -11,7 +11,7 @@ use crate::api::template::{Context, Expander, Functions};
 use crate::api::types::Driver;
 
 /// The only supported template driver.
-const GOLANG: &str = "golang";
+const GOLANG_DRIVER: &str = "golang";
 
 /// The kind of object that a file is made from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ fn payload(
     let Some(templating) = templating else {
         return Ok(payload);
     };
-    if templating.name != GOLANG {
+    if templating.name != GOLANG_DRIVER {
         return Err(TaskError::fatal("unrecognized template type"));
     }
     let expansion_error = |reason: String| {
@@ -141,7 +141,6 @@ fn expand(
     }
 }
 
-/// A failed template function call.
 struct FailedCall {
     function: String,
     argument: String,
@@ -193,6 +192,7 @@ impl PayloadFunctions<'_> {
         String::from_utf8(data).map_err(|_| format!("{} target {target} is not text", kind.name()))
     }
 
+    /// Returns the first value that the spec sets for a variable, unexpanded, or the empty string.
     fn env(&self, name: &str) -> String {
         let entries = self.plan.spec_env.iter();
         entries
@@ -260,13 +260,13 @@ mod tests {
 
     /// Expands a config in a task that also has the secrets `word` and `bytes` and the config
     /// `raw`.
-    fn expand_config(template: &str, language: &str) -> Result<Payload, TaskError> {
+    fn expand_config(template: &str, driver: &str) -> Result<Payload, TaskError> {
         let secrets = [
             ("s", "word", &b"{{not expanded}}"[..]),
             ("b", "bytes", b"\xff"),
         ];
         let configs = [
-            ("c", "conf", template, language),
+            ("c", "conf", template, driver),
             ("r", "raw", "{{.Task.ID}}", "golang"),
         ];
         let mut items = Vec::new();
@@ -280,12 +280,12 @@ mod tests {
                 ..Default::default()
             }));
         }
-        for (id, _, data, language) in configs {
+        for (id, _, data, driver) in configs {
             items.push(Item::Config(Config {
                 id: id.to_owned(),
                 spec: Some(ConfigSpec {
                     data: data.as_bytes().to_vec(),
-                    templating: templating(language),
+                    templating: templating(driver),
                     ..Default::default()
                 }),
                 ..Default::default()
@@ -372,9 +372,8 @@ mod tests {
 
     #[test]
     fn template_errors() {
-        let error = |template: &str, language: &str| {
-            expand_config(template, language).unwrap_err().to_string()
-        };
+        let error =
+            |template: &str, driver: &str| expand_config(template, driver).unwrap_err().to_string();
         assert_eq!(error("x", "jinja"), "unrecognized template type");
         assert_eq!(
             error("SECRET_VAL={{secret \"x\"}}", "golang"),

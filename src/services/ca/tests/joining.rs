@@ -358,7 +358,7 @@ async fn member_renews_certificate() {
     let before = security.key_file().read().unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
     let renewer = Renewer::new(security.clone(), managers);
-    let mut outcome = renewer.outcome();
+    let mut outcome = renewer.status();
     let cancel = CancellationToken::new();
     renewer.trigger().request();
     let running = tokio::spawn(renewer.run(cancel.clone()));
@@ -381,7 +381,7 @@ async fn renewal_repeats_until_expected_role_is_issued() {
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
     let renewer = Renewer::new(security.clone(), managers);
-    let (mut outcome, trigger) = (renewer.outcome(), renewer.trigger());
+    let (mut outcome, trigger) = (renewer.status(), renewer.trigger());
     let cancel = CancellationToken::new();
     trigger.expect_role(Role::Manager);
     let running = tokio::spawn(renewer.run(cancel.clone()));
@@ -414,7 +414,7 @@ async fn renewal_repeats_until_expected_role_is_issued() {
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(trigger.expected(), None);
+    assert_eq!(trigger.expected_role(), None);
     cancel.cancel();
     running.await.unwrap();
 }

@@ -341,7 +341,7 @@ impl JoinedNode {
     async fn renew(&self, remote: &ListeningCa) -> Result<(), String> {
         let managers = Arc::new(Address::tcp(&remote.address));
         let renewer = Renewer::new(self.security.clone(), managers);
-        let mut outcome = renewer.outcome();
+        let mut outcome = renewer.status();
         let cancel = CancellationToken::new();
         renewer.trigger().request();
         let running = tokio::spawn(renewer.run(cancel.clone()));

@@ -123,6 +123,7 @@ async fn responses_are_redacted() {
 async fn network_defaults_are_shown_and_not_stored() {
     let env = Fixture::new();
     env.put([cluster()]).await;
+    // The second iteration checks that an update has not stored the defaults.
     for _ in 0..2 {
         let returned = get(&env).await;
         assert_eq!(returned.default_address_pool, ["10.0.0.0/8"]);
@@ -211,7 +212,7 @@ async fn invalid_updates_are_rejected() {
 }
 
 #[tokio::test]
-async fn incomplete_and_stale_updates() {
+async fn update_needs_id_spec_and_current_version() {
     let env = Fixture::new();
     env.put([cluster()]).await;
     let current = version_of(&env.get::<Cluster>("c1").unwrap().meta);
@@ -300,13 +301,13 @@ async fn join_tokens_rotate_independently() {
 #[tokio::test]
 async fn unlock_key_exists_only_with_autolock() {
     let env = Fixture::new();
-    let foreign = EncryptionKey {
+    let other_subsystem_key = EncryptionKey {
         subsystem: "other".into(),
         key: vec![9],
         ..Default::default()
     };
     env.put([Cluster {
-        unlock_keys: vec![foreign.clone()],
+        unlock_keys: vec![other_subsystem_key.clone()],
         ..cluster()
     }])
     .await;
@@ -331,7 +332,7 @@ async fn unlock_key_exists_only_with_autolock() {
         });
         assert_redacted(&returned.await.unwrap());
         let stored = env.get::<Cluster>("c1").unwrap();
-        assert!(stored.unlock_keys.contains(&foreign));
+        assert!(stored.unlock_keys.contains(&other_subsystem_key));
         let key = crate::services::keys::kek_rotation::current_unlock_key(&stored);
         assert_eq!(
             (key.is_some(), stored.unlock_keys.len()),
@@ -353,6 +354,7 @@ async fn update_purges_expired_revocations() {
             expiry: Some(prost_types::Timestamp { seconds, nanos: 0 }),
         }
     };
+    // Days until each certificate expires. A revocation is kept for 7 days after the expiry.
     let list = [("old", -8), ("recent", -6), ("valid", 6)];
     let blacklisted = list.map(|(id, days)| (id.to_owned(), revoked(days)));
     env.put([Cluster {

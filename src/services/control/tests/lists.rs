@@ -1,4 +1,4 @@
-//! Filters of the List RPCs.
+//! Filters, size limits and paging of the List RPCs.
 
 use futures::TryStreamExt as _;
 
@@ -8,14 +8,14 @@ use crate::api::list::Pages;
 fn node_with_labels(
     id: &str,
     hostname: &str,
-    engine: &[(&str, &str)],
+    engine_labels: &[(&str, &str)],
     node_labels: &[(&str, &str)],
 ) -> Node {
     Node {
         description: Some(NodeDescription {
             hostname: hostname.into(),
             engine: Some(EngineDescription {
-                labels: map(engine),
+                labels: map(engine_labels),
                 ..Default::default()
             }),
             ..Default::default()
@@ -130,6 +130,7 @@ async fn node_filters() {
         nodes(&env, |f| f.roles = vec![manager, worker]).await,
         "b2 a1 c3 d4"
     );
+    // An unknown role matches nothing.
     assert_eq!(nodes(&env, |f| f.roles = vec![7]).await, "");
     let accepted = node_spec::Membership::Accepted as i32;
     assert_eq!(
@@ -309,6 +310,7 @@ async fn secret_name_filters_form_a_union() {
         f.name_prefixes = strings(&["B"]);
         f.id_prefixes = strings(&["x"]);
     };
+    // The internal secret `x5` is never listed.
     assert_eq!(list(|_| {}).await, "i1 i2 i4 x3");
     assert_eq!(list(union).await, "i1 i2 x3");
     assert_eq!(list(|f| f.labels = map(&[("k", "1")])).await, "i1 i4");
@@ -508,7 +510,7 @@ async fn small_list_does_not_wait_for_large_ones() {
     assert_eq!(pages.into_inner().try_concat().await.unwrap().len(), 1);
 }
 
-/// At full scale, the list has 100 MB.
+/// At full scale, the list is 100 MB in size.
 #[tokio::test]
 async fn large_services_are_listed_with_and_without_pages() {
     let env = Fixture::new();

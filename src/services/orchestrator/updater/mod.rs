@@ -380,7 +380,7 @@ fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Out
             Ok(Outcome::Slot(progress))
         }
         Step::FollowRestart(slot) => {
-            let progress = slot::follow(tx, &service, slot, target.start_first)?;
+            let progress = slot::follow_restart(tx, &service, slot, target.start_first)?;
             Ok(Outcome::Slot(progress))
         }
         Step::Status(change) => {

@@ -61,7 +61,7 @@ pub fn advance(
 }
 
 /// Like [`advance`], but never creates a task. Used after a new task has terminated.
-pub fn follow(
+pub fn follow_restart(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
@@ -77,7 +77,6 @@ pub fn follow(
     }
 }
 
-/// Leaves a terminated task to the restart policy.
 fn leave_to_restart_policy(task: &Task, live: &[Arc<Task>]) -> Progress {
     match live.len() {
         1 => Progress::Done,
@@ -87,7 +86,7 @@ fn leave_to_restart_policy(task: &Task, live: &[Arc<Task>]) -> Progress {
     }
 }
 
-/// Returns the most advanced task that matches the spec.
+/// Returns the task that is closest to running among those that match the spec.
 fn best_up_to_date<'a>(
     tx: &Tx,
     service: &Service,
@@ -102,7 +101,6 @@ fn best_up_to_date<'a>(
     Ok(best)
 }
 
-/// Returns the task that is closer to running.
 fn closer_to_running<'a>(
     best: Option<&'a Arc<Task>>,
     task: &'a Arc<Task>,
@@ -156,6 +154,7 @@ fn replace(
     start_first: bool,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
+    // A global service's slot is skipped if its node cannot take a new task.
     if !key.node_id.is_empty() {
         let node = tx.get::<Node>(&key.node_id)?;
         if !node.is_some_and(|node| is_eligible(service, &node)) {

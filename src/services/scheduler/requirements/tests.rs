@@ -196,7 +196,7 @@ fn host_ports_and_replicas_per_node() {
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
     let usage = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &holder);
-    nodes.add(index, &"holder".into(), &usage, &[]);
+    nodes.add_task(index, &"holder".into(), &usage, &[]);
     let evaluate = |task: &Task, service_tasks: u32| {
         let (node, info) = nodes.node_and_info(index).expect("the node");
         Requirements::of(task).rejected_by(node, info, service_tasks)

@@ -11,12 +11,12 @@ use crate::{Context, resolve};
 use swarm_manager::api::generic;
 use swarm_manager::api::types::*;
 
-const ADDITIONS: &str = "Entries to add (repeatable)";
+const ADDITIONS_HEADING: &str = "Entries to add (repeatable)";
 
 /// Renames a flag of [`Additions`] from `--X` to `--X-add`.
 pub fn add_suffix(arg: Arg) -> Arg {
     match arg.get_long() {
-        Some(long) if arg.get_help_heading() == Some(ADDITIONS) => {
+        Some(long) if arg.get_help_heading() == Some(ADDITIONS_HEADING) => {
             // Clap takes only static names.
             let long: &str = format!("{long}-add").leak();
             arg.long(long).short(None)
@@ -26,7 +26,7 @@ pub fn add_suffix(arg: Arg) -> Arg {
 }
 
 #[derive(Args)]
-#[command(next_help_heading = ADDITIONS)]
+#[command(next_help_heading = ADDITIONS_HEADING)]
 pub struct Additions {
     /// Environment variable; a name alone takes its value from this shell
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::env)]
@@ -150,13 +150,13 @@ impl Additions {
         });
         let task = spec.task.get_or_insert_default();
         edit(&mut task.placement, |placement| {
-            let compact = |text: &String| text.replace(' ', "");
-            let removed: Vec<_> = rm.constraint_rm.iter().map(compact).collect();
+            let without_spaces = |text: &String| text.replace(' ', "");
+            let removed: Vec<_> = rm.constraint_rm.iter().map(without_spaces).collect();
             merge(
                 &mut placement.constraints,
                 &self.constraint,
                 &removed,
-                compact,
+                without_spaces,
             );
             merge_set(
                 &mut placement.preferences,
@@ -210,7 +210,7 @@ impl Additions {
             let (ip, host) = entry.split_once(' ').unwrap_or_default();
             !rm.host_rm
                 .iter()
-                .any(|given| given == host || *given == format!("{host}:{ip}"))
+                .any(|removed| removed == host || *removed == format!("{host}:{ip}"))
         });
         merge_set(&mut spec.hosts, &self.host, &[]);
         edit(&mut spec.dns_config, |dns| {
@@ -221,7 +221,7 @@ impl Additions {
     }
 
     /// Edits the secrets and configs. An addition replaces the reference with the same target path.
-    pub async fn apply_files(
+    pub async fn apply_secrets_and_configs(
         &self,
         context: &mut Context,
         rm: &Removals,
@@ -290,7 +290,7 @@ fn merge_set<T: Clone + PartialEq>(list: &mut Vec<T>, add: &[T], remove: &[T]) {
 
 /// Removes and then sets variables. The last value given for a name wins.
 pub fn merge_env(env: &mut Vec<String>, add: &[String], remove: &[String]) {
-    env.retain(|old| !remove.iter().any(|given| key_of(given) == key_of(old)));
+    env.retain(|old| !remove.iter().any(|removed| key_of(removed) == key_of(old)));
     for entry in add {
         merge(env, slice::from_ref(entry), &[], |entry| {
             key_of(entry).to_owned()
@@ -300,7 +300,7 @@ pub fn merge_env(env: &mut Vec<String>, add: &[String], remove: &[String]) {
 
 /// Removes and then sets keys.
 pub fn merge_map(map: &mut BTreeMap<String, String>, add: &[(String, String)], remove: &[String]) {
-    map.retain(|key, _| !remove.iter().any(|given| key_of(given) == key));
+    map.retain(|key, _| !remove.iter().any(|removed| key_of(removed) == key));
     map.extend(add.iter().cloned());
 }
 

@@ -220,7 +220,7 @@ impl SharedFlags {
         }
         self.additions.apply_to_container(removals, container);
         self.additions
-            .apply_files(context, removals, container)
+            .apply_secrets_and_configs(context, removals, container)
             .await
     }
 }
