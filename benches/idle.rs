@@ -68,16 +68,16 @@ async fn try_write(dir: &Path) -> bool {
 
 fn stop(mut child: Child) {
     let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("a signal");
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("send SIGTERM");
     child.wait().expect("swarmd exits");
 }
 
 fn resident_kb(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read status");
     let line = status
         .lines()
         .find(|line| line.starts_with("VmRSS:"))
-        .expect("a size");
+        .expect("a VmRSS line");
     line.split_whitespace()
         .nth(1)
         .and_then(|text| text.parse().ok())
@@ -85,8 +85,11 @@ fn resident_kb(pid: u32) -> u64 {
 }
 
 fn cpu_seconds(pid: u32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a stat");
-    let after_name = stat.rsplit_once(") ").expect("a name").1;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read stat");
+    let after_name = stat
+        .rsplit_once(") ")
+        .expect("a command name in parentheses")
+        .1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
     // User and system time are fields 14 and 15, and `fields` starts at field 3.
@@ -114,7 +117,7 @@ async fn main() {
     let root =
         tempfile::tempdir_in(std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into()))
             .expect("a directory");
-    let disk = sync_rate(root.path(), Duration::from_secs(2)).expect("a calibration");
+    let disk = sync_rate(root.path(), Duration::from_secs(2)).expect("measure the disk");
     println!(
         "disk: {:.0} appends of 4 KiB with fdatasync per second",
         disk.syncs_per_second
@@ -136,6 +139,7 @@ async fn main() {
     let dir = root.path().join("idle");
     std::fs::create_dir(&dir).expect("a directory");
     let (child, _) = time_to_first_write(&dir).await;
+    // Let the startup work finish before measuring.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let before = cpu_seconds(child.id());
     tokio::time::sleep(IDLE_TIME).await;

@@ -117,7 +117,8 @@ async fn start_member(dir: &Path) -> (Handle, Store, Arc<Db>) {
         RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("stores");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
-        None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377").expect("a log"),
+        None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377")
+            .expect("bootstrap the log"),
     };
     let store = Store::open(db.clone()).expect("a store");
     let config = raft::Config::new(raft_id, dir.to_owned());
@@ -193,7 +194,7 @@ async fn measure_open(dir: &Path, tasks: u64) {
     let store = Store::open(stores.db.clone()).expect("a store");
     if tasks > 0 {
         let found = store.view(|tx| tx.get::<Task>(&task_id(tasks / 2)));
-        assert!(found.expect("a read").is_some());
+        assert!(found.expect("read succeeds").is_some());
     }
     let first_ms = start.elapsed().as_secs_f64() * 1e3;
     println!(
@@ -216,7 +217,7 @@ fn mean_us(calls: u64, mut call: impl FnMut(u64)) -> f64 {
 fn measure_reads(store: &Store, tasks: u64) {
     let get = |number: u64| {
         let found = store.view(|tx| tx.get::<Task>(&task_id(number)));
-        black_box(found.expect("a read"));
+        black_box(found.expect("read succeeds"));
     };
     // A prime stride visits no task twice and has no locality.
     let uncached = mean_us(20_000.min(tasks), |n| get(n * 7919 % tasks));
@@ -224,13 +225,13 @@ fn measure_reads(store: &Store, tasks: u64) {
     let nodes = tasks.div_ceil(TASKS_PER_NODE);
     let by_node = |node: u64, expected: usize| {
         let found = store.view(|tx| tx.find::<Task>(By::NodeId(node_id(node))));
-        assert_eq!(found.expect("a read").len(), expected);
+        assert_eq!(found.expect("read succeeds").len(), expected);
     };
     let tasks_per_node = TASKS_PER_NODE.min(tasks) as usize;
-    let node_cold = mean_us(200.min(nodes), |n| {
+    let by_node_cold_us = mean_us(200.min(nodes), |n| {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), tasks_per_node)
     });
-    let node_warm = mean_us(2000, |_| by_node(3 % nodes, tasks_per_node));
+    let by_node_warm_us = mean_us(2000, |_| by_node(3 % nodes, tasks_per_node));
     // Check the counts of the service, slot and state indexes.
     let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
     let service_id = service_id(0);
@@ -253,13 +254,13 @@ fn measure_reads(store: &Store, tasks: u64) {
     let scan = Instant::now();
     let mut seen = 0;
     let scanned = store.view(|tx| tx.each::<Task>(By::All, |_| seen += 1));
-    scanned.expect("a scan");
+    scanned.expect("scan succeeds");
     assert_eq!(seen, tasks);
     println!(
         "  get {cached:.2} us cached, {uncached:.1} us uncached; 100 tasks of a node {:.3} ms warm, \
          {:.3} ms cold; by state {by_state:.2} s; scan {:.2} s, {:+.0} MB; resident {:.0} MB",
-        node_warm / 1e3,
-        node_cold / 1e3,
+        by_node_warm_us / 1e3,
+        by_node_cold_us / 1e3,
         scan.elapsed().as_secs_f64(),
         resident_mb() - before,
         resident_mb()
@@ -381,8 +382,8 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     };
     let written =
         backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("a backup");
-    std::fs::remove_dir_all(&staging).expect("the copy");
-    std::fs::remove_dir_all(&directory).expect("the backup");
+    std::fs::remove_dir_all(&staging).expect("remove the checkpoint");
+    std::fs::remove_dir_all(&directory).expect("remove the backup");
     written.label.bytes
 }
 
@@ -390,6 +391,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
 async fn measure_writes(dir: &Path, tasks: u64) {
     let (member, store, _) = start_member(dir).await;
     let next_task_number = Arc::new(AtomicU64::new(tasks + 1_000_000));
+    // For the baseline, 0 disables compaction by entry count.
     set_snapshot_interval(&store, 0).await;
     let (median, baseline) = write_latency(&store, &next_task_number).await;
     println!("  writes of {WRITERS} callers: median {median:.2} ms, p99 {baseline:.2} ms");
@@ -461,11 +463,11 @@ fn run_criterion(dir: &Path, tasks: u64) {
     criterion.bench_function("store/update one task", |b| {
         let mut current: Arc<Task> = store
             .view(|tx| tx.get::<Task>(&task_id(5)))
-            .expect("a read")
+            .expect("read succeeds")
             .expect("a task");
         b.iter(|| {
             let update = store.update::<_, StoreError>(|tx| tx.update((*current).clone()));
-            current = runtime.block_on(update).expect("an update");
+            current = runtime.block_on(update).expect("update a task");
         });
     });
     let mut next_task_number = tasks + 1;
@@ -474,7 +476,7 @@ fn run_criterion(dir: &Path, tasks: u64) {
             next_task_number += 1;
             let object = task(next_task_number);
             let create = store.update::<_, StoreError>(|tx| tx.create(object));
-            runtime.block_on(create).expect("a create")
+            runtime.block_on(create).expect("create a task")
         });
     });
     runtime.block_on(member.stop()).expect("a clean shutdown");
@@ -496,7 +498,7 @@ fn main() {
     let max_tasks = std::env::var("SWARM_BENCH_TASKS").ok();
     let max_tasks: u64 = max_tasks.and_then(|n| n.parse().ok()).unwrap_or(1_000_000);
     let temp = tempfile::tempdir().expect("a directory");
-    let rate = sync_rate(temp.path(), Duration::from_secs(2)).expect("a rate");
+    let rate = sync_rate(temp.path(), Duration::from_secs(2)).expect("measure the disk");
     println!(
         "disk, 4 KiB append + fdatasync: {:.0}/s",
         rate.syncs_per_second

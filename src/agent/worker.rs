@@ -318,7 +318,7 @@ impl Actor {
     fn is_new_or_changed(&self, task: &Task) -> bool {
         match self.tasks.get(&task.id) {
             Some(entry) if !entry.removing && !entry.unstored => {
-                super::task::machine::is_update(&entry.handle.task(), task)
+                super::task::machine::should_apply(&entry.handle.task(), task)
             }
             _ => true,
         }

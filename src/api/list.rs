@@ -15,7 +15,7 @@ use tonic_prost::ProstCodec;
 
 use super::types::*;
 
-/// Request metadata, with any value, that allows a response of several messages.
+/// Request metadata that asks for a paged response. Its value is ignored.
 pub(crate) const METADATA_PAGED: &str = "swarm-paged";
 
 /// Maximum size of a page, which is the entire list if the manager does not page.
@@ -66,7 +66,7 @@ list_requests! {
     ListTasks(ListTasksRequest) -> ListTasksResponse { tasks: Task }
 }
 
-/// Starts a list. The manager aborts it if no page is read for 30 seconds.
+/// Starts a paged List RPC. The manager aborts it if no page is read for 30 seconds.
 pub async fn pages<R: ListRequest>(
     channel: &Channel,
     mut request: Request<R>,

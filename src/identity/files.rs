@@ -11,14 +11,10 @@ use zeroize::Zeroizing;
 
 use crate::storage::files;
 
-/// Mode of the state directory and other private directories.
-pub const PRIVATE_DIR: u32 = 0o700;
-/// Mode of `certificates/`.
-pub const PUBLIC_DIR: u32 = 0o755;
-/// Mode of keys.
-pub const PRIVATE_FILE: u32 = 0o600;
-/// Mode of certificates.
-pub const PUBLIC_FILE: u32 = 0o644;
+pub const PRIVATE_DIR_MODE: u32 = 0o700;
+pub const PUBLIC_DIR_MODE: u32 = 0o755;
+pub const PRIVATE_FILE_MODE: u32 = 0o600;
+pub const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// Maximum size of a passphrase or unlock key file.
 const SECRET_BYTES_MAX: u64 = 4096;
@@ -33,7 +29,6 @@ pub struct FileError {
 }
 
 impl FileError {
-    /// Returns whether the file does not exist.
     pub fn is_missing(&self) -> bool {
         self.source.kind() == io::ErrorKind::NotFound
     }
@@ -91,7 +86,6 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
     Ok(secret)
 }
 
-/// Reads a file, or returns `None` if it does not exist.
 pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
     match read(path) {
         Ok(content) => Ok(Some(content)),
@@ -123,7 +117,7 @@ pub fn sweep_temporary(dir: &Path) {
 }
 
 /// Returns whether the file has any group or world permissions.
-pub fn readable_by_others(path: &Path) -> bool {
+pub fn is_accessible_to_others(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
 }
 

@@ -1,7 +1,7 @@
 //! Storage of internal records that have no table in the Swarm API.
 //!
-//! A record is the payload of a resource with a reserved kind, so Docker Engine managers replicate
-//! it like any other resource.
+//! A record is the payload of a SwarmKit `Resource` with a reserved kind, so Docker Engine managers
+//! replicate it like any other. Each kind must be declared by an `Extension` object.
 
 use prost::Message;
 use prost_types::Any;
@@ -10,12 +10,11 @@ use crate::api::ids;
 use crate::api::types::{Annotations, Extension, Resource};
 use crate::storage::{By, StoreError, Tx};
 
-/// Prefix of the reserved resource kinds.
-const PREFIX: &str = "swarmmanager.";
+const RESERVED_KIND_PREFIX: &str = "swarmmanager.";
 
 /// Returns whether a resource kind is reserved for internal records.
 pub fn is_reserved(kind: &str) -> bool {
-    kind.starts_with(PREFIX)
+    kind.starts_with(RESERVED_KIND_PREFIX)
 }
 
 /// A protobuf message that is stored as a resource.

@@ -84,8 +84,7 @@ pub trait Executor: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Creates the controller for a task. Unless an error is temporary, the task can never run
-    /// here.
+    /// Creates the controller for a task. A non-temporary error rejects or fails the task.
     fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>>;
 
     /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
@@ -105,7 +104,6 @@ pub trait Controller: Send + Sync + 'static {
     /// Replaces the task object for subsequent steps.
     fn update(&self, task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>>;
 
-    /// Prepares the task to start.
     fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>>;
 
     /// Starts the task and waits until it is running and, if it has a health check, healthy.
@@ -149,7 +147,7 @@ pub struct LogEntry {
     /// Nanoseconds since the Unix epoch, strictly increasing within a log.
     pub time_ns: i64,
     pub stream: LogStream,
-    /// The line continues in the next entry of the same stream.
+    /// Whether the line continues in the next entry of the same stream.
     pub partial: bool,
     /// The text without its line terminator.
     pub text: Vec<u8>,
@@ -157,6 +155,6 @@ pub struct LogEntry {
 
 /// A read position in a log that may still be growing.
 pub trait LogCursor: Send {
-    /// Returns a bounded batch of the next entries, or none at the current end. Blocks on the disk.
+    /// Returns a bounded batch of the next entries, empty at the current end. Does blocking I/O.
     fn read(&mut self) -> std::io::Result<Vec<LogEntry>>;
 }

@@ -80,7 +80,7 @@ impl TaskHandle {
     /// state, or changes only the metadata and status.
     pub fn update(&self, update: Arc<Task>) -> bool {
         self.task.send_if_modified(|current| {
-            let is_change = machine::is_update(current, &update);
+            let is_change = machine::should_apply(current, &update);
             if is_change {
                 *current = update;
             }

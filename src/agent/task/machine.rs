@@ -17,6 +17,7 @@ pub enum Step {
     Advance(TaskState, &'static str),
     Prepare,
     Start,
+    /// Wait for the task to exit.
     Wait,
     Shutdown,
 }
@@ -53,7 +54,6 @@ pub fn next_step(desired: i32, state: i32) -> Step {
     }
 }
 
-/// The outcome of a step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
     /// The new status, without an updated timestamp.
@@ -97,7 +97,7 @@ pub fn apply_result(
             retry: Some(Retry::Cancelled),
         },
         TaskError::Temporary(reason) => {
-            let message = base_message(&before.message).to_owned();
+            let message = strip_attempt_count(&before.message).to_owned();
             status.message = format!("{message}{ATTEMPT_PREFIX}{})", prior_failures + 1);
             status.err = reason;
             Outcome {
@@ -112,7 +112,7 @@ pub fn apply_result(
             } else {
                 TaskState::Rejected
             } as i32;
-            status.message = base_message(&before.message).to_owned();
+            status.message = strip_attempt_count(&before.message).to_owned();
             status.err = error.to_string();
             done(status)
         }
@@ -122,8 +122,7 @@ pub fn apply_result(
 /// Start of the suffix that a status message has during retries.
 const ATTEMPT_PREFIX: &str = " (attempt ";
 
-/// Strips the attempt count from a status message.
-fn base_message(message: &str) -> &str {
+fn strip_attempt_count(message: &str) -> &str {
     message
         .rfind(ATTEMPT_PREFIX)
         .map_or(message, |end| &message[..end])
@@ -178,8 +177,7 @@ pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Opti
     Some(after)
 }
 
-/// Compares two tasks, ignoring metadata and status.
-pub fn same_task(one: &Task, other: &Task) -> bool {
+pub fn eq_ignoring_meta_and_status(one: &Task, other: &Task) -> bool {
     let without_status = |task: &Task| Task {
         meta: None,
         status: None,
@@ -190,10 +188,10 @@ pub fn same_task(one: &Task, other: &Task) -> bool {
 
 /// Returns whether `update` changes more than the task's metadata and status, and does not lower
 /// its desired state.
-pub fn is_update(current: &Task, update: &Task) -> bool {
+pub fn should_apply(current: &Task, update: &Task) -> bool {
     current.id == update.id
         && update.desired_state >= current.desired_state
-        && !same_task(current, update)
+        && !eq_ignoring_meta_and_status(current, update)
 }
 
 #[cfg(test)]
@@ -210,7 +208,7 @@ mod tests {
         }
     }
 
-    /// Rows are observed states and columns desired states.
+    /// Rows are observed states and columns are desired states.
     #[test]
     fn step_table() {
         const DESIRED: [TaskState; 5] = [Ready, Running, Complete, Shutdown, Remove];
@@ -256,7 +254,7 @@ mod tests {
     #[test]
     fn success_advances_and_clears_error() {
         let mut before = status(Preparing, "preparing (attempt 3)");
-        before.err = "registry is away".to_owned();
+        before.err = "registry is unreachable".to_owned();
         for result in [Ok(()), Err(TaskError::AlreadyPrepared)] {
             let outcome = apply_result(Step::Prepare, &before, result, 3);
             assert_eq!(outcome.status, status(Ready, "prepared"));
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn is_update_ignores_status_and_lower_desired_state() {
+    fn should_apply_ignores_status_and_lower_desired_state() {
         let task = |desired: TaskState, slot| Task {
             id: "t".to_owned(),
             desired_state: desired as i32,
@@ -386,17 +384,20 @@ mod tests {
             ..Default::default()
         };
         let current = task(Running, 1);
-        let mut same_but_status = current.clone();
-        same_but_status.status = Some(status(Running, "started"));
-        same_but_status.meta = Some(Default::default());
-        assert!(!is_update(&current, &same_but_status));
-        assert!(is_update(&current, &task(Shutdown, 1)));
-        assert!(is_update(&current, &task(Running, 2)));
-        assert!(!is_update(&task(Shutdown, 1), &task(Running, 1)), "lower");
+        let mut only_status_changed = current.clone();
+        only_status_changed.status = Some(status(Running, "started"));
+        only_status_changed.meta = Some(Default::default());
+        assert!(!should_apply(&current, &only_status_changed));
+        assert!(should_apply(&current, &task(Shutdown, 1)));
+        assert!(should_apply(&current, &task(Running, 2)));
+        assert!(
+            !should_apply(&task(Shutdown, 1), &task(Running, 1)),
+            "lower"
+        );
         let other = Task {
             id: "u".to_owned(),
             ..task(Shutdown, 1)
         };
-        assert!(!is_update(&current, &other));
+        assert!(!should_apply(&current, &other));
     }
 }

@@ -30,7 +30,7 @@ pub struct Args {
     /// Show only type=TYPE or event=create|update|remove; repeatable
     #[arg(short, long, value_parser = parse_filter)]
     filter: Vec<Filter>,
-    /// First replay the changes after this version, which any manager may have printed
+    /// Start after this version, taken from an earlier event of any manager
     #[arg(long, value_name = "VERSION")]
     resume_from: Option<u64>,
 }

@@ -122,7 +122,7 @@ struct Format {
 }
 
 impl Format {
-    /// Writes `[timestamp ][details ]line`. The CLI expects exactly one message per frame.
+    /// Writes `[timestamp ][details ]line`. The Docker CLI expects one message per frame.
     fn write(self, out: &mut Vec<u8>, message: &LogMessage) {
         let mut prefix = String::new();
         if self.timestamps {
@@ -152,8 +152,8 @@ impl Format {
     }
 }
 
-/// Returns the attributes as sorted `key=value` pairs. The node, service and task IDs override
-/// attributes of the same name.
+/// Returns the attributes as sorted, URL-encoded `key=value` pairs, separated by commas. The node,
+/// service and task IDs override attributes of the same name.
 fn details(message: &LogMessage) -> String {
     let mut pairs = BTreeMap::new();
     pairs.extend(

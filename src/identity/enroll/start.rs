@@ -168,10 +168,10 @@ pub(crate) async fn load_or_create(
 }
 
 async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, StartError> {
-    files::ensure_dir(&options.state_dir, files::PRIVATE_DIR)?;
+    files::ensure_dir(&options.state_dir, files::PRIVATE_DIR_MODE)?;
     let dir = certificates_dir(&options.state_dir);
     let key_file = Arc::new(KeyFile::new(&dir, options.kek()));
-    key_file.migrate()?;
+    key_file.migrate_legacy_key()?;
 
     let root = load_root(&dir, &options.clock)?;
     let pair = key_file.read();
@@ -305,7 +305,7 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     };
     let key_file = Arc::new(KeyFile::new(dir, kek));
     let dek = Dek::generate().map_err(KeyFileError::Headers)?;
-    files::ensure_dir(dir, files::PUBLIC_DIR)?;
+    files::ensure_dir(dir, files::PUBLIC_DIR_MODE)?;
     save_pending_ca_key(dir, &root, &dek)?;
     tls::save_root(dir, root.roots_pem())?;
     key_file.set_initial_dek(dek);
@@ -324,7 +324,11 @@ fn save_pending_ca_key(dir: &Path, root: &RootCa, dek: &Dek) -> Result<(), Start
     let sealed = dek::seal(key, Some(dek.as_bytes()))
         .map_err(|_| StartError::Create(RootCaError::NoSigner))?;
     let path = dir.join(PENDING_ROOT_KEY_NAME);
-    Ok(files::write_atomic(&path, &sealed, files::PRIVATE_FILE)?)
+    Ok(files::write_atomic(
+        &path,
+        &sealed,
+        files::PRIVATE_FILE_MODE,
+    )?)
 }
 
 async fn join_cluster(

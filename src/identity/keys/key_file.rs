@@ -30,12 +30,12 @@ use crate::storage::dek_rotation::{KeyHolder, RotationError};
 
 const KEY_NAME: &str = "swarm-node.key";
 const CERT_NAME: &str = "swarm-node.crt";
-/// The new certificate while a pair is being replaced.
+/// The new certificate while the key and certificate are being replaced.
 const PENDING_CERT_NAME: &str = ".swarm-node.crt";
 /// A temporary key that early SwarmKit releases may have left.
 const LEGACY_KEY_NAME: &str = ".swarm-node.key";
 
-pub(super) const KEK_VERSION: &str = "kek-version";
+pub(super) const KEK_VERSION_HEADER: &str = "kek-version";
 
 /// An error reading or writing the node key file.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,6 @@ pub struct Kek {
 }
 
 impl Kek {
-    /// Creates a KEK. An empty `key` means no encryption.
     pub fn new(key: &[u8], version: u64) -> Kek {
         Kek {
             key: Zeroizing::new(key.to_vec()),
@@ -186,7 +185,7 @@ impl KeyFile {
     }
 
     /// Installs a legacy temporary key if it matches the certificate, and removes it otherwise.
-    pub fn migrate(&self) -> Result<(), KeyFileError> {
+    pub fn migrate_legacy_key(&self) -> Result<(), KeyFileError> {
         let _state = self.state.lock();
         let old = self.dir.join(LEGACY_KEY_NAME);
         let Some(content) = files::read_if_present(&old)? else {
@@ -205,7 +204,7 @@ impl KeyFile {
         Ok(())
     }
 
-    /// Reads and decrypts the pair, completing an interrupted replacement. A plaintext key is
+    /// Reads the key and certificate, completing an interrupted replacement. A plaintext key is
     /// accepted with any KEK. The DEKs are cached even if the certificate is missing, so that the
     /// next write preserves them.
     pub fn read(&self) -> Result<CertAndKey, KeyFileError> {
@@ -216,13 +215,13 @@ impl KeyFile {
             state.kek = Kek::default();
         }
         state.deks = self.read_deks(&block, &state.kek)?;
-        let version = block.header(KEK_VERSION).map(str::parse);
+        let version = block.header(KEK_VERSION_HEADER).map(str::parse);
         if let Some(Ok(version)) = version {
             state.kek.version = version;
         }
         let certificate_pem = self.read_certificate(&key)?;
         files::sweep_temporary(&self.dir);
-        if files::readable_by_others(&self.key_path()) {
+        if files::is_accessible_to_others(&self.key_path()) {
             let path = self.key_path();
             tracing::warn!(path = %path.display(), "node key is accessible to other users; chmod 600 it");
         }
@@ -243,10 +242,10 @@ impl KeyFile {
         let mut state = self.state.lock();
         let new_kek = new_kek.filter(|new| new.version == 0 || new.version >= state.kek.version);
         let kek = new_kek.unwrap_or_else(|| state.kek.clone());
-        files::ensure_dir(&self.dir, files::PUBLIC_DIR)?;
+        files::ensure_dir(&self.dir, files::PUBLIC_DIR_MODE)?;
         let next = self.dir.join(PENDING_CERT_NAME);
         let bundle = pem::normalize_bundle(certificate_pem);
-        files::write_atomic(&next, &bundle, files::PUBLIC_FILE)?;
+        files::write_atomic(&next, &bundle, files::PUBLIC_FILE_MODE)?;
         self.write_with_kek(&mut state, key, kek)?;
         files::rename(&next, &self.certificate_path())?;
         Ok(())
@@ -284,7 +283,7 @@ impl KeyFile {
         self.write_with_kek(&mut state, &key, new)
     }
 
-    /// Drops the DEKs and decrypts the file after a demotion.
+    /// Rewrites the file unencrypted and without DEKs, for a manager that has been demoted.
     pub(crate) fn clear_manager_keys(&self) -> Result<(), KeyFileError> {
         let mut state = self.state.lock();
         let (_, key) = self.read_key(&state.kek)?;
@@ -308,7 +307,7 @@ impl KeyFile {
         let mut deks = state.deks.clone();
         deks.needs_rotation |= state.kek.key().is_none() && kek_changed && deks.current.is_some();
         let mut block = self.key_block(key, &kek)?;
-        block.headers.extend(headers(&deks, &kek)?);
+        block.headers.extend(dek_and_version_headers(&deks, &kek)?);
         let kek_listeners = if kek_changed {
             self.kek_listeners.lock().clone()
         } else {
@@ -349,11 +348,11 @@ impl KeyFile {
         block
             .headers
             .retain(|(name, _)| key_cipher::is_encryption_header(name));
-        block.headers.extend(headers(deks, kek)?);
+        block.headers.extend(dek_and_version_headers(deks, kek)?);
         self.write_key(&block)
     }
 
-    /// Runs `f` with writers excluded, passing the DEKs and whether the file is encrypted. `f` may
+    /// Runs `f` while blocking writes, passing the DEKs and whether the file is encrypted. `f` may
     /// read the files but must not call methods that take the lock.
     pub(crate) fn with_lock<R>(&self, f: impl FnOnce(&DekHeaders, bool) -> R) -> R {
         let state = self.state.lock();
@@ -434,7 +433,7 @@ impl KeyFile {
         }
     }
 
-    /// Reads the pair like [`KeyFile::read`], but leaves an interrupted write unfinished.
+    /// Reads the key and certificate like [`KeyFile::read`], but changes no files or cached state.
     pub fn peek(&self) -> Result<CertAndKey, KeyFileError> {
         let (_, key) = self.read_key(&self.kek())?;
         let next = files::read_if_present(&self.dir.join(PENDING_CERT_NAME))?;
@@ -462,7 +461,11 @@ impl KeyFile {
 
     fn write_key(&self, block: &Block) -> Result<(), KeyFileError> {
         let content = block.encode();
-        files::write_atomic(&self.key_path(), content.as_bytes(), files::PRIVATE_FILE)?;
+        files::write_atomic(
+            &self.key_path(),
+            content.as_bytes(),
+            files::PRIVATE_FILE_MODE,
+        )?;
         Ok(())
     }
 
@@ -474,10 +477,12 @@ impl KeyFile {
     }
 }
 
-/// Returns the DEK and KEK version headers.
-fn headers(deks: &DekHeaders, kek: &Kek) -> Result<Vec<(String, String)>, KeyFileError> {
+fn dek_and_version_headers(
+    deks: &DekHeaders,
+    kek: &Kek,
+) -> Result<Vec<(String, String)>, KeyFileError> {
     let mut headers = deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?;
-    headers.push((KEK_VERSION.to_owned(), kek.version.to_string()));
+    headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
     Ok(headers)
 }
 
@@ -521,7 +526,7 @@ impl ParsedKeyFile {
 
     /// Returns the first of `keys` that opens the file, or an empty KEK if it is not locked.
     pub fn find_kek(&self, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
-        let version = self.block.header(KEK_VERSION).map(str::parse);
+        let version = self.block.header(KEK_VERSION_HEADER).map(str::parse);
         let version = version.and_then(Result::ok).unwrap_or_default();
         if !self.is_locked() {
             return Ok(Kek::new(&[], version));
@@ -655,6 +660,7 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "-----BEGIN PRIVATE KEY-----");
         assert_eq!(lines[1], "kek-version: 0");
+        // The base64 of a plaintext record starts with "Ei".
         assert!(lines[2].starts_with("raft-dek: Ei"), "{}", lines[2]);
         assert_eq!(lines[3], "");
         assert!(lines[4..].iter().all(|line| !line.contains(':')));
@@ -690,6 +696,7 @@ mod tests {
         let dek = file.ensure_dek().unwrap();
         let text = fs::read_to_string(file.key_path()).unwrap();
         assert!(text.starts_with("-----BEGIN ENCRYPTED PRIVATE KEY-----\nkek-version: 7\n"));
+        // The base64 of a sealed DEK starts with "CAESM".
         assert!(text.contains("raft-dek: CAESM"));
         // OpenSSL rejects headers in a PKCS#8 file.
         let bare = pem::first(text.as_bytes()).unwrap();
@@ -714,7 +721,7 @@ mod tests {
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), pair);
     }
 
-    // Legacy decryption can succeed by chance with a wrong key.
+    // Legacy PEM encryption is unauthenticated, so a wrong KEK may appear to decrypt the key.
     #[test]
     fn sealed_dek_detects_wrong_kek() {
         let fixture = Fixture::new();
@@ -772,7 +779,7 @@ mod tests {
         fs::write(&next, &new.certificate_pem).unwrap();
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), old);
 
-        // After the key was written.
+        // After the key is written, reading installs that certificate and removes temporary files.
         let block = file.key_block(&new.key, &Kek::default()).unwrap();
         file.write_key(&block).unwrap();
         fs::write(fixture.certificates().join(".tmp-swarm-node.keyX"), "half").unwrap();
@@ -809,12 +816,12 @@ mod tests {
         write(&file, &pair, None);
         let old = fixture.certificates().join(LEGACY_KEY_NAME);
         fs::write(&old, fixture.pair().key.to_block().encode().as_bytes()).unwrap();
-        file.migrate().unwrap();
+        file.migrate_legacy_key().unwrap();
         assert!(!old.exists());
         fs::rename(file.key_path(), &old).unwrap();
-        file.migrate().unwrap();
+        file.migrate_legacy_key().unwrap();
         assert_eq!(file.read().unwrap(), pair);
-        file.migrate().unwrap();
+        file.migrate_legacy_key().unwrap();
     }
 
     #[test]

@@ -604,6 +604,6 @@ pub fn root_path(dir: &Path) -> PathBuf {
 
 /// Writes the root bundle verbatim.
 pub fn save_root(dir: &Path, roots_pem: &[u8]) -> Result<(), FileError> {
-    files::ensure_dir(dir, files::PUBLIC_DIR)?;
-    files::write_atomic(&root_path(dir), roots_pem, files::PUBLIC_FILE)
+    files::ensure_dir(dir, files::PUBLIC_DIR_MODE)?;
+    files::write_atomic(&root_path(dir), roots_pem, files::PUBLIC_FILE_MODE)
 }

@@ -33,7 +33,7 @@ impl PendingDelete {
                     .is_some_and(|service| service.pending_delete)
                     && tx.count::<Task>(By::ServiceId(id.clone()))? == 0
                 {
-                    records::forget(tx, id)?;
+                    records::delete_history(tx, id)?;
                     tx.delete::<Service>(id)?;
                 }
             }

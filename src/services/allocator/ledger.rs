@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ipam::{Holder, Ipam, parse_address};
-use super::ports::{Port, Ports, published};
+use super::ports::{Port, Ports, published_port};
 use crate::api::network::{self, OVERLAY_DRIVER, is_ingress_port};
 use crate::api::types::{Network, NetworkAttachment, Service, Task};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE};
@@ -66,14 +66,14 @@ fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Clai
 fn service_claims(service: &Service) -> Vec<Claim> {
     let mut claims = Vec::new();
     if let Some(spec) = service.spec().endpoint.as_ref() {
-        let ports = spec.ports.iter().map(published);
+        let ports = spec.ports.iter().map(published_port);
         claims.extend(ports.map(|port| Claim::Port { port, owner: None }));
     }
     if let Some(endpoint) = &service.endpoint {
         for port in endpoint.ports.iter().filter(|port| is_ingress_port(port)) {
             let owner = service.name().map(String::from);
             claims.push(Claim::Port {
-                port: published(port),
+                port: published_port(port),
                 owner,
             });
         }

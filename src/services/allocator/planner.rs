@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::AllocError;
 use super::ipam::{Holder, Ipam, parse_address};
 use super::ledger::{Claim, Ledger};
-use super::ports::{self, published};
+use super::ports::{self, published_port};
 use super::queue::Wait;
 use super::update::{Attachment, AttachmentKey, ServiceInput, TaskInput, attachment_key};
 use crate::api::network::{self, is_ingress_port, needs_ingress};
@@ -40,8 +40,8 @@ pub(super) struct Unallocated {
     pub error: Option<AllocError>,
 }
 
-/// The allocation of one object. Chosen resources are inserted into the ledger as tentative claims,
-/// so that they are not chosen twice. The caller must remove those claims again.
+/// A planner for one object. Chosen resources are inserted into the ledger as tentative claims, so
+/// that they are not chosen twice. The caller must get them with `into_claims` and remove them.
 pub(super) struct Planner<'a> {
     ledger: &'a mut Ledger,
     unallocated: &'a BTreeMap<String, Unallocated>,
@@ -63,7 +63,6 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the tentative claims made so far.
     pub fn into_claims(self) -> Vec<Claim> {
         self.tentative
     }
@@ -127,13 +126,13 @@ impl<'a> Planner<'a> {
             .as_ref()
             .map_or(&[][..], |endpoint| &endpoint.ports);
         let owned = current.iter().filter(|port| is_ingress_port(port));
-        let mut owned: HashSet<_> = owned.map(published).collect();
-        let mut ports = ports::carry_over(spec, current);
+        let mut owned: HashSet<_> = owned.map(published_port).collect();
+        let mut ports = ports::reuse_dynamic_ports(spec, current);
         for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
             if config.published_port == 0 {
                 config.published_port = self.ledger.ports_mut().next_free(config.protocol())?;
             }
-            let port = published(config);
+            let port = published_port(config);
             if !owned.remove(&port) {
                 self.ledger.ports_mut().check_free(port)?;
                 self.claim(Claim::Port {
@@ -271,7 +270,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns whether a stored address can be kept: it is well-formed and the ledger accounts for it.
+/// Returns whether a stored address can be kept: it is in the ledger, or its network is node-local.
 pub(super) fn can_keep_address(ledger: &Ledger, network_id: &str, address: &str) -> bool {
     ledger.ipam(network_id).is_some_and(|ipam| {
         ipam.is_node_local()

@@ -15,14 +15,14 @@ const DYNAMIC_PORTS: RangeInclusive<u128> = 30000..=32767;
 /// A published port: protocol and number.
 pub(super) type Port = (Protocol, u32);
 
-pub(super) fn published(config: &PortConfig) -> Port {
+pub(super) fn published_port(config: &PortConfig) -> Port {
     (config.protocol(), config.published_port)
 }
 
 /// The published ports of all services.
 #[derive(Debug, PartialEq)]
 pub(super) struct Ports {
-    /// Ports that are allocated or appear in a spec in either publish mode, indexed by protocol.
+    /// One pool per protocol. A port is used if it is allocated or in a spec, even in host mode.
     pools: [Pool; 3],
     /// Sorted names of the services that own each ingress port; normally exactly one.
     owners: BTreeMap<Port, Vec<String>>,
@@ -38,7 +38,7 @@ impl Default for Ports {
 }
 
 impl Ports {
-    /// Excludes a port from dynamic allocation. An `owner` also blocks explicit requests for it.
+    /// Excludes a port from dynamic allocation. With an `owner`, `check_free` rejects it too.
     pub fn insert(&mut self, port: Port, owner: Option<&str>) {
         self.pools[port.0 as usize].insert(port.1.into());
         if let Some(owner) = owner {
@@ -86,12 +86,12 @@ impl Ports {
 
 /// Returns the ports of `spec`. A dynamic ingress port keeps its number from `current`, matched by
 /// name, protocol and target port, unless `spec` now requests that number explicitly.
-pub(super) fn carry_over(spec: &[PortConfig], current: &[PortConfig]) -> Vec<PortConfig> {
+pub(super) fn reuse_dynamic_ports(spec: &[PortConfig], current: &[PortConfig]) -> Vec<PortConfig> {
     let key = |port: &PortConfig| (port.name.clone(), port.protocol, port.target_port);
-    let explicit: HashSet<Port> = spec.iter().map(published).collect();
+    let explicit: HashSet<Port> = spec.iter().map(published_port).collect();
     let mut reusable: HashMap<_, VecDeque<u32>> = HashMap::new();
     for port in current {
-        if is_ingress_port(port) && !explicit.contains(&published(port)) {
+        if is_ingress_port(port) && !explicit.contains(&published_port(port)) {
             reusable
                 .entry(key(port))
                 .or_default()

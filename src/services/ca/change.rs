@@ -36,15 +36,15 @@ pub enum ChangeError {
     KeyWithoutCertificate,
     #[error(
         "there must be at least one valid, reachable external CA corresponding to the {root} CA certificate{}",
-        reasons(.failures)
+        failures_suffix(.failures)
     )]
     Unreachable {
-        /// `current`, `next` or `desired`.
+        /// `current`, `next` (the target of a rotation in progress) or `desired` (requested now).
         root: &'static str,
         failures: Vec<ExternalError>,
     },
     #[error("invalid desired CA certificate: {0}")]
-    Desired(LoadError),
+    InvalidCert(LoadError),
     #[error("the desired CA certificate cannot contain multiple certificates")]
     SeveralCertificates,
     #[error("CA certificate expires too soon: it must be valid for at least a year")]
@@ -62,7 +62,7 @@ pub enum ChangeError {
     #[error("cannot generate root CA: {0}")]
     Generate(RootCaError),
     #[error("cannot encrypt the desired CA key: {0}")]
-    Protect(#[from] CaKeyError),
+    EncryptKey(#[from] CaKeyError),
 }
 
 impl ChangeError {
@@ -70,12 +70,12 @@ impl ChangeError {
     pub fn is_invalid_request(&self) -> bool {
         !matches!(
             self,
-            ChangeError::CrossSign(_) | ChangeError::Generate(_) | ChangeError::Protect(_)
+            ChangeError::CrossSign(_) | ChangeError::Generate(_) | ChangeError::EncryptKey(_)
         )
     }
 }
 
-fn reasons(failures: &[ExternalError]) -> String {
+fn failures_suffix(failures: &[ExternalError]) -> String {
     if failures.is_empty() {
         return ": none is configured".to_owned();
     }
@@ -83,7 +83,7 @@ fn reasons(failures: &[ExternalError]) -> String {
     format!(": {}", texts.join("; "))
 }
 
-/// Returns the root object that `config` results in, or `None` if it is unchanged.
+/// Returns the root CA object to store for `config`, or `None` if there is nothing to store.
 pub async fn plan_root_change(
     cluster: &Cluster,
     config: &CaConfig,
@@ -132,15 +132,16 @@ impl Planner<'_> {
         if certificate.is_empty() && !key.is_empty() {
             return Err(ChangeError::KeyWithoutCertificate);
         }
+        // Without a stored key the root is external, unless this request supplies the key.
         if self.stored.ca_key.is_empty() {
             if desired == current && !key.is_empty() {
                 self.load(&desired, key)?;
-                return Ok(Some(self.without_rotation(key)));
+                return Ok(Some(self.current_root_with_key(key)));
             }
             self.probe_external("current", &self.stored.ca_cert).await?;
         }
         if certificate.is_empty() {
-            return self.without_certificate().await;
+            return self.plan_without_certificate().await;
         }
         let root = self.load(certificate, key)?;
         let [parsed] = root.roots().certificates() else {
@@ -154,7 +155,7 @@ impl Planner<'_> {
             self.probe_external("desired", certificate).await?;
         }
         if desired == current {
-            return Ok(Some(self.without_rotation(key)));
+            return Ok(Some(self.current_root_with_key(key)));
         }
         if self.is_current_key(key) {
             return Err(ChangeError::SameKey);
@@ -171,8 +172,7 @@ impl Planner<'_> {
         self.start_rotation(&root, key).await.map(Some)
     }
 
-    /// Handles a configuration that names no signing certificate.
-    async fn without_certificate(&self) -> Result<Option<StoredRoot>, ChangeError> {
+    async fn plan_without_certificate(&self) -> Result<Option<StoredRoot>, ChangeError> {
         if self.config.force_rotate != self.stored.last_forced_rotation {
             let root = RootCa::generate(self.now).map_err(ChangeError::Generate)?;
             let key = root.signing_pem().map_or(&[][..], |(_, key)| key);
@@ -193,11 +193,11 @@ impl Planner<'_> {
             signing: Some((certificate, key)).filter(|(_, key)| !key.is_empty()),
             ..RootCaParts::default()
         };
-        RootCa::new(parts, self.now).map_err(|error| ChangeError::Desired(error.into()))
+        RootCa::new(parts, self.now).map_err(|error| ChangeError::InvalidCert(error.into()))
     }
 
     /// Returns the current root with `key`, aborting any rotation.
-    fn without_rotation(&self, key: &[u8]) -> StoredRoot {
+    fn current_root_with_key(&self, key: &[u8]) -> StoredRoot {
         StoredRoot {
             ca_key: key.to_vec(),
             ..self.with_rotation(None)
@@ -248,7 +248,8 @@ impl Planner<'_> {
         if urls.is_empty() {
             return Err(unreachable(Vec::new()));
         }
-        let authority = external_ca(&[root], urls, self.security).map_err(ChangeError::Desired)?;
+        let authority =
+            external_ca(&[root], urls, self.security).map_err(ChangeError::InvalidCert)?;
         authority.probe().await.map_err(unreachable)
     }
 

@@ -16,9 +16,9 @@ use crate::identity::JoinToken;
 use crate::identity::enroll::token::{TokenError, same_token};
 use crate::storage::{StoreError, Tx};
 
-/// The oldest alias is dropped beyond this number, and its worker requests a new one.
+/// Maximum number of aliases. Beyond it the oldest is dropped, and its worker requests a new one.
 const ALIASES_MAX: usize = 1024;
-/// Exceeds the length of any valid token.
+/// Length at which a token is truncated, to bound memory. Every valid token is shorter.
 const TOKEN_BYTES_MAX: usize = 256;
 
 /// Unused aliases, at most one per worker.
@@ -32,7 +32,7 @@ struct Alias {
 }
 
 impl Aliases {
-    /// Returns a new alias of `token`.
+    /// Returns a new alias of `token`, which replaces the worker's previous alias.
     pub fn create(&self, worker_id: String, token: &str) -> Result<JoinToken, TokenError> {
         let original = JoinToken::parse(token.get(..TOKEN_BYTES_MAX).unwrap_or(token))?;
         let alias = JoinToken::generate(&original.digest, original.fips)?;
@@ -47,7 +47,7 @@ impl Aliases {
         Ok(alias)
     }
 
-    /// If `token` is an alias, replaces it with the original and returns the worker's ID.
+    /// Consumes the alias in `token`, if any: writes back the original and returns the worker's ID.
     pub fn redeem(&self, token: &mut String) -> Option<String> {
         let mut entries = self.0.lock();
         let index = entries

@@ -96,8 +96,8 @@ pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
 }
 
 /// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
-/// any of them may have belonged to the stack. `docker stack rm` polls this list without pause, so
-/// it must not read every task.
+/// any of them may have belonged to the stack. `docker stack rm` lists them in a tight loop, so
+/// this must not read every task.
 fn by_stack(tx: &ReadTx, stack: &str) -> ControlResult<By> {
     let in_stack = |service: Arc<Service>| {
         service
@@ -165,7 +165,7 @@ impl<'a> TaskFilter<'a> {
     }
 }
 
-/// Returns whether the task's service exists and would not replace it. `services` caches lookups.
+/// Returns whether the task's service exists and the task needs no update. `services` is a cache.
 fn is_up_to_date(
     tx: &ReadTx,
     services: &mut HashMap<String, Option<Arc<Service>>>,

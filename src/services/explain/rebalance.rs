@@ -18,7 +18,7 @@ use crate::services::control::{ControlError, ControlResult, fetch};
 use crate::services::leader::reconcile::update_in_batches;
 use crate::services::orchestrator::history::has_exited;
 use crate::services::orchestrator::rebalance;
-use crate::services::orchestrator::slots::predecessor;
+use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
 use crate::services::orchestrator::updater::has_unfinished_update;
 use crate::services::scheduler::rebalance::Movable;
@@ -219,7 +219,7 @@ fn drain_blocker(
         return Ok(Some(reason.to_owned()));
     }
     let failed = slot.iter().find(|other| {
-        predecessor(other) == Some(&task.id)
+        moved_task_id(other) == Some(&task.id)
             && has_exited(other)
             && task::time_in_state(other, context.now)
                 < task::restart_delay(task).max(RETRY_DELAY_MIN)

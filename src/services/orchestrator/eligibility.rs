@@ -10,7 +10,6 @@ use crate::api::types::{Node, Service, TaskSpec, node_status};
 /// The plugin type through which a node advertises its executor.
 const EXECUTOR_PLUGIN: &str = "Executor";
 
-/// The name of the process executor.
 const PROCESS_EXECUTOR: &str = "process";
 
 /// The eligibility of a node for a global service.
@@ -24,7 +23,7 @@ pub enum Eligibility {
     Ineligible,
 }
 
-/// The requirements that a global service has of a node.
+/// The conditions that a node must meet to run a global service.
 #[derive(Debug)]
 pub struct NodeRequirements {
     constraints: Vec<Constraint>,
@@ -57,7 +56,7 @@ impl NodeRequirements {
         }
     }
 
-    /// Returns true if a first task may be created on the node. Jobs require a ready node, because
+    /// Returns true if a node without a task may be given one. Jobs require a ready node, because
     /// an unreachable one would prevent completion.
     pub fn can_create_on(&self, node: &Node) -> bool {
         let state = node.status.as_ref().map(|status| status.state);

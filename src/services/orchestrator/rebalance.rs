@@ -4,7 +4,7 @@
 //! runs. Labels on the new task name the old one, so any leader can finish the move. If the new
 //! task fails while the old one still runs, the move is abandoned and the old task stays.
 
-use super::slots::{MOVED_TASK_LABEL, predecessor};
+use super::slots::{MOVED_TASK_LABEL, moved_task_id};
 use super::stop::StopReason;
 use super::task::{self, PENDING, READY, REMOVE, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::{has_unfinished_update, is_dirty};
@@ -62,20 +62,20 @@ pub fn begin(
 
 /// Returns true for the new task of a move that is not running yet.
 pub fn is_in_progress(task: &Task) -> bool {
-    task::is_runnable(task) && task::observed_state(task) < RUNNING && predecessor(task).is_some()
+    task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
 }
 
 /// Returns true for the new task of a move that is running, terminated or unschedulable.
 pub fn is_ready_to_finish(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
-    task::is_runnable(task) && (state >= RUNNING || unschedulable) && predecessor(task).is_some()
+    task::is_runnable(task) && (state >= RUNNING || unschedulable) && moved_task_id(task).is_some()
 }
 
 /// Ends a move: stops the old task if `new` runs on a suitable node, and otherwise stops `new`.
 /// Does nothing and returns `false` if the old task has already stopped or been told to stop.
 pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
-    let Some(old) = predecessor(new) else {
+    let Some(old) = moved_task_id(new) else {
         return Ok(false);
     };
     let old = tx.get::<Task>(old)?;

@@ -11,7 +11,7 @@ use crate::api::types::Task;
 pub struct Slots {
     /// Slots that count as a replica, with their [`occupants`].
     pub occupied: BTreeMap<u64, Vec<Arc<Task>>>,
-    /// Slots that hold only history.
+    /// Slots that do not count as a replica, with their old tasks.
     pub unused: BTreeMap<u64, Vec<Arc<Task>>>,
 }
 
@@ -58,10 +58,10 @@ pub fn occupants(
     }
 }
 
-/// Orders slots by priority to keep when scaling down. The order takes one slot from each node in
+/// Sorts slots so that scaling down removes from the end. The order takes a slot from each node in
 /// turn, running slots first, so the fullest nodes lose the most. Slots without a node or with
 /// several tasks come last.
-pub fn keep_order(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
+pub fn by_keep_priority(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> Vec<u64> {
     let mut order: Vec<(u64, &[Arc<Task>])> = occupied
         .iter()
         .map(|(slot, tasks)| (*slot, tasks.as_slice()))
@@ -98,15 +98,15 @@ pub fn free_slots(occupied: &BTreeMap<u64, Vec<Arc<Task>>>) -> impl Iterator<Ite
 /// Label that [`super::rebalance`] sets on a new task. Its value is the ID of the task being moved.
 pub(super) const MOVED_TASK_LABEL: &str = "swarmmanager.moved-task";
 
-/// Returns the ID of the task that this one replaces in a move.
-pub(crate) fn predecessor(task: &Task) -> Option<&String> {
+/// Returns the ID of the task that this one replaces in a rebalance move.
+pub(crate) fn moved_task_id(task: &Task) -> Option<&String> {
     task.annotations.as_ref()?.labels.get(MOVED_TASK_LABEL)
 }
 
 /// Drops the new task of an unfinished rebalance move from a slot's tasks.
 pub fn without_move_target(tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
     let is_move_target = |new: &Arc<Task>| {
-        let old = predecessor(new);
+        let old = moved_task_id(new);
         old.is_some_and(|old| tasks.iter().any(|task| task.id == *old))
     };
     match tasks.iter().position(is_move_target) {
@@ -179,7 +179,7 @@ mod tests {
         ];
         let keep = |tasks: &[Arc<Task>], count: usize| -> Vec<u64> {
             let slots = group(tasks.to_vec(), false, |_| true);
-            let mut kept: Vec<u64> = keep_order(&slots.occupied)
+            let mut kept: Vec<u64> = by_keep_priority(&slots.occupied)
                 .into_iter()
                 .take(count)
                 .collect();
@@ -201,11 +201,11 @@ mod tests {
             task("d2", 4, "n3", RUNNING, RUNNING),
         ];
         let slots = group(tasks, false, |_| true);
-        assert_eq!(keep_order(&slots.occupied), [2, 3, 1, 4]);
+        assert_eq!(by_keep_priority(&slots.occupied), [2, 3, 1, 4]);
     }
 
     #[test]
-    fn free_numbers_fill_the_gaps() {
+    fn free_slots_start_with_the_gaps() {
         let tasks = vec![
             task("a", 1, "", NEW, RUNNING),
             task("c", 3, "", NEW, RUNNING),

@@ -59,7 +59,7 @@ impl ControlSocket {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        files::ensure_dir(directory, files::PRIVATE_DIR)?;
+        files::ensure_dir(directory, files::PRIVATE_DIR_MODE)?;
         ensure_unused(path)?;
         let io_error = |action| {
             let path = path.to_owned();

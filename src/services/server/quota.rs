@@ -2,8 +2,8 @@
 //!
 //! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
 //! out the others. Managers are capped too, because a removed manager still has its certificate.
-//! The cap does not hinder forwarding, since forwarded requests arrive complete and are held only
-//! briefly. The control socket has no per-caller cap.
+//! A follower that forwards for many nodes stays below its cap, because it sends complete requests,
+//! which hold a permit only briefly. The control socket has no per-caller cap.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -38,7 +38,7 @@ impl Holder {
     }
 }
 
-/// Normalizes an address for rate limiting. IPv6 is cut to the /64, which one host may own.
+/// Normalizes an address for rate limiting. IPv6 is truncated to /64, as one host may own a /64.
 pub fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

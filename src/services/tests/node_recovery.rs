@@ -31,6 +31,7 @@ use crate::storage::{By, StoreError};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Starts a cluster with one service and a task history limit of 5.
 fn start_world(nodes: &[&str], service: Service) -> World {
     let mut world = World::with_nodes(nodes, 5);
     world.put(service);
@@ -45,7 +46,7 @@ fn replicated(replicas: u64) -> Service {
     service
 }
 
-fn set_state(world: &mut World, id: &str, state: NodeState) {
+fn set_node_state(world: &mut World, id: &str, state: NodeState) {
     let mut node = world.get::<Node>(id).expect("node");
     node.status.get_or_insert_default().state = state as i32;
     world.put(node);
@@ -68,11 +69,12 @@ fn a_returned_node_gets_its_share() {
         ("n1", NodeState::Ready),
         ("n2", NodeState::Down),
     ] {
-        set_state(&mut world, id, state);
+        set_node_state(&mut world, id, state);
         world.advance(30 * SECOND);
     }
     let counts = ["n1", "n3", "n4"].map(|id| running_on(&world, id));
     assert_eq!(counts.iter().sum::<usize>(), 16, "{counts:?}");
+    // An even share of 16 tasks on three nodes.
     assert!((5..=6).contains(&counts[0]), "{counts:?}");
 }
 
@@ -88,7 +90,7 @@ impl DependencySource for NoDependencies {
     }
 }
 
-/// Returns the tasks that a newly registered node would be assigned.
+/// Returns the runnable tasks that the node would be sent if it registered now.
 fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
     let tasks = world
         .store
@@ -112,7 +114,7 @@ fn flapping_node_runs_no_duplicates() {
     let mut world = start_world(&["n1", "n2"], replicated(4));
     for round in 0..5 {
         let before_outage = assigned_tasks(&world, "n1");
-        set_state(&mut world, "n1", NodeState::Down);
+        set_node_state(&mut world, "n1", NodeState::Down);
         world.advance(60 * SECOND);
         assert_eq!(
             running_on(&world, "n1"),
@@ -124,16 +126,17 @@ fn flapping_node_runs_no_duplicates() {
             assigned.is_disjoint(&before_outage),
             "round {round}: {assigned:?} of {before_outage:?}"
         );
-        set_state(&mut world, "n1", NodeState::Ready);
+        set_node_state(&mut world, "n1", NodeState::Ready);
         world.advance(SECOND);
         let running = [running_on(&world, "n1"), running_on(&world, "n2")];
         assert_eq!(running.iter().sum::<usize>(), 4, "round {round}");
         // Move tasks back to the node for the next round.
-        set_state(&mut world, "n2", NodeState::Down);
+        set_node_state(&mut world, "n2", NodeState::Down);
         world.advance(60 * SECOND);
-        set_state(&mut world, "n2", NodeState::Ready);
+        set_node_state(&mut world, "n2", NodeState::Ready);
         world.advance(SECOND);
         assert_eq!(running_on(&world, "n1"), 4, "round {round}");
+        // Four slots, each within the history limit.
         assert!(world.tasks().len() <= 4 * 5, "{}", world.tasks().len());
     }
 }
@@ -141,6 +144,7 @@ fn flapping_node_runs_no_duplicates() {
 #[test]
 fn rollback_reason_outlives_the_failed_tasks() {
     let mut world = start_world(&["n1"], replicated(2));
+    // Keep no task history, so that the failed task is deleted.
     world.put_cluster(0);
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
@@ -230,6 +234,7 @@ fn terminated_tasks_release_resources() {
     world.agents = Agents::Silent;
     world.advance(10 * SECOND);
     let counts = world.scheduler.counts();
+    // `cpus` is the unreserved amount.
     assert!(counts[0].starts_with("n1 known=true cpus=0 "), "{counts:?}");
 }
 
@@ -246,22 +251,22 @@ fn crash_loop_backs_off() {
         ..RestartPolicy::default()
     });
     let mut world = start_world(&["n1"], service);
-    let task_desired = |world: &World, state: i32| {
+    let find_by_desired_state = |world: &World, state: i32| {
         let mut tasks = world.tasks().into_iter();
         tasks.find(|task| task.desired_state == state)
     };
     for (ran_s, delay_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
         world.advance(ran_s * SECOND);
-        let failing = task_desired(&world, RUNNING).expect("a task that runs");
+        let failing = find_by_desired_state(&world, RUNNING).expect("a running task");
         world.report(&failing.id, FAILED, "");
         world.settle();
-        let next = task_desired(&world, READY).expect("its successor");
+        let next = find_by_desired_state(&world, READY).expect("its successor");
         let labels = &next.annotations.as_ref().expect("labels").labels;
         assert_eq!(labels[DELAY_LABEL], format!("{delay_s}s"));
         world.change_leader();
         world.advance(delay_s * SECOND - SECOND / 2);
         assert!(
-            task_desired(&world, RUNNING).is_none(),
+            find_by_desired_state(&world, RUNNING).is_none(),
             "before {delay_s} s"
         );
         world.advance(SECOND);
@@ -274,14 +279,14 @@ fn paused_nodes_catch_up_with_an_update() {
     let mut global = service("global");
     global.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
     let mut world = start_world(&["n1", "n2", "n3"], global);
-    let set = |world: &mut World, id: &str, availability: Availability| {
+    let set_availability = |world: &mut World, id: &str, availability: Availability| {
         let mut node = world.get::<Node>(id).expect("node");
         node.spec.get_or_insert_default().availability = availability as i32;
         world.put(node);
         world.advance(SECOND);
     };
     for id in ["n2", "n3"] {
-        set(&mut world, id, Availability::Pause);
+        set_availability(&mut world, id, Availability::Pause);
     }
     world.revise("global", |spec| {
         spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
@@ -292,14 +297,14 @@ fn paused_nodes_catch_up_with_an_update() {
     world.advance(30 * SECOND);
     assert_eq!(running_with_image(&world, Some("v2")), 1);
     for id in ["n2", "n3"] {
-        set(&mut world, id, Availability::Active);
+        set_availability(&mut world, id, Availability::Active);
     }
     world.advance(30 * SECOND);
     assert_eq!(running_with_image(&world, Some("v2")), 3);
     assert_eq!(running_with_image(&world, None), 0);
 }
 
-/// The full node is updated once it has capacity, including across leader changes.
+/// `n1` has no CPU to reserve. It gets the latest image once it has one, even under a new leader.
 #[test]
 fn full_node_does_not_block_global_update() {
     const CPU: i64 = 1_000_000_000;
@@ -367,7 +372,7 @@ fn update_survives_node_removal() {
         tasks.retain(|task| crate::services::testutil::image(task) == Some("v2"));
         let lost_node = tasks[0].node_id.clone();
         if is_down {
-            set_state(&mut world, &lost_node, NodeState::Down);
+            set_node_state(&mut world, &lost_node, NodeState::Down);
             world.advance(SECOND);
         }
         // The Control API orphans the node's tasks in the same transaction.
@@ -435,7 +440,7 @@ fn late_starting_task_replaces_old_task() {
 
 /// The new task is rejected for a missing image, and the update waits for its restart.
 #[test]
-fn task_with_late_image_replaces_old_task() {
+fn update_waits_until_missing_image_is_available() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 20 * SECOND);
     world.agents = Agents::Silent;
@@ -477,7 +482,7 @@ fn oversized_task_does_not_block_other_services() {
 
 /// An update moves one task per minute. A new leader must not evict the rest at once.
 #[test]
-fn a_new_leader_leaves_new_constraints_to_the_update() {
+fn new_leader_does_not_evict_tasks_that_await_a_constraint_update() {
     let mut world = start_world(&["n1", "n2"], replicated(8));
     world.revise("web", |spec| {
         spec.update = Some(UpdateConfig {
@@ -492,6 +497,7 @@ fn a_new_leader_leaves_new_constraints_to_the_update() {
     world.change_leader();
     world.advance(SECOND);
     let running = ["n1", "n2"].map(|id| running_on(&world, id));
+    // The new leader may move one more task without waiting for the update delay.
     assert!(running[0] >= 2, "{running:?}");
     assert_eq!(running.iter().sum::<usize>(), 8, "{running:?}");
     world.advance(600 * SECOND);
@@ -513,16 +519,16 @@ fn node_loss_does_not_consume_restart_attempts() {
     let running = |world: &World| {
         let mut tasks = world.tasks();
         tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) == RUNNING);
-        tasks.pop().expect("a task that runs")
+        tasks.pop().expect("a running task")
     };
     let first = running(&world).id.clone();
     world.report(&first, task::FAILED, "");
     world.advance(10 * SECOND);
     for _ in 0..4 {
         let node_id = running(&world).node_id.clone();
-        set_state(&mut world, &node_id, NodeState::Down);
+        set_node_state(&mut world, &node_id, NodeState::Down);
         world.advance(10 * SECOND);
-        set_state(&mut world, &node_id, NodeState::Ready);
+        set_node_state(&mut world, &node_id, NodeState::Ready);
         world.advance(SECOND);
         world.change_leader();
     }
@@ -539,14 +545,14 @@ fn task_completed_elsewhere_is_not_rerun() {
     });
     let mut world = start_world(&["n1", "n2"], once);
     let lost_node = world.tasks()[0].node_id.clone();
-    set_state(&mut world, &lost_node, NodeState::Down);
+    set_node_state(&mut world, &lost_node, NodeState::Down);
     world.advance(10 * SECOND);
     let mut tasks = world.tasks();
     tasks.retain(|task| task::is_runnable(task));
     world.report(&tasks[0].id, task::COMPLETE, "");
     world.advance(SECOND);
 
-    set_state(&mut world, &lost_node, NodeState::Ready);
+    set_node_state(&mut world, &lost_node, NodeState::Ready);
     world.advance(SECOND);
     world.change_leader();
     world.advance(10 * SECOND);

@@ -34,7 +34,7 @@ use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
 use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, Resumption, Store};
 
-/// Maximum entries per request. Every change is compared with each of them.
+/// Maximum filters (`WatchEntry`) per request. Every change is compared with each of them.
 const ENTRIES_MAX: usize = 1024;
 /// Time for a follower to reach a version that the client saw on another manager.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +69,6 @@ impl WatchService {
         WatchService { store, stop }
     }
 
-    /// Returns the gRPC server.
     pub fn server(&self) -> WatchServer<WatchService> {
         WatchServer::new(self.clone())
     }
@@ -147,7 +146,7 @@ impl Watcher {
             let events: Vec<_> = batch
                 .changes
                 .iter()
-                .filter_map(|change| self.event(change))
+                .filter_map(|change| self.matching_event(change))
                 .collect();
             if !events.is_empty() {
                 return Ok(WatchMessage {
@@ -158,7 +157,7 @@ impl Watcher {
         }
     }
 
-    fn event(&self, change: &Change) -> Option<watch_message::Event> {
+    fn matching_event(&self, change: &Change) -> Option<watch_message::Event> {
         let include_old = self.include_old && change.action == Action::Update;
         self.filters
             .iter()

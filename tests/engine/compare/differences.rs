@@ -4,7 +4,7 @@ use Reason::{OlderEngine, SwarmKitBug};
 use std::fmt;
 use tonic::Code;
 
-/// A case for which the Engine and our manager return different codes.
+/// A case for which the Engine and our manager return different gRPC status codes.
 pub struct Difference {
     pub case: &'static str,
     pub engine: Code,
@@ -39,6 +39,7 @@ const fn differs(case: &'static str, engine: Code, ours: Code, reason: Reason) -
     }
 }
 
+// In these texts, "is Unknown" means that SwarmKit returns the gRPC code `Unknown`.
 const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint is Unknown");
 const DURATION: Reason = SwarmKitBug("a malformed duration is Unknown");
 const UPDATE_CONFIG: Reason =

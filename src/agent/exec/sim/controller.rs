@@ -14,8 +14,7 @@ use crate::api::types::{ContainerStatus, Task};
 pub(crate) struct SimController {
     task_id: String,
     timeline: Timeline,
-    /// The time of the first `wait`. It is not stored, so the run starts over after an agent
-    /// restart.
+    /// The time of the first `wait`. Not persisted, so an agent restart resets the run time.
     started: Mutex<Option<Instant>>,
 }
 
@@ -38,7 +37,6 @@ pub(crate) fn stage_result(stage: Stage, action: &str) -> Result<(), TaskError> 
     }
 }
 
-/// Maps an exit code to the task's result.
 pub(crate) fn exit_result(code: i32) -> Result<(), TaskError> {
     match code {
         0 => Ok(()),

@@ -38,10 +38,10 @@ struct CaFixture {
     cluster: TestCluster,
     store: TestStore,
     manager: TestNode,
-    run: Option<SigningRun>,
+    run: Option<SigningTaskHandle>,
 }
 
-struct SigningRun {
+struct SigningTaskHandle {
     cancel: CancellationToken,
     task: JoinHandle<anyhow::Result<()>>,
 }
@@ -87,7 +87,7 @@ impl CaFixture {
         };
         let task = tokio::spawn(self.service.run(term, Ready(loaded)));
         ready.await.unwrap();
-        self.run = Some(SigningRun { cancel, task });
+        self.run = Some(SigningTaskHandle { cancel, task });
     }
 
     async fn stop(&mut self) {
@@ -149,7 +149,7 @@ impl CaFixture {
         token: &str,
     ) -> Result<IssueNodeCertificateResponse, Status> {
         let mut request = Request::new(IssueNodeCertificateRequest {
-            // The requested role is ignored.
+            // The CA must ignore the requested role.
             role: NodeRole::Manager as i32,
             csr: csr.to_vec(),
             token: token.to_owned(),
@@ -222,6 +222,7 @@ fn anonymous_at(address: &str) -> Caller {
     }
 }
 
+/// Returns a caller that is authenticated as this node.
 fn member(node_id: &str, role: NodeRole) -> Caller {
     Caller {
         node_id: node_id.into(),
@@ -298,11 +299,11 @@ async fn renewal_uses_stored_role() {
         ["swarm-worker"]
     );
 
-    // Neither the desired role nor the old certificate's role applies.
-    let desired = |node: &mut Node| {
+    // Only `Node.role` counts: not the desired role, the token or the old certificate's role.
+    let request_promotion = |node: &mut Node| {
         node.spec.get_or_insert_default().desired_role = NodeRole::Manager as i32;
     };
-    authority.change_node(&node_id, desired).await;
+    authority.change_node(&node_id, request_promotion).await;
     authority
         .issue(caller.clone(), &csr, MANAGER_TOKEN)
         .await
@@ -311,8 +312,8 @@ async fn renewal_uses_stored_role() {
         authority.wait_for_certificate(&node_id, &csr).await.units,
         ["swarm-worker"]
     );
-    let promoted = |node: &mut Node| node.role = NodeRole::Manager as i32;
-    authority.change_node(&node_id, promoted).await;
+    let complete_promotion = |node: &mut Node| node.role = NodeRole::Manager as i32;
+    authority.change_node(&node_id, complete_promotion).await;
     authority.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(
         authority.wait_for_certificate(&node_id, &csr).await.units,
@@ -456,7 +457,7 @@ async fn token_guessing_is_rate_limited() {
 #[tokio::test]
 async fn unlock_key_is_returned_only_with_autolock() {
     let authority = CaFixture::running().await;
-    let call = || async {
+    let key_and_version = || async {
         let response = authority
             .service
             .get_unlock_key(Request::new(Default::default()))
@@ -473,7 +474,7 @@ async fn unlock_key_is_returned_only_with_autolock() {
             .unwrap()
             .version()
     };
-    assert_eq!(call().await, (Vec::new(), version()));
+    assert_eq!(key_and_version().await, (Vec::new(), version()));
     let key = |subsystem: &str, key: u8| EncryptionKey {
         subsystem: subsystem.into(),
         key: vec![key; 32],
@@ -483,7 +484,7 @@ async fn unlock_key_is_returned_only_with_autolock() {
     authority
         .change_cluster(|cluster| cluster.unlock_keys = keys)
         .await;
-    assert_eq!(call().await, (Vec::new(), version()));
+    assert_eq!(key_and_version().await, (Vec::new(), version()));
     let lock = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         spec.encryption_config = Some(EncryptionConfig {
@@ -491,7 +492,7 @@ async fn unlock_key_is_returned_only_with_autolock() {
         });
     };
     authority.change_cluster(lock).await;
-    assert_eq!(call().await, (vec![2; 32], version()));
+    assert_eq!(key_and_version().await, (vec![2; 32], version()));
 }
 
 #[test]

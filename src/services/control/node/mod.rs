@@ -1,8 +1,8 @@
 //! Node RPCs.
 //!
-//! Nodes are created by joining, not through this API. An update only sets the desired role, which
-//! the role manager then applies. A demotion that would lose the quorum is rejected. A request for
-//! the merged view sees each pair of `swarmd` and Engine as one node (see [`pairs`]).
+//! Nodes are created by joining, not through this API. A role change only sets the desired role,
+//! which the role manager then applies. A demotion that would lose the quorum is rejected unless
+//! forced. With `METADATA_MERGE`, a pair of `swarmd` and Engine is one node (see [`pairs`]).
 
 pub(super) mod gc;
 pub(super) mod orphans;
@@ -169,7 +169,7 @@ impl Scan for ListNodesRequest {
             .roles
             .iter()
             .filter_map(|role| NodeRole::try_from(*role).ok());
-        // The index holds stored roles, which differ from merged ones.
+        // The role index cannot serve the merged view, where an Engine has its `swarmd`'s role.
         let by_role = any_of(roles.filter(|_| !merged).map(By::Role));
         let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
         let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
@@ -213,12 +213,12 @@ fn membership_unknown() -> ControlError {
 pub(in crate::services) fn check_engine_promotion(
     tx: &Tx,
     node: &Node,
-    allowed: bool,
+    allow_engine_managers: bool,
 ) -> ControlResult<()> {
     if !is_docker_engine(node) {
         return Ok(());
     }
-    let reason = if !allowed {
+    let reason = if !allow_engine_managers {
         "a Docker Engine cannot be a manager of this cluster; run swarmd --pair-engine on that \
          host and join with the manager token"
     } else if default_cluster(tx)?
@@ -352,8 +352,8 @@ fn revocation_expiry(
     })
 }
 
-/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period, with their removal
-/// records. Revocations without an expiry are given one.
+/// Deletes up to [`PURGED_REVOCATIONS_MAX`] revocations that are past their grace period, with
+/// their removal records. Revocations without an expiry are given one.
 pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> ControlResult<()> {
     // A revocation written by an older `swarmd` has no expiry if the certificate was unknown.
     let fallback_expiry = revocation_expiry(tx, cluster, None)?;

@@ -77,7 +77,7 @@ impl ControlService {
         let remove = move |tx: &mut Tx| -> ControlResult<()> {
             let id = request.service_id.as_str();
             fetch_for_update::<Service>(tx, "service", id)?;
-            records::forget(tx, id)?;
+            records::delete_history(tx, id)?;
             Ok(tx.delete::<Service>(id)?)
         };
         self.update(remove).await?;

@@ -1,4 +1,4 @@
-//! References of a service to secrets and configs.
+//! Tests of a service's references to secrets and configs.
 
 use super::service_specs::{Case, check};
 use super::*;
@@ -217,7 +217,7 @@ async fn config_references() {
 }
 
 #[tokio::test]
-async fn credential_specs() {
+async fn credential_spec_needs_a_runtime_reference_to_its_config() {
     fn set_refs(spec: &mut ServiceSpec, references: &[ConfigReference]) {
         let container = container_mut(spec);
         container.configs = references.to_vec();

@@ -28,14 +28,14 @@ pub(crate) fn check(container: &ContainerSpec, service: &Annotations) -> Control
 }
 
 fn check_secrets(references: &[SecretReference]) -> ControlResult<()> {
-    let mut files = HashSet::new();
+    let mut used_names = HashSet::new();
     for reference in references {
         if reference.secret_id.is_empty() || reference.secret_name.is_empty() {
             return Err(ControlError::invalid("malformed secret reference"));
         }
         match &reference.target {
             Some(secret_reference::Target::File(file)) => {
-                check_file("secret", &reference.secret_name, file, &mut files)?;
+                check_target("secret", &reference.secret_name, file, &mut used_names)?;
             }
             None => {
                 return Err(ControlError::invalid(
@@ -48,18 +48,18 @@ fn check_secrets(references: &[SecretReference]) -> ControlResult<()> {
 }
 
 fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
-    let mut files = HashSet::new();
-    let mut for_runtime = HashSet::new();
+    let mut used_names = HashSet::new();
+    let mut runtime_config_ids = HashSet::new();
     for reference in &container.configs {
         if reference.config_id.is_empty() || reference.config_name.is_empty() {
             return Err(ControlError::invalid("malformed config reference"));
         }
         match &reference.target {
             Some(config_reference::Target::File(file)) => {
-                check_file("config", &reference.config_name, file, &mut files)?;
+                check_target("config", &reference.config_name, file, &mut used_names)?;
             }
             Some(config_reference::Target::Runtime(_)) => {
-                for_runtime.insert(reference.config_id.as_str());
+                runtime_config_ids.insert(reference.config_id.as_str());
             }
             None => {
                 return Err(ControlError::invalid(
@@ -70,7 +70,7 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
     }
     if let Some(privileges::credential_spec::Source::Config(id)) =
         container.privileges().credential_spec().source.as_ref()
-        && !for_runtime.contains(id.as_str())
+        && !runtime_config_ids.contains(id.as_str())
     {
         return Err(ControlError::InvalidArgument(format!(
             "CredentialSpec: config {id} is not among the config references with a runtime target"
@@ -79,18 +79,18 @@ fn check_configs(container: &ContainerSpec) -> ControlResult<()> {
     Ok(())
 }
 
-fn check_file<'a>(
+fn check_target<'a>(
     kind: &str,
     name: &str,
     file: &'a FileTarget,
-    files: &mut HashSet<&'a str>,
+    used_names: &mut HashSet<&'a str>,
 ) -> ControlResult<()> {
     if file.name.is_empty() {
         return Err(ControlError::InvalidArgument(format!(
             "malformed {kind} reference, invalid target file name provided for {name}"
         )));
     }
-    if !files.insert(&file.name) {
+    if !used_names.insert(&file.name) {
         return Err(ControlError::InvalidArgument(format!(
             "{kind} references '{name}' and another one have a conflicting target: '{}'",
             file.name
@@ -99,7 +99,7 @@ fn check_file<'a>(
     Ok(())
 }
 
-/// Expands templates with placeholders for task-specific values. Templates that only a worker can
+/// Expands templates, using placeholders for task-specific values. Templates that only a worker can
 /// expand are left unchanged.
 fn expand(container: &ContainerSpec, service: &Annotations) -> ControlResult<ContainerSpec> {
     let context = Context::placeholder(&service.name, service.labels.clone());

@@ -27,7 +27,7 @@ use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
 pub use progress::{JobProgress, SlotState, slot_state};
 
-/// The leader service.
+/// The leader service that runs replicated jobs.
 pub type JobOrchestrator = OrchestratorService<JobMode>;
 
 /// The state machine of [`JobOrchestrator`].
@@ -47,8 +47,7 @@ impl ServiceMode for JobMode {
         matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
     }
 
-    /// Queues the task's slot for a recount, except for updates to a task that is still in
-    /// progress.
+    /// Queues the task's slot for `recount`, unless the change is an update of an unfinished task.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let in_progress = task::is_runnable(task) && !task::is_terminal(task);
         if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
@@ -85,13 +84,13 @@ impl ServiceMode for JobMode {
             }
             None => load_iteration(store, pass, &service).await?,
         };
-        let unfinished = fill_slots(store, pass, &service, job, &mut progress).await?;
+        let needs_another_pass = fill_slots(store, pass, &service, job, &mut progress).await?;
         pass.mode.progress.insert(service.id.clone(), progress);
-        Ok(unfinished)
+        Ok(needs_another_pass)
     }
 }
 
-/// Counts a job's slots and removes the tasks of other iterations.
+/// Loads the progress of the current iteration, and marks other iterations' tasks for removal.
 async fn load_iteration(
     store: &Store,
     pass: &mut Pass<JobMode>,

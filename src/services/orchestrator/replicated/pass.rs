@@ -50,24 +50,23 @@ pub async fn reconcile(
     pass.update_results
         .survey(store, &service, remaining_slots)
         .await?;
-    let unfinished = if desired > occupied {
+    let needs_another_pass = if desired > occupied {
         let missing = desired - occupied;
         let created = scale_up(batch, pass, &service, slots, missing).await?;
         created && missing > CREATIONS_MAX
     } else {
         clear_unused_slots(batch, &slots).await?;
         if desired < occupied {
-            // The cast is lossless, since `desired` is below a length.
             scale_down(batch, &service, &slots, desired as usize).await?;
         }
         false
     };
-    Ok(unfinished)
+    Ok(needs_another_pass)
 }
 
 /// The tasks of a service, in as much detail as its reconciliation needs.
 enum Tasks {
-    /// The result of [`SlotCensus::into_steady_slots`].
+    /// Only the occupied slot numbers, if no task must change: [`SlotCensus::into_steady_slots`].
     Steady(Vec<u64>),
     All(Vec<Arc<Task>>),
 }
@@ -95,7 +94,7 @@ fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
     if slots.occupied.len() as u64 <= desired {
         return slots.occupied.values().cloned().collect();
     }
-    let order = slots::keep_order(&slots.occupied).into_iter();
+    let order = slots::by_keep_priority(&slots.occupied).into_iter();
     let remaining_slots = order
         .zip(0..desired)
         .filter_map(|(slot, _)| slots.occupied.get(&slot).cloned());
@@ -119,6 +118,7 @@ async fn scale_up(
     slots
         .unused
         .retain(|slot, _| free.binary_search(slot).is_err());
+    // If all higher slots are free, later passes can fill them without rereading the tasks.
     if let Some(&last) = free.last()
         && missing > count
         && slots.occupied.range(last..).next().is_none()
@@ -181,7 +181,7 @@ async fn create_tasks(
     Ok(created.iter().any(Option::is_some))
 }
 
-/// Deletes the tasks of unused slots. Failed or possibly running tasks are left to the reaper.
+/// Deletes the tasks of unused slots. Failed or possibly running ones are only marked for removal.
 async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), StoreError> {
     let tasks = slots.unused.values().flatten();
     let ids: Vec<&String> = tasks.map(|task| &task.id).collect();
@@ -191,7 +191,6 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
         &ids,
         |tx, id| match tx.get::<Task>(id)? {
             Some(task) if task::is_runnable(&task) => Ok(()),
-            // The reaper keeps failures for a while.
             Some(task) if task::is_inactive(&task) && !task::has_failed(&task) => {
                 tx.delete::<Task>(id)
             }
@@ -203,14 +202,14 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     Ok(())
 }
 
-/// Removes all but `keep` slots.
+/// Marks the tasks of all but `keep` slots for removal.
 async fn scale_down(
     batch: &mut Batch,
     service: &Service,
     slots: &Slots,
     keep: usize,
 ) -> Result<(), StoreError> {
-    let order = slots::keep_order(&slots.occupied);
+    let order = slots::by_keep_priority(&slots.occupied);
     let surplus = order.get(keep..).unwrap_or_default();
     info!(
         service = service.id,

@@ -14,7 +14,7 @@ use crate::services::orchestrator::task::SlotKey;
 /// The monitored tasks and slot results of one update.
 #[derive(Debug, Default)]
 pub struct Monitor {
-    /// Tasks without a result, with the end of their period once they are running.
+    /// Monitored tasks by ID, with the end of their monitor period once they are running.
     tasks: HashMap<String, (SlotKey, Option<Instant>)>,
     by_deadline: BTreeSet<(Instant, String)>,
     /// Slots whose success or failure is final.
@@ -33,7 +33,7 @@ impl Monitor {
         }
     }
 
-    /// Starts monitoring a task, unless its slot already has a result.
+    /// Starts monitoring a task, unless its slot's result is final.
     pub fn add(&mut self, task_id: &str, slot: SlotKey) {
         if !self.decided.contains(&slot) {
             self.tasks.entry(task_id.to_owned()).or_insert((slot, None));
@@ -74,7 +74,7 @@ impl Monitor {
         self.has_failed(slot) && !self.decided.contains(slot)
     }
 
-    /// Returns the last task of the first failed slot.
+    /// Returns the ID of the task that exited last in the lowest failed slot.
     pub fn failed_task(&self) -> Option<&String> {
         self.failed.values().next()?.last()
     }
@@ -124,8 +124,7 @@ impl Monitor {
         self.decided.len() + self.tasks.len()
     }
 
-    /// Returns the number of failed slots.
-    pub fn failures(&self) -> usize {
+    pub fn failed_slots(&self) -> usize {
         self.failed.len()
     }
 }

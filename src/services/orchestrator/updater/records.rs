@@ -72,8 +72,7 @@ pub(super) fn failure_cause(task: &Task) -> String {
     }
 }
 
-/// Deletes the history of a removed service.
-pub fn forget(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
+pub fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     records::delete::<StoredUpdates>(tx, service_id)
 }
 

@@ -1,4 +1,5 @@
-//! Tests that surveys and trial placements agree with the scheduler.
+//! Tests that surveys (which nodes suit a task, and why others do not) and trials (dry runs of
+//! placement) agree with the scheduler.
 
 use std::collections::HashSet;
 
@@ -28,9 +29,9 @@ fn cluster() -> State {
         .map(|cpus| node(&format!("n{cpus}"), cpus, &[]))
         .collect();
     nodes[7].spec.get_or_insert_default().availability = Availability::Drain as i32;
-    let tasks = (1..=4).map(|half| {
-        let busy = task(&format!("t{half}"), "busy", 1, &[]);
-        running(busy, &format!("n{}", half * 2))
+    let tasks = (1..=4).map(|number| {
+        let busy = task(&format!("t{number}"), "busy", 1, &[]);
+        running(busy, &format!("n{}", number * 2))
     });
     state(nodes, tasks.collect())
 }
@@ -42,17 +43,17 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
     let requirements = Requirements::of(&pending);
     let survey = shared_view
         .survey("web", &requirements, None)
-        .expect("loaded");
+        .expect("the scheduler has loaded");
     assert_eq!(scheduler.state.lock().nodes.evaluations(), 8);
     assert_eq!((survey.nodes, survey.suitable), (8, 3));
 
-    let [short, drained] = &survey.rejections[..] else {
+    let [lacks_cpu, drained] = &survey.rejections[..] else {
         panic!("{survey:?}");
     };
-    assert_eq!((short.filter, short.nodes), (Filter::Resource, 4));
-    assert_eq!(short.reason, Reason::Resources(vec![Resource::Cpu]));
+    assert_eq!((lacks_cpu.filter, lacks_cpu.nodes), (Filter::Resource, 4));
+    assert_eq!(lacks_cpu.reason, Reason::Resources(vec![Resource::Cpu]));
     // Smallest shortage first: n3 has 3 of 3 CPUs free, n4 has 3 of 4.
-    let free = short.examples.iter().map(|example| {
+    let free = lacks_cpu.examples.iter().map(|example| {
         let cpus = example.shortages[0].free / i128::from(super::CPU);
         (example.node.id.as_str(), cpus)
     });
@@ -62,7 +63,7 @@ fn survey_evaluates_each_node_once_and_reports_shortages() {
 
     let preassigned = shared_view
         .survey("web", &requirements, Some("n1"))
-        .expect("loaded");
+        .expect("the scheduler has loaded");
     assert_eq!((preassigned.nodes, preassigned.suitable), (1, 0));
     assert!(
         SchedulerView::default()
@@ -79,7 +80,9 @@ fn trial_matches_scheduler_without_side_effects() {
     let tasks: Vec<_> = (0..30)
         .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
         .collect();
-    let mut trial = shared_view.trial(&service).expect("loaded");
+    let mut trial = shared_view
+        .trial(&service)
+        .expect("the scheduler has loaded");
     let now = Instant::now();
     let trial_placements: Vec<(String, String)> = trial
         .place(&tasks, now)
