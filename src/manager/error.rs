@@ -83,13 +83,12 @@ impl ManagerError {
     fn storage_failure(&self) -> Option<FailureKind> {
         match self {
             ManagerError::Open(error) => Some(error.kind()),
+            ManagerError::Store(StoreError::Disk(kind, _)) => Some(*kind),
             ManagerError::Log(error) | ManagerError::Force(ForceError::Log(error)) => {
                 Some(error.kind())
             }
             // The database and the log have opened, so it is their content that is unusable.
-            ManagerError::Store(_) | ManagerError::Force(_) | ManagerError::OtherNode(_) => {
-                Some(FailureKind::Corruption)
-            }
+            ManagerError::Force(_) | ManagerError::OtherNode(_) => Some(FailureKind::Corruption),
             _ => None,
         }
     }
@@ -100,6 +99,20 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
+    use crate::storage::db::DbError;
+
+    #[test]
+    fn full_disk_during_the_layout_upgrade_is_not_corruption() {
+        let error = DbError::Engine {
+            operation: "write to".into(),
+            path: "raft/db/1".into(),
+            reason: "No space left on device".into(),
+            advice: "",
+            kind: FailureKind::NoSpace,
+        };
+        let error = ManagerError::Store(error.into());
+        assert!(error.is_disk_full() && !error.is_corruption());
+    }
 
     #[test]
     fn host_errors_are_not_corruption() {

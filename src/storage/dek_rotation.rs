@@ -299,7 +299,7 @@ impl Step {
 fn require_space(store: &Store, extra: u64) -> Result<(), RotationError> {
     let db = store.db();
     let free = files::free_bytes(db.path())
-        .map_err(|error| StoreError::Disk(format!("cannot query free space: {error}")))?;
+        .map_err(|error| StoreError::inaccessible(format!("cannot query free space: {error}")))?;
     let needed = RESERVE_BYTES.saturating_add(extra);
     if free < needed {
         Err(RotationError::NoSpace {

@@ -1,6 +1,7 @@
 //! Store errors. API clients see these messages verbatim.
 
 use super::db::DbError;
+use super::failure::FailureKind;
 
 /// Maximum encoded request size: 1.5 MiB, as in SwarmKit.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;
@@ -34,16 +35,26 @@ pub enum StoreError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// An I/O error or a corrupt record.
-    #[error("{0}")]
-    Disk(String),
+    #[error("{1}")]
+    Disk(FailureKind, String),
     /// The store has been closed.
     #[error("the store is closed")]
     Closed,
 }
 
+impl StoreError {
+    pub(crate) fn corrupt(message: String) -> StoreError {
+        StoreError::Disk(FailureKind::Corruption, message)
+    }
+
+    pub(crate) fn inaccessible(message: String) -> StoreError {
+        StoreError::Disk(FailureKind::Inaccessible, message)
+    }
+}
+
 impl From<DbError> for StoreError {
     fn from(error: DbError) -> StoreError {
-        StoreError::Disk(error.to_string())
+        StoreError::Disk(error.kind(), error.to_string())
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::SystemTime;
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
-use super::files;
+use super::files::{self, children};
 use super::safety::EpochHistory;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
@@ -288,17 +288,6 @@ fn erase(path: &Path) -> Result<(), StateDirError> {
 /// Removes a directory unless it has entries, or is a link or a mount point.
 fn remove_if_empty(path: &Path) {
     let _ = fs::remove_dir(path);
-}
-
-/// Lists a directory without `lost+found`. Returns nothing if `path` is not a directory.
-fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
-    if !path.is_dir() {
-        return Ok(Vec::new());
-    }
-    let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-    let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-    paths.retain(|path| !path.ends_with("lost+found"));
-    Ok(paths)
 }
 
 #[cfg(test)]

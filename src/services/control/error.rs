@@ -74,7 +74,7 @@ impl ControlError {
             ControlError::Internal(_) | ControlError::Unimplemented(_) => false,
             ControlError::Store(error) => !matches!(
                 error,
-                StoreError::Propose(_) | StoreError::Disk(_) | StoreError::Closed
+                StoreError::Propose(_) | StoreError::Disk(..) | StoreError::Closed
             ),
             _ => true,
         }
@@ -101,7 +101,7 @@ fn store_code(error: &StoreError) -> Code {
     match error {
         StoreError::Propose(ProposeError::Busy) | StoreError::Closed => Code::Unavailable,
         StoreError::Propose(ProposeError::DiskFull(_)) => Code::ResourceExhausted,
-        StoreError::Disk(_) => Code::Internal,
+        StoreError::Disk(..) => Code::Internal,
         _ => Code::Unknown,
     }
 }
@@ -254,7 +254,7 @@ mod tests {
                 "writes are refused: x",
             ),
             (
-                store(StoreError::Disk("broken".into())),
+                store(StoreError::corrupt("broken".into())),
                 Code::Internal,
                 "broken",
             ),

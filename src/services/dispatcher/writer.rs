@@ -207,7 +207,7 @@ impl Writer {
             // Slower writes benefit from larger batches.
             next_flush = Instant::now() + started.elapsed().min(self.settings.write_interval);
             if let Err(error) = flushed {
-                if matches!(error, StoreError::Closed | StoreError::Disk(_)) {
+                if matches!(error, StoreError::Closed | StoreError::Disk(..)) {
                     return Err(error).context("cannot write status reports");
                 }
                 warn!(%error, "cannot write status reports; retrying");
@@ -362,7 +362,7 @@ impl Writer {
 fn is_transaction_error(error: &StoreError) -> bool {
     matches!(
         error,
-        StoreError::Propose(_) | StoreError::Closed | StoreError::Disk(_)
+        StoreError::Propose(_) | StoreError::Closed | StoreError::Disk(..)
     )
 }
 

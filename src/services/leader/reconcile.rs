@@ -362,7 +362,7 @@ async fn wait_after_failure(
                 format!("{service}: writes are rejected ({failure}), but the term has not ended")
             })
         }
-        StoreError::Disk(_) => Err(failure).with_context(|| format!("{service}: store failure")),
+        StoreError::Disk(..) => Err(failure).with_context(|| format!("{service}: store failure")),
         _ => {
             warn!(service, %failure, retry_s = retry.as_secs(), "write failed; will retry");
             tokio::select! {
@@ -380,9 +380,11 @@ pub async fn read<R: Send + 'static>(
 ) -> Result<R, StoreError> {
     let store = store.clone();
     let reading = tokio::task::spawn_blocking(move || store.view(f));
-    reading
-        .await
-        .unwrap_or_else(|failure| Err(StoreError::Disk(format!("read was interrupted: {failure}"))))
+    reading.await.unwrap_or_else(|failure| {
+        Err(StoreError::inaccessible(format!(
+            "read was interrupted: {failure}"
+        )))
+    })
 }
 
 /// Adds one change to a batch. An error specific to the object is logged as "cannot `action`" and
@@ -483,7 +485,7 @@ fn concerns_one_object(failure: &StoreError) -> bool {
         | StoreError::NoKind
         | StoreError::Rule(_)
         | StoreError::Propose(ProposeError::TooLarge(_)) => true,
-        StoreError::Propose(_) | StoreError::Disk(_) | StoreError::Closed => false,
+        StoreError::Propose(_) | StoreError::Disk(..) | StoreError::Closed => false,
     }
 }
 

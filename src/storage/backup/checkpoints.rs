@@ -58,9 +58,7 @@ impl Checkpoints {
     /// Loads the existing checkpoints and removes any partial one.
     pub fn open(dir: &StateDir) -> Result<Checkpoints, StateDirError> {
         let root = dir.raft_checkpoints();
-        let partial = root.join(PARTIAL);
-        files::remove_directory(&partial)
-            .map_err(|error| StateDirError::io("remove", &partial, error))?;
+        clear_partial(&root)?;
         Ok(Checkpoints {
             indexes: Mutex::new(list_indexes(&root)?),
             root,
@@ -77,7 +75,7 @@ impl Checkpoints {
     /// Blocks on disk I/O.
     pub fn take(&self, store: &Store) -> Result<u64, BackupError> {
         let mut indexes = self.indexes.lock();
-        let partial = self.root.join(PARTIAL);
+        let partial = clear_partial(&self.root)?;
         let result = self.write_partial(&partial, store).and_then(|index| {
             if !indexes.contains(&index) {
                 let path = self.path(index);
@@ -95,8 +93,6 @@ impl Checkpoints {
     }
 
     fn write_partial(&self, partial: &Path, store: &Store) -> Result<u64, BackupError> {
-        files::remove_directory(partial)
-            .map_err(|error| StateDirError::io("remove", partial, error))?;
         let db_root = partial.join("raft/db");
         state_dir::create_dir(&db_root)?;
         let database = db_root.join(active::FIRST_NUMBER.to_string());
@@ -128,9 +124,9 @@ impl Checkpoints {
     /// Removes all but the newest `count` checkpoints. Blocks on disk I/O.
     pub fn keep_newest(&self, count: usize) -> Result<(), StateDirError> {
         let mut indexes = self.indexes.lock();
+        let partial = clear_partial(&self.root)?;
         while indexes.len() > count {
             let path = self.path(indexes[0]);
-            let partial = self.root.join(PARTIAL);
             // Rename first, so that a crash cannot leave a half-deleted checkpoint.
             let removed = match fs::rename(&path, &partial) {
                 // An operator removed it manually.
@@ -159,6 +155,14 @@ pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, Label)>, StateDirError> {
         Some((path, serde_json::from_slice(&text).ok()?))
     });
     Ok(checkpoints.collect())
+}
+
+/// Removes the staging directory and returns its path.
+fn clear_partial(root: &Path) -> Result<PathBuf, StateDirError> {
+    let partial = root.join(PARTIAL);
+    files::remove_directory(&partial)
+        .map_err(|error| StateDirError::io("remove", &partial, error))?;
+    Ok(partial)
 }
 
 fn list_indexes(root: &Path) -> Result<Vec<u64>, StateDirError> {
@@ -217,6 +221,7 @@ mod tests {
             assert!(found.contains(&"a".to_owned()));
         }
 
+        fs::create_dir_all(dir.raft_checkpoints().join(PARTIAL).join("raft")).unwrap();
         checkpoints.keep_newest(1).unwrap();
         assert_eq!(list(&dir).unwrap().len(), 1);
         // Reopening removes a partial checkpoint and keeps the complete one.

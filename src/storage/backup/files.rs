@@ -75,7 +75,7 @@ impl Writer<'_> {
         let (bytes, sha256) = match content {
             Content::Immutable(source) => {
                 let file = File::open(source).map_err(BackupError::io("read", source))?;
-                self.copy(path, &target, file, linked, meter)?
+                self.copy(path, source, file, linked, meter)?
             }
             Content::Bytes(bytes) => self.copy(path, &target, bytes, false, meter)?,
         };
@@ -92,11 +92,12 @@ impl Writer<'_> {
     fn copy(
         &self,
         path: &str,
-        target: &Path,
+        source_path: &Path,
         mut source: impl Read,
         is_linked: bool,
         meter: &mut ProgressMeter<'_>,
     ) -> Result<(u64, String), BackupError> {
+        let target = &self.root.join(path);
         let mut file = if is_linked {
             File::open(target).map_err(BackupError::io("read", target))?
         } else {
@@ -104,10 +105,10 @@ impl Writer<'_> {
         };
         let mut hash = Context::new(&SHA256);
         let (mut bytes, mut chunk_index) = (0, 0);
-        let mut chunk = read_chunk(&mut source, target)?;
+        let mut chunk = read_chunk(&mut source, source_path)?;
         loop {
             let next = match chunk.len() {
-                CHUNK_BYTES => read_chunk(&mut source, target)?,
+                CHUNK_BYTES => read_chunk(&mut source, source_path)?,
                 _ => Vec::new(),
             };
             hash.update(&chunk);

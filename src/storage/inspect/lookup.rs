@@ -191,7 +191,7 @@ fn read_indexed(
     id: &str,
 ) -> Result<AnyObject, StoreError> {
     read_object(view, table, id)?.ok_or_else(|| {
-        StoreError::Disk(format!(
+        StoreError::corrupt(format!(
             "index {} refers to missing {} {id}; {}",
             index.name(),
             table.name(),

@@ -343,7 +343,7 @@ impl Inspection {
 
     fn require_database(&self) -> Result<&Arc<Db>, StoreError> {
         let db = self.stores.db.as_ref();
-        db.map_err(|error| StoreError::Disk(error.to_string()))
+        db.map_err(|error| StoreError::corrupt(error.to_string()))
     }
 
     /// Returns a snapshot for export in SwarmKit's format.

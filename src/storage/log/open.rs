@@ -201,7 +201,13 @@ fn open_engine<F: FileSystem>(
         kind: FailureKind::Corruption,
     };
     let Some(path) = engine_dir.to_str() else {
-        return Err(corruption_error("its path is not valid UTF-8".into()));
+        return Err(LogError::Engine {
+            operation: "open",
+            dir: dir.display().to_string(),
+            reason: "its path is not valid UTF-8".into(),
+            advice: "rename the directory",
+            kind: FailureKind::Inaccessible,
+        });
     };
     let config = Config {
         dir: path.to_owned(),

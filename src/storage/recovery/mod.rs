@@ -20,10 +20,11 @@ use std::{fs, io};
 
 use raft_engine::env::FileSystem;
 
+use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
-use super::files::total_len;
+use super::files::{children, total_len};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog,
@@ -108,6 +109,7 @@ impl OpenError {
             }
             OpenError::Db(error) | OpenError::Snapshot(SnapshotError::Db(error)) => error.kind(),
             OpenError::Log(error) => error.kind(),
+            OpenError::Snapshot(SnapshotError::Store(StoreError::Disk(kind, _))) => *kind,
             OpenError::Snapshot(SnapshotError::File { error, .. }) => FailureKind::of_io(error),
             OpenError::NoSpace { .. } | OpenError::Snapshot(SnapshotError::Full) => {
                 FailureKind::NoSpace
@@ -268,7 +270,8 @@ fn rewrite_files(
         return Ok(log);
     }
     // A corrupt entry cannot be copied, so wait for a start after it has been compacted.
-    if log.verify(log.first_index()).is_err() {
+    if let Err((_, error)) = log.verify(log.first_index()) {
+        tracing::warn!(%error, "keeping log files sealed with the previous data key");
         return Ok(log);
     }
     // Persist the reconciled commit index.
@@ -522,8 +525,8 @@ fn check_format(dir: &StateDir) -> Result<(), OpenError> {
 }
 
 fn is_empty(path: &Path) -> Result<bool, OpenError> {
-    let mut entries = fs::read_dir(path).map_err(|error| StateDirError::read(path, error))?;
-    Ok(entries.next().is_none())
+    let entries = children(path).map_err(|error| StateDirError::read(path, error))?;
+    Ok(entries.is_empty())
 }
 
 /// Returns the path of the active database, or `None` if `ACTIVE` is missing.
@@ -593,8 +596,7 @@ fn create_db(
 fn remove_databases_except(dir: &StateDir, keep: Option<&Path>) -> Result<(), OpenError> {
     let root = dir.raft_db();
     let read_error = |error| StateDirError::read(&root, error);
-    for entry in fs::read_dir(&root).map_err(read_error)? {
-        let path = entry.map_err(read_error)?.path();
+    for path in children(&root).map_err(read_error)? {
         if path.is_dir() && Some(path.as_path()) != keep {
             fs::remove_dir_all(&path).map_err(read_error)?;
         }

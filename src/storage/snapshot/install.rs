@@ -92,7 +92,7 @@ fn changes_between(old: &State, new: &State) -> Result<Option<Vec<Arc<Change>>>,
             }
         })?;
         if let Some(reason) = unreadable {
-            return Err(StoreError::Disk(reason));
+            return Err(StoreError::corrupt(reason));
         }
         if summary.is_none() {
             return Ok(None);

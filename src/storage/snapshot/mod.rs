@@ -7,6 +7,9 @@
 //! [`Incoming::install`] builds a new database from it and switches over by replacing the `ACTIVE`
 //! file, so a crash leaves either the old or the new state. At startup, [`install_at_startup`]
 //! repeats an interrupted install.
+//!
+//! Any subset of the chunks would decode as a snapshot. Each spooled chunk is therefore sealed with
+//! its number, and an empty chunk marks the end.
 
 mod decode;
 pub(super) mod install;
@@ -52,8 +55,8 @@ const FIELD_STORE: u32 = 3;
 const PARTIAL: &str = "part";
 const RECEIVED: &str = "received";
 const ACCEPTED: &str = "accepted";
-/// The associated data of spooled chunks.
-const CONTEXT: &[&[u8]] = &[b"incoming snapshot"];
+/// The associated data of a spooled chunk, followed by its number.
+const CONTEXT: &[u8] = b"incoming snapshot";
 
 /// An error receiving or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -170,7 +173,7 @@ impl OutgoingSnapshot {
             let mut cursor = view.all_rows(family)?;
             while let Some((key, sealed)) = cursor.next_row()? {
                 let table = rows::table_of(key).ok_or_else(|| {
-                    StoreError::Disk("row belongs to an unknown table".to_owned())
+                    StoreError::corrupt("row belongs to an unknown table".to_owned())
                 })?;
                 let payload = rows::open(view.db(), key, sealed)?.payload;
                 let bytes = payload.len() + encoded_len_varint(payload.len() as u64) + 2;
@@ -218,6 +221,7 @@ pub struct Spool {
     sealer: Arc<Sealer>,
     file: BufWriter<File>,
     position: (u64, u64),
+    next_chunk: u64,
     is_complete: bool,
     received: Received,
     progress: Arc<AtomicU64>,
@@ -257,6 +261,7 @@ impl Incoming {
             sealer: self.store.db().sealer().clone(),
             file: BufWriter::new(file),
             position: (metadata.index(), metadata.term()),
+            next_chunk: 0,
             is_complete: false,
             received: self.received.clone(),
             progress: self.progress.clone(),
@@ -303,6 +308,13 @@ impl Incoming {
 impl Spool {
     /// Seals and appends a chunk.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        self.append(chunk)
+    }
+
+    fn append(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         let path = self.dir.join(PARTIAL);
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {} bytes", chunk.len())));
@@ -311,7 +323,9 @@ impl Spool {
             return Err(SnapshotError::Full);
         }
         self.progress.fetch_add(1, Ordering::Relaxed);
-        let sealed = self.sealer.seal(CONTEXT, &[], chunk);
+        let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
+        self.next_chunk += 1;
+        let sealed = self.sealer.seal(&context, &[], chunk);
         let sealed = sealed.map_err(corrupt)?;
         let [sealed_len, plain_len] = [sealed.len(), chunk.len()].map(u32::try_from);
         let sealed_len = sealed_len.map_err(corrupt)?.to_be_bytes();
@@ -324,6 +338,7 @@ impl Spool {
 
     /// Syncs the spool and marks the snapshot as received.
     pub fn finish(mut self) -> Result<(), SnapshotError> {
+        self.append(&[])?;
         let path = self.dir.join(PARTIAL);
         self.file
             .flush()
@@ -452,6 +467,7 @@ fn build_accepted(
     let mut chunks = SpoolReader {
         file: BufReader::new(file),
         path: accepted,
+        next_chunk: 0,
         sealer: sealer.clone(),
     };
     let path = active::database_path(dir, number + 1);
@@ -495,15 +511,14 @@ fn remove(path: &Path) -> Result<(), SnapshotError> {
 struct SpoolReader {
     file: BufReader<File>,
     path: PathBuf,
+    next_chunk: u64,
     sealer: Arc<Sealer>,
 }
 
 impl SpoolReader {
     fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         let lengths = next_lengths(&mut self.file).map_err(file_error("read", &self.path))?;
-        let Some((sealed_len, _)) = lengths else {
-            return Ok(None);
-        };
+        let (sealed_len, _) = lengths.ok_or_else(|| corrupt("missing end marker"))?;
         let sealed_len = sealed_len as usize;
         if sealed_len > 2 * CHUNK_BYTES_MAX {
             return Err(corrupt(format!("chunk too large: {sealed_len} bytes")));
@@ -515,8 +530,14 @@ impl SpoolReader {
                 io::ErrorKind::UnexpectedEof => corrupt("truncated chunk"),
                 _ => file_error("read", &self.path)(error),
             })?;
-        let opened = self.sealer.open(CONTEXT, 0, &sealed);
-        Ok(Some(Bytes::from(opened.map_err(corrupt)?.body)))
+        let context = [CONTEXT, &self.next_chunk.to_be_bytes()];
+        self.next_chunk += 1;
+        let body = self
+            .sealer
+            .open(&context, 0, &sealed)
+            .map_err(corrupt)?
+            .body;
+        Ok((!body.is_empty()).then(|| body.into()))
     }
 }
 

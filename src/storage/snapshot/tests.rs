@@ -381,14 +381,23 @@ async fn corrupt_snapshot_changes_nothing() {
 }
 
 #[tokio::test]
-async fn truncated_snapshot_changes_nothing() {
+async fn incomplete_spool_changes_nothing() {
     let (_dir, state_dir) = member_with_accepted_snapshot().await;
     let path = state_dir.raft_incoming().join(ACCEPTED);
-    let encoded = fs::read(&path).unwrap();
-    fs::write(&path, &encoded[..encoded.len() - 1]).unwrap();
-    let stores = open_stores(&state_dir);
-    assert_eq!(stores.applied.index, 0);
-    assert_eq!(fs::read_dir(state_dir.raft_incoming()).unwrap().count(), 0);
+    let spool = fs::read(&path).unwrap();
+    let mut start = 0;
+    while let Some((sealed_len, _)) = next_lengths(&mut &spool[start..]).unwrap() {
+        let end = start + 8 + sealed_len as usize;
+        let without_chunk = [&spool[..start], &spool[end..]].concat();
+        for incomplete in [&spool[..start], &spool[..end - 1], &without_chunk] {
+            fs::write(&path, incomplete).unwrap();
+            assert_eq!(open_stores(&state_dir).applied.index, 0, "chunk at {start}");
+            assert!(!path.exists());
+        }
+        start = end;
+    }
+    fs::write(&path, spool).unwrap();
+    assert_eq!(open_stores(&state_dir).applied.index, 1000);
 }
 
 #[tokio::test]
@@ -412,6 +421,7 @@ fn receive_in_chunks(
     let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
     let mut spool = incoming.begin(&outgoing.metadata()).unwrap();
     for chunk in encoded.chunks(bytes) {
+        spool.push(&[]).unwrap();
         spool.push(chunk).unwrap();
     }
     spool.finish().unwrap();

@@ -298,7 +298,7 @@ impl Store {
         }
         match batch.replay(index, request) {
             Ok(()) => Ok(()),
-            Err(ReplayError::Store(error @ StoreError::Disk(_))) => Err(error),
+            Err(ReplayError::Store(error @ StoreError::Disk(..))) => Err(error),
             Err(error) => {
                 Store::discard(batch, index, &error);
                 Ok(())

@@ -80,7 +80,7 @@ pub fn id_offset(kind: u8) -> usize {
 fn record_error(operation: &str, kind: &str, key: &[u8], error: impl ToString) -> StoreError {
     let offset = id_offset(key.get(1).copied().unwrap_or_default());
     let id = String::from_utf8_lossy(key.get(offset..).unwrap_or_default());
-    StoreError::Disk(format!(
+    StoreError::corrupt(format!(
         "cannot {operation} the record {kind} of {id}: {}; {ADVICE}",
         error.to_string()
     ))

@@ -30,7 +30,7 @@ impl OpenRow {
     /// Decodes the object of the row with this key.
     pub fn decode(&self, key: &[u8]) -> Result<AnyObject, StoreError> {
         let decode_error = |reason: String| {
-            StoreError::Disk(format!(
+            StoreError::corrupt(format!(
                 "cannot decode {}: {reason}; {ADVICE}",
                 describe(key)
             ))
@@ -82,7 +82,9 @@ pub fn put(
     let sealed = db
         .sealer()
         .seal(&[family.name().as_bytes(), key], &header, payload)
-        .map_err(|error| StoreError::Disk(format!("cannot seal {}: {error}", describe(key))))?;
+        .map_err(|error| {
+            StoreError::inaccessible(format!("cannot seal {}: {error}", describe(key)))
+        })?;
     changes.put(family, key, &sealed);
     Ok(())
 }
@@ -91,7 +93,7 @@ pub fn put(
 pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
     let family = family_of_row(key);
     let corrupt = |reason: String| {
-        StoreError::Disk(format!(
+        StoreError::corrupt(format!(
             "cannot read {} in {}: {reason}; {ADVICE}",
             describe(key),
             db.path().display()
@@ -160,13 +162,13 @@ pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<String>, 
     };
     String::from_utf8(id)
         .map(Some)
-        .map_err(|_| StoreError::Disk(format!("name index entry has an invalid ID; {ADVICE}")))
+        .map_err(|_| StoreError::corrupt(format!("name index entry has an invalid ID; {ADVICE}")))
 }
 
 /// Decodes the ID suffix of a key.
 pub fn id_of(bytes: &[u8]) -> Result<&str, StoreError> {
     std::str::from_utf8(bytes)
-        .map_err(|_| StoreError::Disk(format!("key has an invalid ID: {bytes:02x?}; {ADVICE}")))
+        .map_err(|_| StoreError::corrupt(format!("key has an invalid ID: {bytes:02x?}; {ADVICE}")))
 }
 
 /// Describes a row key for error messages.
@@ -202,7 +204,7 @@ pub fn put_membership(
     membership: &Membership,
 ) -> Result<(), StoreError> {
     let disk_error =
-        |error: String| StoreError::Disk(format!("cannot store the membership: {error}"));
+        |error: String| StoreError::inaccessible(format!("cannot store the membership: {error}"));
     let record = MembershipRecord {
         conf_state: prost::Message::encode_to_vec(&membership.conf_state),
         members: membership
@@ -224,7 +226,7 @@ pub fn put_membership(
 /// Reads the membership, which is empty in a new database.
 pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
     let disk_error = |error: String| {
-        StoreError::Disk(format!(
+        StoreError::corrupt(format!(
             "cannot read the membership in {}: {error}; {ADVICE}",
             view.db().path().display()
         ))

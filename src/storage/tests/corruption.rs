@@ -38,7 +38,7 @@ fn assert_unreadable(store: &TestStore, id: &str) {
     let read = store.view(|tx| tx.get::<Service>(id));
     let listed = store.view(|tx| tx.find::<Service>(By::All));
     for error in [read.unwrap_err(), listed.unwrap_err()] {
-        let StoreError::Disk(text) = error else {
+        let StoreError::Disk(_, text) = error else {
             panic!("{error}");
         };
         assert!(text.contains(&expected), "{text}");
@@ -59,14 +59,14 @@ async fn swapped_rows_are_reported() {
     .await;
     assert_unreadable(&store, "a");
     let read = store.view(|tx| tx.get::<Service>("b"));
-    assert!(matches!(read, Err(StoreError::Disk(_))));
+    assert!(matches!(read, Err(StoreError::Disk(..))));
     // Other rows can still be read and written.
     assert!(store.view(|tx| tx.get::<Service>("c")).unwrap().is_some());
     create(&store, service("d", "name-d")).await;
     // A write that reads the corrupt row fails.
     let mut events = store.watch(&[Interest::All]);
     let deleted: Result<(), StoreError> = store.update(|tx| tx.delete::<Service>("a")).await;
-    assert!(matches!(deleted, Err(StoreError::Disk(_))));
+    assert!(matches!(deleted, Err(StoreError::Disk(..))));
     assert!(events.try_recv().unwrap().is_none());
 }
 

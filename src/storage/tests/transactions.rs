@@ -179,7 +179,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     let local_entry = entries[0].clone();
     let corrupt = Target::Service(service("corrupt", "corrupt"));
     entries.push(entry(local_entry.index + 1, [(REMOVE, corrupt)]));
-    assert!(matches!(store.apply(entries), Err(StoreError::Disk(_))));
+    assert!(matches!(store.apply(entries), Err(StoreError::Disk(..))));
     assert_eq!(store.pending().0, 1);
     store.end_term(ProposeError::DiskFull("full".into()));
     assert!(matches!(

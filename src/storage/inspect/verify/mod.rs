@@ -548,7 +548,7 @@ fn verify_row(
             if matches_key {
                 Ok(())
             } else {
-                Err(StoreError::Disk(format!(
+                Err(StoreError::corrupt(format!(
                     "{} holds another object, {}; {}",
                     rows::describe(key),
                     object.id(),

@@ -334,6 +334,19 @@ fn data_of_another_cluster_or_format_is_rejected() {
     }
 }
 
+#[test]
+fn log_and_database_may_be_new_file_systems() {
+    let temp = TempDir::new().unwrap();
+    let paths = ["raft/log/lost+found", "raft/db/lost+found"].map(|path| temp.path().join(path));
+    drop(StateDir::open(temp.path()).unwrap());
+    for path in &paths {
+        fs::create_dir_all(path).unwrap();
+    }
+    drop(create_member(temp.path(), 3));
+    assert_eq!(open(temp.path(), &options()).unwrap().applied.index, 3);
+    assert!(paths.iter().all(|path| path.exists()));
+}
+
 /// Simulates a member with 9 entries that crashed after installing a snapshot in the database but
 /// before resetting the log.
 fn interrupted_installation(path: &Path, snapshot: Applied) {
