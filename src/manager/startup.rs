@@ -412,13 +412,11 @@ async fn rejoin(
         log_predates_membership: false,
     };
     let is_requested = request == Request::Rejoin;
-    let kind = match &old {
-        // After a rollback, a fork point does not prove that the successor holds this data.
-        Ok(data) if !is_requested && data.log.marker(ROLLBACK_MARKER)?.is_none() => {
-            Kind::Superseded
-        }
-        _ => Kind::Raft,
-    };
+    // The epoch and last term of a log that is not known to conflict with its group's.
+    let consistent_log = old.as_ref().ok().and_then(|OpenData { log, .. }| {
+        let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();
+        is_consistent.then_some((log.epoch().ok()?.id, log.last().term))
+    });
     let members = match old {
         Ok(OpenData {
             log,
@@ -445,6 +443,13 @@ async fn rejoin(
         .await
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
+    let is_prefix =
+        consistent_log.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
+    let kind = if is_prefix && !is_requested {
+        Kind::Superseded
+    } else {
+        Kind::Raft
+    };
     let dir = config.state_dir.clone();
     blocking(move || {
         if is_requested {

@@ -9,6 +9,7 @@ use super::membership::learners::CatchUp;
 use super::node::inbox::{ApplyProgress, Inbox, Request};
 use super::node::watchdog::StallDetector;
 use super::storage::HistoryPart;
+use super::storage::TermStarts;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
@@ -105,6 +106,8 @@ pub struct Status {
     pub wedged: bool,
     /// The last log corruption that was repaired by compaction since the member started.
     pub log_repair: Option<String>,
+    /// The first known committed index of each recent term.
+    pub term_starts: Arc<TermStarts>,
 }
 
 /// A member's exit status.
@@ -417,9 +420,11 @@ impl Handle {
             .push_request(Request::SnapshotSent { raft_id, status });
     }
 
-    /// Reports that a peer lists this member as removed.
-    pub(super) fn report_removed(&self) {
-        self.shared.inbox.push_request(Request::Removed);
+    /// Reports that a peer with these term starts lists this member as removed.
+    pub(crate) fn report_removed(&self, term_starts: TermStarts) {
+        self.shared
+            .inbox
+            .push_request(Request::Removed(term_starts));
     }
 
     fn history(&self, from: u64, to: u64) -> Result<HistoryPart, HistoryError> {

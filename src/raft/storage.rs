@@ -83,13 +83,9 @@ pub trait LogStore: Send + 'static {
     /// Durably sets [`LogStore::lost_position`].
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
     /// Returns the stored term starts.
-    fn term_starts(&self) -> Result<TermStarts, DiskError> {
-        Ok(TermStarts::new())
-    }
+    fn term_starts(&self) -> Result<TermStarts, DiskError>;
     /// Durably sets [`LogStore::term_starts`].
-    fn set_term_starts(&mut self, _starts: &TermStarts) -> Result<(), DiskError> {
-        Ok(())
-    }
+    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError>;
     /// Returns the size of the log files.
     fn size_bytes(&self) -> u64;
     /// Durably records the end of the log (the watermark), so that the next start can detect a lost

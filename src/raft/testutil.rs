@@ -11,6 +11,7 @@ use raft::eraftpb::{Entry, HardState};
 
 use super::apply::{InstallOutcome, StateMachine};
 use super::config::Retention;
+use super::storage::TermStarts;
 use super::storage::{DiskError, LogStore};
 use crate::storage::log::LogPosition;
 use crate::storage::{CommittedEntry, Membership, Payload, ProposeError};
@@ -71,6 +72,7 @@ pub struct MemState {
     pub waiting: bool,
     pub closed: bool,
     pub lost: LogPosition,
+    term_starts: TermStarts,
 }
 
 /// A log in memory.
@@ -178,6 +180,15 @@ impl LogStore for MemLog {
 
     fn lost_position(&self) -> Result<LogPosition, DiskError> {
         Ok(self.0.with(|log| log.lost))
+    }
+
+    fn term_starts(&self) -> Result<TermStarts, DiskError> {
+        Ok(self.0.with(|log| log.term_starts.clone()))
+    }
+
+    fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError> {
+        self.0.with(|log| log.term_starts = starts.clone());
+        Ok(())
     }
 
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError> {

@@ -90,14 +90,14 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     wait_deposed(&group, old).await;
     // Writes through the old leader fail too.
     let mut control = group.nodes[old].control().await;
-    let refused =
-        tokio::time::timeout(FAILOVER_WITHIN, try_create_config(&mut control, "alone")).await;
-    assert!(!matches!(refused, Ok(Ok(()))), "a write without a quorum");
+    let result = tokio::time::timeout(TIMEOUT, try_create_config(&mut control, "alone")).await;
+    assert!(matches!(result, Ok(Err(_))), "{result:?}");
 
     group.network().heal();
     group.wait_converged().await;
     for node in &group.nodes {
         let found = config_names(node).await;
+        assert!(!found.contains("alone"), "{found:?}");
         for name in ["before", "after"] {
             assert!(found.contains(name), "{found:?}");
         }

@@ -289,8 +289,9 @@ async fn rejoin_survives_kills() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
+/// Returns two managers that have lost a write to a disk rollback, the stopped manager that still
+/// holds it, and the name of the config that it created.
+async fn lose_write_to_a_rollback() -> (Vec<Swarmd>, Swarmd, String) {
     let mut nodes = start_managers(3);
     nodes[0].compact_often().await;
     nodes[2].kill();
@@ -313,21 +314,48 @@ async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
     kill_together(&mut nodes);
 
     // The other two continue without that write, and compact the entries that replace it.
-    let mut holder = nodes.remove(0);
+    let holder = nodes.remove(0);
     roll_back(&nodes[0], &earlier);
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     for number in 0..50 {
         create_config(&nodes[0], &format!("c{number}")).await;
     }
+    (nodes, holder, format!("last-copy-{attempt}"))
+}
+
+fn assert_quarantined(node: &mut Swarmd, config: &str) {
+    node.wait_line("state quarantined");
+    let inspection = output_text(&swarm_db(
+        "inspect",
+        &[&quarantined(node).into_iter().min().unwrap()],
+    ));
+    assert!(inspection.contains(config), "{inspection}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_copy_of_a_write_survives_a_snapshot_and_a_demotion() {
+    let (nodes, mut holder, config) = lose_write_to_a_rollback().await;
     holder.restart_manager();
     wait_status(&holder, "holds committed entries that the leader lacks");
-
     nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
-    holder.wait_line("state quarantined");
-    let copy = &quarantined(&holder)[0];
-    let inspection = output_text(&swarm_db("inspect", &[copy]));
-    assert!(
-        inspection.contains(&format!("last-copy-{attempt}")),
-        "{inspection}"
-    );
+    assert_quarantined(&mut holder, &config);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_copy_of_a_write_survives_a_demotion_while_down() {
+    let (nodes, mut holder, config) = lose_write_to_a_rollback().await;
+    nodes[0].ctl(&["node", "demote", "--wait", &id_of(&holder)]);
+    holder.spawn();
+    assert_quarantined(&mut holder, &config);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_copy_of_a_write_survives_an_automatic_rejoin() {
+    let (mut nodes, mut holder, config) = lose_write_to_a_rollback().await;
+    wait_applied(&nodes);
+    kill_together(&mut nodes);
+    nodes[0].flags.push("--force-new-cluster".to_owned());
+    nodes[0].restart_manager();
+    holder.spawn();
+    assert_quarantined(&mut holder, &config);
 }

@@ -14,8 +14,8 @@ use super::probe::probe_all;
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
 use crate::raft::membership::start_mode::{
-    self, JoinTarget, LocalLog, PeerReport, RaftData, RemovalStatus, Request, StartError,
-    StartFacts, StartMode,
+    self, JoinTarget, LocalLog, PeerReport, RaftData, Removal, Request, StartError, StartFacts,
+    StartMode,
 };
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Status};
@@ -71,8 +71,8 @@ impl Monitor {
             .await;
             let epoch = self.directory.epoch().id;
             for peer in peers.iter().filter(|peer| peer.epoch.id == epoch) {
-                if peer.removal == RemovalStatus::MemberRemoved {
-                    return Finding::MemberRemoved;
+                if let Removal::Member(term_starts) = &peer.removal {
+                    self.member.report_removed(term_starts.clone());
                 }
                 self.directory.record_address(peer.raft_id, &peer.addr);
                 reported_addrs.extend_from_slice(&peer.peer_addrs);

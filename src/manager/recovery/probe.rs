@@ -12,7 +12,7 @@ use crate::identity::SecurityConfig;
 use crate::identity::auth::authorize::removal_epoch;
 use crate::identity::tls::connect::connect_manager;
 use crate::raft::membership::epoch::Epoch;
-use crate::raft::membership::start_mode::{PeerReport, RemovalStatus};
+use crate::raft::membership::start_mode::{PeerReport, Removal};
 use crate::raft::transport::handshake::{self, Hello};
 use crate::storage::log::LogPosition;
 
@@ -72,7 +72,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
             return Some(PeerReport {
                 addr: addr.to_owned(),
                 epoch: Epoch::new(removal_epoch(&status)?),
-                removal: RemovalStatus::NodeRemoved,
+                removal: Removal::Node,
                 ..PeerReport::default()
             });
         }
@@ -92,9 +92,9 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         peer_addrs: peer.peer_addrs.into_iter().take(PEER_ADDRS_MAX).collect(),
         leader: (peer.leader != 0).then_some(peer.leader),
         removal: if peer.caller_removed {
-            RemovalStatus::MemberRemoved
+            Removal::Member(peer.term_starts)
         } else {
-            RemovalStatus::NotRemoved
+            Removal::None
         },
     })
 }

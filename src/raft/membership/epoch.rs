@@ -77,6 +77,14 @@ impl Epoch {
             Ordering::Greater => false,
         })
     }
+
+    /// Returns whether this epoch was forked from `epoch` in `term`. A covered log that ends in an
+    /// earlier term may hold committed entries that a disk rollback erased from the other members.
+    pub fn was_forked_in(&self, epoch: u64, term: u64) -> bool {
+        self.forks
+            .iter()
+            .any(|fork| fork.epoch == epoch && fork.term == term)
+    }
 }
 
 #[cfg(test)]

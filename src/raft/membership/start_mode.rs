@@ -4,6 +4,7 @@
 
 use super::epoch::Epoch;
 use super::quorum;
+use crate::raft::storage::TermStarts;
 use crate::storage::log::LogPosition;
 use crate::storage::safety::EpochHistory;
 
@@ -60,22 +61,21 @@ pub struct PeerReport {
     /// The leader that the peer is in contact with.
     pub leader: Option<u64>,
     /// The peer's view of the probing manager.
-    pub removal: RemovalStatus,
+    pub removal: Removal,
     /// The addresses at which the peer knows other members.
     pub peer_addrs: Vec<String>,
 }
 
 /// A peer's knowledge of this manager's removal.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[allow(clippy::enum_variant_names)]
-pub enum RemovalStatus {
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Removal {
     /// The peer knows of no removal.
     #[default]
-    NotRemoved,
-    /// The raft ID was removed from the group.
-    MemberRemoved,
+    None,
+    /// The raft ID was removed from a group with this history.
+    Member(TermStarts),
     /// The node was removed from the cluster, and its certificate is denied.
-    NodeRemoved,
+    Node,
 }
 
 /// The inputs of [`choose`].
@@ -266,7 +266,7 @@ fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     if peers.clone().any(|peer| peer.leader.is_some()) {
         return None;
     }
-    peers.find(|peer| peer.removal == RemovalStatus::NodeRemoved)
+    peers.find(|peer| peer.removal == Removal::Node)
 }
 
 /// Chooses the group to join. In a split brain, a manager never changes sides by a guess.
@@ -401,7 +401,7 @@ mod tests {
         let idle_successor = PeerReport { leader: None, last: at(12), ..successor.clone() };
         let abandoned = PeerReport { epoch: Epoch::new(7).fork(6, at(10), 10, &[]), ..live.clone() };
         let unrelated = PeerReport { epoch: Epoch::new(9), ..live.clone() };
-        let denies = PeerReport { removal: RemovalStatus::NodeRemoved, ..idle.clone() };
+        let denies = PeerReport { removal: Removal::Node, ..idle.clone() };
         let foreign_denies = PeerReport { epoch: Epoch::new(8), ..denies.clone() };
 
         let plain = Request::None;

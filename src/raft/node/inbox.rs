@@ -15,6 +15,7 @@ use raft::eraftpb::Message;
 use crate::raft::config::Retention;
 use crate::raft::error::RaftError;
 use crate::raft::membership::conf_change::Change;
+use crate::raft::storage::TermStarts;
 use crate::raft::storage::{DiskError, HistoryPart};
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
@@ -80,8 +81,8 @@ pub enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
-    /// A peer lists this member as removed.
-    Removed,
+    /// A peer with these term starts lists this member as removed.
+    Removed(TermStarts),
 }
 
 /// The applier's latest report. Counters start at 0 when the member starts.

@@ -426,7 +426,10 @@ impl<L: LogStore> Node<L> {
                     }
                     self.raw.report_snapshot(raft_id, status);
                 }
-                Request::Removed => self.removed = true,
+                Request::Removed(term_starts) => {
+                    self.rollback.check_history(&term_starts, &self.raw.raft);
+                    self.removed = true;
+                }
             }
         }
         if let Some(context) = self.reads.begin_round(readers, self.is_leader()) {
@@ -964,6 +967,7 @@ impl<L: LogStore> Node<L> {
                 .collect(),
             wedged: disk_error.is_none() && self.watchdog.is_wedged(),
             storage_error: disk_error.or_else(|| self.rollback.error()),
+            term_starts: self.rollback.term_starts(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
         *self.shared.status.lock() = status;
@@ -1003,6 +1007,7 @@ impl<L: LogStore> Node<L> {
 
     fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
         if self.removed {
+            self.rollback.persist(self.raw.mut_store().log_mut())?;
             tracing::warn!("this manager was removed from the raft group");
             self.shut_down()?;
             return Err(Fatal::Removed);

@@ -5,12 +5,12 @@ use crate::raft::storage::{DiskError, LogStore, LogView, TermStarts};
 use crate::storage::log::LogPosition;
 use raft::Raft;
 use raft::eraftpb::{Entry, Message, MessageType};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The most terms that `RollbackGuard::term_starts` keeps.
 const TERMS_MAX: usize = 256;
-/// The value of `RollbackGuard::lost` when the leader lacks entries that this member has committed.
-/// No log reaches this position, so catching up cannot lift the restriction.
+/// The lost position of a member whose log contradicts its group's. No log ever reaches it.
 const DIVERGED: LogPosition = LogPosition {
     index: u64::MAX,
     term: u64::MAX,
@@ -33,9 +33,9 @@ pub(super) struct RollbackGuard {
     lost: LogPosition,
     /// The value of `lost` that was last written to disk.
     stored_lost: LogPosition,
-    /// The first known committed index of each recent term. Sent with each snapshot, so that the
-    /// receiver can check it against its own history.
-    term_starts: TermStarts,
+    /// Sent with each snapshot and removal notice, so that the receiver can check its own history
+    /// before it gives up its data.
+    term_starts: Arc<TermStarts>,
     term_starts_changed: bool,
     log_limiter: LogRateLimiter,
 }
@@ -52,7 +52,7 @@ impl RollbackGuard {
             lost,
             stored_lost: lost,
             term_starts_changed: term_starts.len() != stored_terms,
-            term_starts,
+            term_starts: term_starts.into(),
             log_limiter: LogRateLimiter::default(),
         })
     }
@@ -64,10 +64,11 @@ impl RollbackGuard {
             .get(&term)
             .is_none_or(|start| index < *start)
         {
-            self.term_starts.insert(term, index);
+            let starts = Arc::make_mut(&mut self.term_starts);
+            starts.insert(term, index);
             self.term_starts_changed = true;
-            if self.term_starts.len() > TERMS_MAX {
-                self.term_starts.pop_first();
+            if starts.len() > TERMS_MAX {
+                starts.pop_first();
             }
         }
     }
@@ -75,37 +76,53 @@ impl RollbackGuard {
     /// Adds the term starts to a snapshot message, in a field that raft leaves unused there.
     pub fn attach_term_starts(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            message.context = serde_json::json!(self.term_starts).to_string().into();
+            message.context = serde_json::json!(*self.term_starts).to_string().into();
         }
     }
 
-    /// Isolates this member if a leader's message contradicts its committed entries. raft-rs
-    /// assumes that committed entries always match, so it would acknowledge entries that it does
+    pub fn term_starts(&self) -> Arc<TermStarts> {
+        self.term_starts.clone()
+    }
+
+    /// Isolates this member if a peer's term starts contradict its committed entries.
+    pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
+        if starts
+            .iter()
+            .any(|(term, index)| term_conflicts(raft, *index, *term))
+        {
+            self.lost = DIVERGED;
+        }
+    }
+
+    /// Isolates this member if a leader's message contradicts a committed entry, or any entry of
+    /// the same term. raft-rs assumes that they match: it would acknowledge entries that it does
     /// not have, or replace its state with the snapshot.
     pub fn check_leader_log<L: LogStore>(&mut self, message: &Message, raft: &Raft<LogView<L>>) {
-        let has_diverged = match message.get_msg_type() {
-            _ if message.term < raft.term => false,
+        match message.get_msg_type() {
+            _ if message.term < raft.term => {}
             MessageType::MsgAppend => {
                 let mut entries = message.entries.iter();
-                term_conflicts(raft, message.index, message.log_term)
+                if term_conflicts(raft, message.index, message.log_term)
                     || entries.any(|entry| entry_conflicts(raft, entry))
+                {
+                    self.lost = DIVERGED;
+                }
             }
             MessageType::MsgSnapshot => {
-                // Docker Engines and swarmd 0.1 send no term starts.
-                let starts: TermStarts =
+                // Engines and version 0.1 send no term starts.
+                let mut starts: TermStarts =
                     serde_json::from_slice(&message.context).unwrap_or_default();
                 let metadata = message.get_snapshot().get_metadata();
-                let mut conflicts = false;
-                for (term, index) in starts.into_iter().chain([(metadata.term, metadata.index)]) {
-                    conflicts |= term_conflicts(raft, index, term);
-                    self.observe_commit(index, term);
+                self.check_history(&[(metadata.term, metadata.index)].into(), raft);
+                self.check_history(&starts, raft);
+                if self.lost != DIVERGED {
+                    starts.entry(metadata.term).or_insert(metadata.index);
+                    for (term, index) in starts {
+                        self.observe_commit(index, term);
+                    }
                 }
-                conflicts
             }
-            _ => false,
-        };
-        if has_diverged {
-            self.lost = DIVERGED;
+            _ => {}
         }
     }
 

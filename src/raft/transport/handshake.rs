@@ -23,6 +23,7 @@ use crate::api::types::health_check_response::ServingStatus;
 use crate::api::types::health_client::HealthClient;
 use crate::raft::error::RaftError;
 use crate::raft::membership::Members;
+use crate::raft::storage::TermStarts;
 
 pub use crate::api::admin::{CapabilitiesResponse as Capabilities, Hello};
 
@@ -37,6 +38,8 @@ pub const NOT_SERVING: &str = "its raft member does not serve";
 
 /// The metadata key of the encoded [`Hello`].
 const METADATA_HELLO: &str = "swarm-hello-bin";
+/// The metadata key of the [`TermStarts`] in a removal notice, as JSON.
+const METADATA_TERM_STARTS: &str = "swarm-term-starts";
 /// Addresses remembered from handshakes. Far more than a group has members.
 const ADDRESSES_MAX: usize = 64;
 
@@ -84,6 +87,22 @@ impl From<Rejection> for Status {
             Rejection::WrongNode => Status::permission_denied("raft ID belongs to another node"),
         }
     }
+}
+
+/// Returns the error for a removed caller, with the group's history to check its log against.
+pub(super) fn removal_notice(term_starts: &TermStarts) -> Status {
+    let mut status = Status::from(Rejection::Removed);
+    if let Ok(json) = serde_json::json!(term_starts).to_string().parse() {
+        status.metadata_mut().insert(METADATA_TERM_STARTS, json);
+    }
+    status
+}
+
+/// Returns the term starts of a [`removal_notice`]. Engines and version 0.1 send none.
+pub(super) fn term_starts_of(notice: &Status) -> TermStarts {
+    let json = notice.metadata().get(METADATA_TERM_STARTS);
+    json.and_then(|json| serde_json::from_slice(json.as_bytes()).ok())
+        .unwrap_or_default()
 }
 
 /// Decides whether to accept raft messages from the authenticated manager `node_id`.

@@ -112,9 +112,9 @@ impl Shared {
     }
 
     /// Reports that a peer rejected this member as removed.
-    fn report_removed(&self) {
+    fn report_removed(&self, notice: &tonic::Status) {
         if let Some(member) = self.member.get() {
-            member.report_removed();
+            member.report_removed(handshake::term_starts_of(notice));
         }
     }
 }

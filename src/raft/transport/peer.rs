@@ -152,7 +152,7 @@ enum Disconnect {
     /// The peer closed it.
     Closed,
     /// The peer rejected this member as removed.
-    Removed,
+    Removed(Status),
     Failed(Status),
 }
 
@@ -173,7 +173,7 @@ impl PeerTask {
             is_closed = matches!(disconnect, Disconnect::Closed);
             match disconnect {
                 Disconnect::Closed => {}
-                Disconnect::Removed => return self.link.shared.report_removed(),
+                Disconnect::Removed(notice) => return self.link.shared.report_removed(&notice),
                 Disconnect::Failed(status) => self.back_off(&status).await,
             }
         }
@@ -254,7 +254,7 @@ impl PeerTask {
             Err(status) => Err(status),
         };
         match result {
-            Err(status) if is_removal(&status) => Disconnect::Removed,
+            Err(status) if is_removal(&status) => Disconnect::Removed(status),
             result => {
                 let closed =
                     tokio::time::timeout(CLOSE_NOTICE_TIMEOUT, connection.closed.cancelled());

@@ -110,8 +110,15 @@ impl RaftRpc {
             }
             hello => hello.unwrap_or_default(),
         };
-        self.directory.accept(&members, &hello, &caller.node_id)?;
-        Ok(caller)
+        match self.directory.accept(&members, &hello, &caller.node_id) {
+            Ok(()) => Ok(caller),
+            Err(Rejection::Removed) => Err(self.removal_notice()),
+            Err(rejection) => Err(rejection.into()),
+        }
+    }
+
+    fn removal_notice(&self) -> Status {
+        handshake::removal_notice(&self.member.status().term_starts)
     }
 
     /// Returns the reason why the member cannot store entries, or an empty string.
@@ -199,7 +206,7 @@ impl RaftRpc {
         let members = self.member.configuration();
         let from = message.from();
         if members.is_removed(from) {
-            return Err(Status::not_found(RaftError::MemberRemoved.to_string()));
+            return Err(self.removal_notice());
         }
         if let Some(reason) = self.reason_to_drop(&members, caller, &message) {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
@@ -483,7 +490,10 @@ impl Peer for PeerService {
                 let accepted =
                     raft.directory
                         .accept(&raft.member.configuration(), &hello, &node_id);
-                capabilities.caller_removed = accepted == Err(Rejection::Removed);
+                if accepted == Err(Rejection::Removed) {
+                    capabilities.caller_removed = true;
+                    capabilities.term_starts = (*raft.member.status().term_starts).clone();
+                }
             }
         }
         Ok(Response::new(capabilities))

@@ -185,6 +185,8 @@ pub struct Cluster {
     hashes: BTreeMap<(u64, u64), u64>,
     /// The raft IDs that have applied their own admission.
     caught_up: BTreeSet<u64>,
+    /// Whether a disk was rolled back, so that a leader may lack acknowledged writes.
+    has_rollback: bool,
 }
 
 impl Cluster {
@@ -208,6 +210,7 @@ impl Cluster {
             discarded_writes: BTreeSet::new(),
             hashes: BTreeMap::new(),
             caught_up: BTreeSet::new(),
+            has_rollback: false,
         }
     }
 
@@ -351,6 +354,7 @@ impl Cluster {
     /// Kills a host's manager and restores an earlier copy of its raft data. This is outside raft's
     /// fault model, so the entries after that copy may be decided again.
     pub fn roll_back(&mut self, host: usize, data: Data) {
+        self.has_rollback = true;
         self.hashes
             .retain(|(_, index), _| *index <= data.last().index);
         self.hosts[host].disk.lock().data = data;
@@ -583,8 +587,12 @@ impl Cluster {
         if by_operator && old.hard_state.commit > 0 {
             self.discard(host, Discard::Quarantine)?;
         } else {
-            self.check_holds(&[leader], &old.writes(), host)?;
-            self.discard(host, Discard::Superseded)?;
+            if !self.has_rollback {
+                self.check_holds(&[leader], &old.writes(), host)?;
+            }
+            let is_prefix =
+                old.lost.index == 0 && epoch.was_forked_in(old.epoch.id, old.last().term);
+            self.release(host, is_prefix || old.hard_state.commit == 0)?;
         }
         if std::mem::take(&mut self.hosts[host].interrupt_join) {
             self.log(host, "crashed while joining");
@@ -741,7 +749,7 @@ impl Cluster {
                 .handle(from)
                 .filter(|own| own.raft_id() == hello.raft_id)
         {
-            sender.report_removed();
+            sender.report_removed((*receiver.handle.status().term_starts).clone());
         }
         result.is_ok()
     }
@@ -874,7 +882,8 @@ impl Cluster {
             Err(Fatal::Removed) => {
                 self.log(host, "removed");
                 self.crash(host, false);
-                self.discard(host, Discard::Superseded)?;
+                let is_consistent = self.hosts[host].disk.lock().data.lost.index == 0;
+                self.release(host, is_consistent)?;
                 if !self.hosts[host].demoted {
                     self.start_member(host, Request::None)?;
                 }
@@ -933,7 +942,7 @@ impl Cluster {
             Discard::Quarantine => copies.push(writes.clone()),
             Discard::Superseded => {}
         }
-        if copies.len() > COPIES_MAX {
+        while discard == Discard::Quarantine && copies.len() > COPIES_MAX {
             self.discarded_writes.extend(copies.remove(0));
         }
         let copies = self.hosts.iter().flat_map(|host| &host.quarantine);
@@ -941,6 +950,15 @@ impl Cluster {
             &needed - copy
         });
         self.check_holds(&Vec::from_iter(0..HOSTS), &needed, host)
+    }
+
+    /// Gives up a host's raft data without an operator's command, which evicts no other copy.
+    fn release(&mut self, host: usize, is_superseded: bool) -> Result {
+        if !is_superseded {
+            let writes = self.hosts[host].disk.lock().data.writes();
+            self.hosts[host].quarantine.push(writes);
+        }
+        self.discard(host, Discard::Superseded)
     }
 
     /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
