@@ -46,6 +46,7 @@ use startup::{StartedMember, start_member};
 
 pub(crate) use config::ManagerConfig;
 pub(crate) use error::ManagerError;
+pub(crate) use join::JoinGroupError;
 
 /// The longest that a leadership transfer delays shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

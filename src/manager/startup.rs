@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::config::ManagerConfig;
 use super::error::ManagerError;
-use super::join::{self, Admission, Joiner, RaftIdPolicy};
+use super::join::{self, ADMITTED_MARKER, Admission, Joiner, RaftIdPolicy};
 use super::recovery::probe::{find_engines, probe_all};
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
@@ -44,11 +44,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const REJOIN_ROUNDS: usize = 2;
 /// The log marker with which version 0.1 recorded `--rejoin`.
 const REJOINED_MARKER: &str = "rejoined";
-/// The log marker for [`RaftIdPolicy::log_predates_membership`].
-const UNLISTED_MARKER: &str = "unlisted";
-/// The log marker of an admission to a group that may have Docker Engines. It holds the members'
-/// addresses by raft ID, as JSON.
-const ADMITTED_MARKER: &str = "admitted";
 
 /// A running raft member and its state.
 pub struct StartedMember {
@@ -362,18 +357,11 @@ async fn join(
     store_raft_id(config, &mut data.log, raft_id)?;
     let managers = join_addrs(config, target, history, &[]);
     let was_admitted = data.log.marker(ADMITTED_MARKER)?.is_some();
-    if config.allow_engine_managers && !was_admitted {
-        let is_unlisted = join::is_unlisted(&config.security, &managers);
-        if config.stop.run_until_cancelled(is_unlisted).await == Some(true) {
-            data.log.set_marker(UNLISTED_MARKER, Some(""))?;
-        }
-    }
     let raft_ids = RaftIdPolicy {
         requested: raft_id,
         previous: history.last_raft_id(),
-        log_predates_membership: data.log.marker(UNLISTED_MARKER)?.is_some(),
     };
-    let joiner = joiner(config, raft_ids, data.log.last_index());
+    let joiner = joiner(config, raft_ids, Some(&mut data.log));
     let accepts_epoch = |epoch| target.accepts(epoch, history);
     let can_resume = was_admitted && *target == JoinTarget::Known;
     let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
@@ -409,7 +397,6 @@ async fn rejoin(
     let mut raft_ids = RaftIdPolicy {
         requested: raft::new_raft_id(),
         previous: history.last_raft_id(),
-        log_predates_membership: false,
     };
     let is_requested = request == Request::Rejoin;
     // The epoch and last term of a log that is not known to conflict with its group's.
@@ -438,7 +425,7 @@ async fn rejoin(
     };
     let managers = join_addrs(config, target, history, &members);
     let accepts_epoch = |epoch| target.accepts(epoch, history);
-    let joiner = joiner(config, raft_ids, 0);
+    let joiner = joiner(config, raft_ids, None);
     let admission = join::join(joiner, &managers, &accepts_epoch, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
@@ -484,7 +471,11 @@ fn join_addrs(
     }
 }
 
-fn joiner(config: &ManagerConfig, raft_ids: RaftIdPolicy, last_index: u64) -> Joiner<'_> {
+fn joiner<'a>(
+    config: &'a ManagerConfig,
+    raft_ids: RaftIdPolicy,
+    log: Option<&'a mut RaftLog>,
+) -> Joiner<'a> {
     let credentials = config.security.current();
     Joiner {
         security: &config.security,
@@ -493,11 +484,12 @@ fn joiner(config: &ManagerConfig, raft_ids: RaftIdPolicy, last_index: u64) -> Jo
         capabilities: handshake::local_capabilities(
             credentials.node_id(),
             raft_ids.requested,
-            last_index,
+            log.as_ref().map_or(0, |log| log.last_index()),
             config.raft_tick,
         ),
         raft_ids,
         allow_engine_managers: config.allow_engine_managers,
+        log,
         stop: &config.stop,
     }
 }

@@ -13,7 +13,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -24,12 +23,10 @@ use super::error::NodeError;
 use super::preflight::read_log;
 use crate::agent::remotes::SharedRemotes;
 use crate::api::roles::Role;
-use crate::api::types::control_client::ControlClient;
-use crate::api::types::{GetNodeRequest, NodeRole};
 use crate::identity::SecurityConfig;
 use crate::identity::enroll::renewal::{RenewalStatus, RenewalTrigger};
-use crate::identity::tls::connect::{connect_control, connect_manager};
-use crate::manager::{Manager, ManagerConfig, ManagerError};
+use crate::identity::tls::connect::connect_control;
+use crate::manager::{JoinGroupError, Manager, ManagerConfig, ManagerError};
 use crate::raft::ROLLBACK_MARKER;
 use crate::raft::membership::start_mode::StartError;
 use crate::runtime::{Backoff, blocking};
@@ -46,8 +43,6 @@ const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
 const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The time the group has to confirm a removal after the worker certificate has arrived.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for asking the other managers for this node's role.
-const ROLE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial backoff after a failed start; doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff, so that the cause of a failing start is logged once a minute.
@@ -137,11 +132,19 @@ impl Supervisor {
         is_first: bool,
         successor: Option<String>,
     ) -> Result<Manager, NodeError> {
-        match self.start(is_first, successor).await {
-            Err(NodeError::Manager(ManagerError::Removed)) => {
-                tracing::info!("removed from the raft group; joining again");
+        let mut result = self.start(is_first, successor).await;
+        if let Err(NodeError::Manager(ManagerError::Removed)) = result {
+            tracing::info!("removed from the raft group; joining again");
+            self.quarantine_raft_data().await?;
+            result = self.start(false, None).await;
+        }
+        match result {
+            Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
                 self.quarantine_raft_data().await?;
-                self.start(false, None).await
+                Err(NodeError::Demoted)
+            }
+            Err(NodeError::Manager(ManagerError::Rejoin(JoinGroupError::Demoted))) => {
+                Err(NodeError::Demoted)
             }
             result => result,
         }
@@ -151,14 +154,6 @@ impl Supervisor {
     /// address of a manager whose forced recovery has superseded this member's group.
     async fn start(&self, is_first: bool, successor: Option<String>) -> Result<Manager, NodeError> {
         let config = &self.config;
-        // An Engine leader admits any node with a manager certificate, and would keep it as a voter
-        // after it has become a worker.
-        if config.allow_engine_managers
-            && !self.state_dir.has_raft_data()
-            && self.is_demoted().await
-        {
-            return Err(NodeError::Demoted);
-        }
         // Reject an ambiguous address before binding.
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
         let configured = config.advertise_remote.as_deref();
@@ -224,19 +219,6 @@ impl Supervisor {
             reader: manager.reader(),
         }));
         Ok(manager)
-    }
-
-    /// Returns whether the first manager to respond has "worker" as this node's desired role.
-    async fn is_demoted(&self) -> bool {
-        let queries = self.other_managers().into_iter().map(|addr| async move {
-            let node_id = self.security.current().node_id().to_owned();
-            let mut control =
-                ControlClient::new(connect_manager(&self.security, &addr).await.ok()?);
-            let response = control.get_node(GetNodeRequest { node_id }).await.ok()?;
-            Some(response.into_inner().node?.spec().desired_role())
-        });
-        let mut roles = FuturesUnordered::from_iter(queries).filter_map(std::future::ready);
-        tokio::time::timeout(ROLE_QUERY_TIMEOUT, roles.next()).await == Ok(Some(NodeRole::Worker))
     }
 
     /// Returns the addresses of the other known managers.

@@ -123,3 +123,62 @@ fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
         &id_of(&fourth),
     ]);
 }
+
+#[test]
+#[ignore = "slow; run by make test-compat"]
+fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
+    if !engine_available("joiner_resumes_after_a_sole_engine_has_stepped_down") {
+        return;
+    }
+    let lan = Lan::new();
+    let host = lan.host();
+    let (engine, ip) = (Engine::start_on(&host), host.ip.to_string());
+    engine.docker(&["swarm", "init", "--advertise-addr", &ip]);
+    let token = engine.docker(&["swarm", "join-token", "-q", "manager"]);
+    let flags = [
+        "--allow-engine-managers",
+        "--join-addr",
+        &ip,
+        "--join-token",
+        &token,
+    ];
+    let mut node = Swarmd::prepare_on(&lan.host(), &[NO_EXECUTOR, &flags].concat());
+    node.hold_at("join::responded");
+    node.spawn();
+    wait_for("the Engine steps down", 3 * TIMEOUT, || {
+        stdout(engine.docker_output(&["node", "ls"]))
+            .err()
+            .ok_or_else(String::new)
+    });
+    node.kill();
+    node.release();
+    node.spawn();
+    wait_writable(&engine, &id_of(&node));
+}
+
+#[test]
+#[ignore = "slow; run by make test-compat"]
+fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
+    if !engine_available("engine_resumes_after_a_sole_swarmd_died_admitting_it") {
+        return;
+    }
+    let lan = Lan::new();
+    let mut manager = Swarmd::prepare_on(&lan.host(), &["--allow-engine-managers"]);
+    manager.hold_at("join::engine_admitted");
+    manager.restart();
+    let engine = Engine::start_on(&lan.host());
+    let id = engine.join(&manager);
+    manager.ctl_output(&["node", "promote", &id]);
+    manager.wait_line("admitted Docker Engine manager");
+    manager.kill();
+    manager.release();
+    manager.spawn();
+    wait_writable(&engine, &id);
+}
+
+/// Waits until a node can be updated through `engine`, which takes a few Engine elections.
+fn wait_writable(engine: &Engine, node_id: &str) {
+    wait_for("a write commits", 3 * TIMEOUT, || {
+        stdout(engine.docker_output(&["node", "update", "--label-add", "written=yes", node_id]))
+    });
+}

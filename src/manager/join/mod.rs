@@ -11,6 +11,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
@@ -18,13 +20,15 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::config::ManagerConfig;
 use super::recovery::probe::collect_within;
+use crate::api::raftpb::{Message, MessageType};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::raft_membership_client::RaftMembershipClient;
 use crate::api::types::raft_server::{Raft, RaftServer};
 use crate::api::types::{
-    JoinRequest, ListNodesRequest, ManagerStatus, NodeRole, ProcessRaftMessageRequest,
-    ProcessRaftMessageResponse, RaftMember, ResolveAddressRequest, ResolveAddressResponse,
-    StreamRaftMessageRequest, StreamRaftMessageResponse, list_nodes_request,
+    GetNodeRequest, JoinRequest, ListNodesRequest, ManagerStatus, NodeRole,
+    ProcessRaftMessageRequest, ProcessRaftMessageResponse, RaftMember, ResolveAddressRequest,
+    ResolveAddressResponse, StreamRaftMessageRequest, StreamRaftMessageResponse,
+    list_nodes_request,
 };
 use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::join::{JoinStage, request_kek};
@@ -39,6 +43,7 @@ use crate::runtime::blocking;
 use crate::services::server::health::{HealthService, RAFT};
 use crate::services::server::proxy::NO_LEADER;
 use crate::services::server::{self, Listener, MESSAGE_BYTES_MAX, ServeError};
+use crate::storage::log::{LogError, RaftLog};
 
 /// Rounds over the known managers before a join fails.
 pub(super) const ROUNDS_MAX: usize = 5;
@@ -50,6 +55,15 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(25);
 const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time the stub server has to close its connections.
 const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time to wait for a vote request. A leaderless Engine campaigns every 10 to 20 seconds.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
+/// The marker of a log that existed while the node was not a member. Any raft ID that the group
+/// lists for the node was therefore issued for this log. If the group was a sole Engine, the marker
+/// holds that Engine's `raft_id:address`.
+const UNLISTED_MARKER: &str = "unlisted";
+/// The log marker of an admission to a group that may have Docker Engines. It holds the members'
+/// addresses by raft ID, as JSON.
+pub(super) const ADMITTED_MARKER: &str = "admitted";
 
 /// The group's response to a successful join.
 pub struct Admission {
@@ -94,6 +108,10 @@ pub enum JoinGroupError {
     },
     #[error(transparent)]
     KeyFile(#[from] KeyFileError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error("this node was demoted and has no worker certificate yet")]
+    Demoted,
     #[error("manager {0} responded without a raft ID")]
     NoRaftId(String),
     #[error(
@@ -125,6 +143,7 @@ impl JoinGroupError {
             }
             JoinGroupError::Stopped
             | JoinGroupError::EngineManager(_)
+            | JoinGroupError::Demoted
             | JoinGroupError::OldRaftId => true,
             _ => false,
         }
@@ -145,17 +164,13 @@ pub struct RaftIdPolicy {
     pub requested: u64,
     /// The ID under which this node last ran.
     pub previous: Option<u64>,
-    /// The node was not a member when its log was created, so any ID that the group lists for it
-    /// was issued for this log.
-    pub log_predates_membership: bool,
 }
 
 impl RaftIdPolicy {
-    /// Returns whether `offered` is safe. `listed` is this node's ID before the join request.
+    /// Returns whether `offered` is safe. `listed` is this node's ID before the join request,
+    /// unless that ID was issued for the current log.
     fn accepts(self, offered: u64, listed: Option<u64>) -> bool {
-        let belongs_to_another_log = self.previous == Some(offered)
-            || (listed == Some(offered) && !self.log_predates_membership);
-        offered == self.requested || !belongs_to_another_log
+        offered == self.requested || ![self.previous, listed].contains(&Some(offered))
     }
 }
 
@@ -168,6 +183,8 @@ pub struct Joiner<'a> {
     /// The response to the leader's probe, including the requested raft ID.
     pub capabilities: Capabilities,
     pub raft_ids: RaftIdPolicy,
+    /// The log that the new member will use, if it exists yet.
+    pub log: Option<&'a mut RaftLog>,
     /// Whether to join through a Docker Engine.
     pub allow_engine_managers: bool,
     /// Cancels the attempt, which can take minutes without a leader.
@@ -189,6 +206,7 @@ pub async fn join(
         capabilities,
         raft_ids,
         allow_engine_managers,
+        log,
         stop,
     } = joiner;
     if managers.is_empty() {
@@ -196,13 +214,14 @@ pub async fn join(
     }
     JoinStage::RaftJoin.begin();
 
+    let (vote_tx, votes) = mpsc::channel(1);
     let stop_stub = CancellationToken::new();
     let stub = tokio::spawn(server::serve(
         remote.duplicate()?,
         security.clone(),
         Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
         None,
-        stub_routes(capabilities, stop_stub.clone()),
+        stub_routes(capabilities, RaftStub(vote_tx), stop_stub.clone()),
         stop_stub.clone(),
     ));
     let client = JoinClient {
@@ -210,13 +229,26 @@ pub async fn join(
         advertise,
         raft_ids,
         hello: None,
+        log: log.map(Mutex::new),
         allow_engine_managers,
         accepts_epoch,
     };
-    let request = try_each(managers, rounds, |address| client.request(address));
-    let result = stop.run_until_cancelled(request).await;
+    let request = async {
+        let result = try_each(managers, rounds, |address| client.request(address)).await;
+        if result.as_ref().is_err_and(|error| !error.is_permanent())
+            && client.sole_engine().is_some()
+        {
+            tokio::time::sleep(VOTE_TIMEOUT).await;
+        }
+        result
+    };
+    let result = tokio::select! {
+        () = stop.cancelled() => Err(JoinGroupError::Stopped),
+        Some(admission) = client.admission_by_vote(votes) => Ok(admission),
+        result = request => result,
+    };
     server::shutdown(stub, &stop_stub, STUB_SHUTDOWN_TIMEOUT).await;
-    result.unwrap_or(Err(JoinGroupError::Stopped))
+    result
 }
 
 /// Updates this member's address in the configuration until it matches `advertise`. Fails only on a
@@ -237,6 +269,7 @@ pub async fn update_address(
             ..RaftIdPolicy::default()
         },
         hello: Some(directory.hello()),
+        log: None,
         allow_engine_managers: true,
         accepts_epoch: &|epoch| epoch == directory.epoch().id,
     };
@@ -335,18 +368,69 @@ struct JoinClient<'a> {
     raft_ids: RaftIdPolicy,
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
+    log: Option<Mutex<&'a mut RaftLog>>,
     allow_engine_managers: bool,
     accepts_epoch: EpochFilter<'a>,
 }
 
 impl JoinClient<'_> {
+    fn marker(&self, name: &str) -> Option<String> {
+        self.log.as_ref()?.lock().marker(name).ok()?
+    }
+
+    /// Records that `members` do not include this node, before it asks to be added.
+    fn mark_unlisted(&self, members: &[RaftMember], via_engine: bool) -> Result<(), LogError> {
+        let Some(log) = &self.log else { return Ok(()) };
+        let marker = match members {
+            [engine] if via_engine => format!("{}:{}", engine.raft_id, engine.addr),
+            _ => String::new(),
+        };
+        log.lock().set_marker(UNLISTED_MARKER, Some(&marker))
+    }
+
+    /// Returns the sole Engine that may have added this node, unless its response was stored.
+    fn sole_engine(&self) -> Option<RaftMember> {
+        let marker = self.marker(UNLISTED_MARKER)?;
+        let (raft_id, addr) = marker.split_once(':')?;
+        let engine = RaftMember {
+            raft_id: raft_id.parse().ok()?,
+            addr: addr.to_owned(),
+            ..RaftMember::default()
+        };
+        self.marker(ADMITTED_MARKER).is_none().then_some(engine)
+    }
+
+    /// Waits for a vote request from a sole Engine that added this node and then lost its quorum.
+    /// That Engine serves no other call, but the request is addressed to the raft ID that it chose.
+    /// A request from any other sender may be meant for an earlier member at this address.
+    async fn admission_by_vote(&self, mut votes: mpsc::Receiver<Message>) -> Option<Admission> {
+        loop {
+            let vote = votes.recv().await?;
+            if let Some(engine) = self.sole_engine()
+                && engine.raft_id == vote.from()
+                && vote.to() != 0
+                && self.raft_ids.accepts(vote.to(), None)
+            {
+                return Some(Admission {
+                    raft_id: vote.to(),
+                    via: engine.addr.clone(),
+                    members: vec![engine],
+                    epoch: Epoch::default(),
+                    is_needed_for_quorum: true,
+                });
+            }
+        }
+    }
+
     async fn request(&self, address: &str) -> Result<Admission, JoinGroupError> {
         let channel = connect_manager(self.security, address).await?;
         let refused = |status: Status| {
             let address = address.to_owned();
             // Replace the peer's text: it advises a forced recovery of "this manager", which the
             // operator would take to mean the joiner.
-            if status.message().starts_with(NO_LEADER) {
+            if status.message().starts_with(NO_LEADER)
+                || status.message() == RaftError::NoClusterLeader.to_string()
+            {
                 return JoinGroupError::NoQuorum(address);
             }
             JoinGroupError::Refused {
@@ -376,13 +460,23 @@ impl JoinClient<'_> {
         let mut listed_id = None;
         if may_have_engines && self.hello.is_none() {
             let members = list_members(channel.clone()).await.map_err(refused)?;
-            listed_id = own_raft_id(self.security, &members);
+            let own_id = own_raft_id(self.security, &members);
+            listed_id = own_id.filter(|_| self.marker(UNLISTED_MARKER).is_none());
+            // An Engine leader admits any node with a manager certificate, and would keep it as a
+            // voter after it has become a worker.
+            let can_resume = own_id.is_some_and(|id| self.raft_ids.accepts(id, listed_id));
+            if !can_resume && is_demoted(self.security, &channel).await.map_err(refused)? {
+                return Err(JoinGroupError::Demoted);
+            }
+            if own_id.is_none() {
+                self.mark_unlisted(&members, peer.is_none())?;
+            }
             // A sole Engine that has made this node a voter has no quorum to answer `Join` again.
-            if let Some(raft_id) = listed_id
+            if let Some(raft_id) = own_id
                 && peer.is_none()
                 && members.len() == 2
             {
-                if !self.raft_ids.accepts(raft_id, listed_id) {
+                if !can_resume {
                     return Err(JoinGroupError::OldRaftId);
                 }
                 return Ok(Admission {
@@ -436,16 +530,16 @@ impl JoinClient<'_> {
     }
 }
 
-/// Returns whether one of `managers` confirms that this node is not a raft member.
-pub async fn is_unlisted(security: &SecurityConfig, managers: &[String]) -> bool {
-    for address in managers {
-        if let Ok(channel) = connect_manager(security, address).await
-            && let Ok(members) = list_members(channel).await
-        {
-            return own_raft_id(security, &members).is_none();
-        }
-    }
-    false
+/// Returns whether this node's desired role is "worker".
+async fn is_demoted(security: &SecurityConfig, channel: &Channel) -> Result<bool, Status> {
+    let node_id = security.current().node_id().to_owned();
+    let mut request = Request::new(GetNodeRequest { node_id });
+    request.set_timeout(JOIN_TIMEOUT);
+    let node = match ControlClient::new(channel.clone()).get_node(request).await {
+        Err(status) if status.code() == tonic::Code::NotFound => None,
+        response => response?.into_inner().node,
+    };
+    Ok(node.is_some_and(|node| node.spec().desired_role() == NodeRole::Worker))
 }
 
 fn own_raft_id(security: &SecurityConfig, members: &[RaftMember]) -> Option<u64> {
@@ -488,16 +582,16 @@ async fn epoch_of_any(security: &SecurityConfig, members: &[RaftMember]) -> Opti
         .pop()
 }
 
-fn stub_routes(capabilities: Capabilities, stop: CancellationToken) -> Routes {
+fn stub_routes(capabilities: Capabilities, raft: RaftStub, stop: CancellationToken) -> Routes {
     let health = HealthService::default();
     health.set_serving(RAFT, true);
     Routes::new(health.server())
         .add_service(PeerService::new(move || capabilities.clone(), None, stop).server())
-        .add_service(RaftServer::new(RaftStub).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        .add_service(RaftServer::new(raft).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// The `Raft` service of a node that is not a member yet.
-struct RaftStub;
+/// The `Raft` service of a node that is not a member yet. It drops all but vote requests.
+struct RaftStub(mpsc::Sender<Message>);
 
 #[tonic::async_trait]
 impl Raft for RaftStub {
@@ -513,7 +607,13 @@ impl Raft for RaftStub {
         request: Request<Streaming<StreamRaftMessageRequest>>,
     ) -> Result<Response<StreamRaftMessageResponse>, Status> {
         let mut chunks = request.into_inner();
-        while chunks.message().await?.is_some() {}
+        while let Some(chunk) = chunks.message().await? {
+            if let Some(message) = chunk.message
+                && message.r#type() == MessageType::MsgVote
+            {
+                let _ = self.0.try_send(message);
+            }
+        }
         Ok(Response::new(StreamRaftMessageResponse {}))
     }
 
@@ -586,13 +686,9 @@ mod tests {
             requested: 1,
             ..RaftIdPolicy::default()
         };
-        let interrupted_join = RaftIdPolicy {
-            log_predates_membership: true,
-            ..new_log
-        };
         let lost_log = RaftIdPolicy {
             previous: Some(OFFERED),
-            ..interrupted_join
+            ..new_log
         };
         let same_log = RaftIdPolicy {
             requested: OFFERED,
@@ -600,7 +696,6 @@ mod tests {
         };
         assert!(new_log.accepts(OFFERED, None));
         assert!(!new_log.accepts(OFFERED, Some(OFFERED)));
-        assert!(interrupted_join.accepts(OFFERED, Some(OFFERED)));
         assert!(!lost_log.accepts(OFFERED, None), "the member list is stale");
         assert!(same_log.accepts(OFFERED, Some(OFFERED)));
     }
@@ -620,6 +715,7 @@ mod tests {
             advertise: remote.local_addr().unwrap(),
             capabilities: Capabilities::default(),
             raft_ids: RaftIdPolicy::default(),
+            log: None,
             allow_engine_managers: false,
             stop: &stop,
         };

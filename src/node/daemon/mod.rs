@@ -420,6 +420,7 @@ impl Daemon {
         if !is_armed || !locked::has_node(dir) {
             return error;
         }
+        tracing::warn!(%flag, rearm = flag.rearm_command(dir.path()), "disarming flag");
         match flag.withdraw(dir) {
             // A request through the Docker API rearms the flag by itself.
             Ok(()) if matches!(on_failure, OnFailure::Resume(_)) => error,

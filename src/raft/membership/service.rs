@@ -335,6 +335,22 @@ impl MembershipService {
         Ok(raft_id)
     }
 
+    /// Returns its raft ID to a Docker Engine that became the second voter but missed the response.
+    /// No leader can be elected until that Engine runs. It is safe even if the Engine has lost its
+    /// log, because this member is part of every quorum.
+    fn repeat_engine_admission(
+        &self,
+        request: &Request<JoinRequest>,
+    ) -> Result<Response<JoinResponse>, Status> {
+        let is_engine = self.allow_engine_managers && Hello::of(request)?.is_none();
+        match self.members_of(&Caller::of(request)?.node_id).pop() {
+            Some(engine) if is_engine && self.member.configuration().len() == 2 => {
+                Ok(self.admission(engine.raft_id))
+            }
+            _ => Err(rejection(RaftError::NoClusterLeader)),
+        }
+    }
+
     fn admission(&self, raft_id: u64) -> Response<JoinResponse> {
         Response::new(JoinResponse {
             raft_id,
@@ -382,6 +398,9 @@ impl MembershipService {
 #[tonic::async_trait]
 impl RaftMembership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        if self.member.is_member() && self.member.status().leader.is_none() {
+            return self.repeat_engine_admission(&request);
+        }
         self.check_leader().map_err(rejection)?;
         let caller = Caller::of(&request)?;
         self.check_epoch(&request)?;
@@ -400,6 +419,7 @@ impl RaftMembership for MembershipService {
         let views = self.member.status().members;
         let Some(capabilities) = self.probe_joiner(&caller.node_id, &addr).await? else {
             let raft_id = self.admit_engine(&caller.node_id, addr).await?;
+            fail::fail_point!("join::engine_admitted");
             return Ok(self.admission(raft_id));
         };
         let joiner = RaftMember {

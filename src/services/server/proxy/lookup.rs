@@ -190,6 +190,10 @@ impl Shared {
                         addr: member.addr,
                     })
                 })),
+            // The other member may be an Engine that needs its raft ID before it can vote.
+            None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
+                Ok(Some(Route::Local))
+            }
             None if self.is_quorum_lost() => Err(Status::unknown(no_leader_message(
                 &members,
                 &self.group.warnings(),
