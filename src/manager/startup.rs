@@ -105,6 +105,8 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
     if mode != StartMode::Bootstrap {
         log_bootstrap_flags(config);
     }
+    let store = data.store.clone();
+    blocking(move || store.upgrade_layout()).await?;
     let joined = matches!(mode, StartMode::Join(_) | StartMode::Rejoin(_));
     let started = launch(config, data, joined).await?;
     if let StartMode::Force { .. } = mode {
@@ -172,7 +174,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
         {
             return Err(ManagerError::OtherNode(owner.node_id.clone()));
         }
-        let store = Store::open(db)?;
+        let store = Store::load(db, &Default::default())?;
         let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;
         Ok(OpenData {
             log,

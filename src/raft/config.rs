@@ -18,6 +18,8 @@ const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 
 /// A callback that receives the cause of a fatal error; see [`Config::on_fatal`].
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
+/// A callback that describes known corruption in the state machine.
+pub type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Settings of one member.
 #[derive(Clone)]
@@ -47,6 +49,8 @@ pub struct Config {
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,
+    /// Polled at each tick. A corrupt member reports the fault and avoids leading.
+    pub corruption: CorruptionCheck,
 }
 
 impl Config {
@@ -64,6 +68,7 @@ impl Config {
             wedge_timeout: wedge_timeout(),
             learner_timeout: learner_timeout(),
             incoming: None,
+            corruption: Arc::new(|| None),
             on_fatal: Arc::new(|_| std::process::abort()),
         }
     }

@@ -2,12 +2,13 @@
 //! for keys, tokens and certificates, and disk usage.
 
 use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::forced::start_error;
 use crate::harness::members::{
-    NO_EXECUTOR, config_count, create_config, id_of, kill_together, raft_ids, rearm,
+    NO_EXECUTOR, config_count, create_config, id_of, kill_together, leader_of, raft_ids, rearm,
     start_managers, status, wait_applied, wait_converged,
 };
 use crate::harness::mounts::SmallDisk;
@@ -319,6 +320,13 @@ async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
     nodes[1].kill();
     assert_contains(&start_error(&mut nodes[2]), "already used or refused");
     rearm(&nodes[2], "force-new-cluster");
+
+    // A start that fails before it opens the state disarms the flag too.
+    set_flags(&mut nodes[2], &[FORCE, "--control-group", "no-such-group"]);
+    start_error(&mut nodes[2]);
+    set_flags(&mut nodes[2], &[FORCE]);
+    assert_contains(&start_error(&mut nodes[2]), "already used or refused");
+    rearm(&nodes[2], "force-new-cluster");
     nodes[2].restart_manager();
     wait_converged(&nodes[2..]);
 }
@@ -407,7 +415,16 @@ fn verify_rejects_what_a_start_rejects() {
         [root, certificate, "worker/key", "state.json"].map(|file| (file, b"rubbish".to_vec()));
     let foreign = [root, certificate]
         .map(|file| (file, std::fs::read(other.state_dir().join(file)).unwrap()));
-    for (file, content) in garbage.into_iter().chain(foreign) {
+    // The second line of base64 starts inside the private scalar, so the key still parses.
+    let key = "certificates/swarm-node.key";
+    let mut pem = std::fs::read_to_string(dir.join(key)).unwrap();
+    let at = pem.find("\n\nM").unwrap() + 2 + 65;
+    pem.replace_range(at..=at, if &pem[at..=at] == "A" { "B" } else { "A" });
+    for (file, content) in garbage
+        .into_iter()
+        .chain(foreign)
+        .chain([(key, pem.into_bytes())])
+    {
         let (path, saved) = (dir.join(file), node.dir.path().join("saved"));
         let existed = std::fs::rename(&path, &saved).is_ok();
         std::fs::write(&path, content).unwrap();
@@ -584,4 +601,35 @@ fn deleted_objects_free_their_space() {
             Err(format!("{db} of {total} bytes"))
         }
     });
+}
+
+#[test]
+fn leader_with_a_corrupt_table_reports_it_and_transfers_leadership() {
+    let mut nodes = start_managers(2);
+    for name in ["c1", "c2", "c3"] {
+        create_large_config(&nodes[0], name);
+    }
+    wait_applied(&nodes);
+    // A restart moves the configs into a table file, and leaves them uncached.
+    for node in &mut nodes {
+        node.kill();
+        node.restart_manager();
+    }
+    wait_converged(&nodes);
+    let leader = &nodes[leader_of(&nodes)];
+    let files = std::fs::read_dir(leader.state_dir().join("raft/db/1")).unwrap();
+    let table = files
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .max_by_key(|path| path.metadata().map_or(0, |file| file.len()));
+    let table = std::fs::File::options().write(true).open(table.unwrap());
+    table.unwrap().write_all_at(b"corrupt", 600_000).unwrap();
+
+    // The read succeeds at once if leadership has moved in the meantime.
+    if output_text(&leader.ctl_output(&["config", "ls"])).contains("corrupt") {
+        for node in &nodes {
+            wait_status(node, "database is corrupt");
+        }
+    }
+    wait_config(leader, "c3");
 }

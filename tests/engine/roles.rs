@@ -127,7 +127,7 @@ fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
-    if !engine_available("joiner_resumes_after_a_sole_engine_has_stepped_down") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();
@@ -159,7 +159,7 @@ fn joiner_resumes_after_a_sole_engine_has_stepped_down() {
 #[test]
 #[ignore = "slow; run by make test-compat"]
 fn engine_resumes_after_a_sole_swarmd_died_admitting_it() {
-    if !engine_available("engine_resumes_after_a_sole_swarmd_died_admitting_it") {
+    if !engine_available() {
         return;
     }
     let lan = Lan::new();

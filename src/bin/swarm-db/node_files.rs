@@ -37,6 +37,9 @@ pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> 
         .with_context(|| error_context(&root_path))?;
     let path = key_file.certificate_path();
     let pair = key_file.peek().with_context(|| error_context(&path))?;
+    pair.key
+        .validate()
+        .with_context(|| error_context(&key_file.key_path()))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
     let chain = root
         .verify(

@@ -33,9 +33,10 @@ use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_listen};
-use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig};
+use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, disarm_force};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
+use swarm_manager::storage::state_dir::StateDir;
 
 /// The shortest `--backup-interval`, apart from 0, which disables the schedule.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -115,9 +116,22 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 eprintln!("Error: {}", error_chain(&error));
                 return Ok(ExitCode::from(EXIT_USAGE));
             }
-            let backups = backup_options(cli.backups)?;
-            let daemon = daemon_config(&cli.node)?;
-            build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
+            let forced_dir = cli
+                .node
+                .force_new_cluster
+                .then(|| cli.node.state_dir.clone());
+            let result = backup_options(cli.backups).and_then(|backups| {
+                let daemon = daemon_config(&cli.node)?;
+                build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
+            });
+            // The daemon does this too, but the start may have failed before it ran.
+            if result.as_ref().ok() != Some(&ExitCode::SUCCESS)
+                && let Some(dir) = forced_dir.filter(|dir| dir.exists())
+                && let Ok(dir) = StateDir::open(dir)
+            {
+                disarm_force(&dir);
+            }
+            result
         }
     }
 }

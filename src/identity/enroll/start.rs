@@ -88,6 +88,10 @@ fn remedy(error: &SecurityError) -> &'static str {
             ". If the local clock is correct, the certificate was issued under a wrong \
              clock: on a manager, run `swarm-db renew-certs` on the state directory"
         }
+        SecurityError::Certificate(_) | SecurityError::Tls(_) => {
+            ". This file, swarm-node.key or swarm-root-ca.crt may be corrupt: on a manager, run \
+             `swarm-db renew-certs` on the state directory"
+        }
         SecurityError::KeyFile(KeyFileError::Mismatch(_)) => {
             ". On a manager, run `swarm-db renew-certs` on the state directory"
         }

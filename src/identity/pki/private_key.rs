@@ -227,6 +227,11 @@ impl PrivateKey {
         info.to_der().map_err(|_| KeyError::Malformed)
     }
 
+    /// Checks that the key can sign, which requires its private and public parts to match.
+    pub fn validate(&self) -> Result<(), KeyError> {
+        self.signer().map(drop)
+    }
+
     /// Prepares the key for signing. Fails for unsupported curves and key sizes.
     pub(crate) fn signer(&self) -> Result<SigningKey, KeyError> {
         match self.material()? {

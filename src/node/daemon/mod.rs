@@ -22,7 +22,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use http::StatusCode;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -115,6 +115,20 @@ enum StopReason {
     Failure(anyhow::Error),
     Leave { force: bool, reply: Reply },
     Restart(Phase),
+}
+
+/// Disarms `--force-new-cluster` after a start with it has failed. Left in a unit file, the flag
+/// would otherwise act at a reboot during which the peers are down.
+pub fn disarm_force(dir: &StateDir) {
+    let flag = OneShotFlag::ForceNewCluster;
+    if flag.is_used(dir).unwrap_or_default() || !locked::has_node(dir) {
+        return;
+    }
+    let rearm = flag.rearm_command(dir.path());
+    match flag.withdraw(dir) {
+        Ok(()) => tracing::error!(%flag, rearm, "start failed; rearm the flag to use it again"),
+        Err(error) => tracing::error!(%flag, %error, "cannot disarm the flag; remove it"),
+    }
 }
 
 /// The owner of a process's node.
@@ -339,9 +353,11 @@ impl Daemon {
                 anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
             };
             let mut starting = pin!(async {
-                start_node
-                    .await
-                    .map_err(|error| self.disarm_force(&launch, &on_failure, error))
+                let started = start_node.await;
+                if started.is_err() && launch.config.force_new_cluster {
+                    disarm_force(&self.state_dir);
+                }
+                started
             });
             tokio::select! {
                 started = &mut starting => started,
@@ -405,31 +421,6 @@ impl Daemon {
             send_error(reply, Error::internal(message));
         }
         Ok(next)
-    }
-
-    /// Disarms `--force-new-cluster` after a start with it failed, and adds that to `error`. Left
-    /// in a unit file, the flag would otherwise act at a reboot during which the peers are down.
-    fn disarm_force(
-        &self,
-        launch: &Launch,
-        on_failure: &OnFailure,
-        error: anyhow::Error,
-    ) -> anyhow::Error {
-        let (flag, dir) = (OneShotFlag::ForceNewCluster, &self.state_dir);
-        let is_armed = launch.config.force_new_cluster && !flag.is_used(dir).unwrap_or_default();
-        if !is_armed || !locked::has_node(dir) {
-            return error;
-        }
-        tracing::warn!(%flag, rearm = flag.rearm_command(dir.path()), "disarming flag");
-        match flag.withdraw(dir) {
-            // A request through the Docker API rearms the flag by itself.
-            Ok(()) if matches!(on_failure, OnFailure::Resume(_)) => error,
-            Ok(()) => anyhow!(
-                "{error}. Before you use {flag} again, run `{}`",
-                flag.rearm_command(dir.path())
-            ),
-            Err(cause) => anyhow!("{error}. Remove {flag}, which is still armed: {cause}"),
-        }
     }
 
     /// Returns whether a failed start may succeed once disk space is freed.

@@ -7,7 +7,6 @@
 //! after an election timeout.
 
 use super::inbox::{ApplyProgress, Restriction};
-use super::watchdog::TRANSFER_BACKOFF;
 use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -32,8 +31,6 @@ pub(super) struct DiskSpace {
     store_full: Option<String>,
     /// The last seen [`ApplyProgress::disk_full_count`].
     store_full_count: u64,
-    /// The earliest next leadership transfer. The other members may be out of space too.
-    next_transfer: Instant,
 }
 
 impl DiskSpace {
@@ -46,7 +43,6 @@ impl DiskSpace {
             log_full: None,
             store_full: None,
             store_full_count: 0,
-            next_transfer: now,
         }
     }
 
@@ -138,15 +134,6 @@ impl DiskSpace {
             .as_deref()
             .unwrap_or("the disk was briefly full");
         Some(Event::WriteFailed(ProposeError::DiskFull(reason.into())))
-    }
-
-    /// Returns whether a leader should transfer leadership now.
-    pub fn should_transfer_leadership(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.next_transfer && self.restriction().is_some();
-        if is_due {
-            self.next_transfer = now + TRANSFER_BACKOFF;
-        }
-        is_due
     }
 }
 

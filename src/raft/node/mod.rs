@@ -23,7 +23,7 @@ pub(super) mod start;
 pub(super) mod watchdog;
 
 use super::apply::{Applier, ApplyEntry, ApplyQueue, InstallOutcome, StateMachine, Task};
-use super::config::{Config, INFLIGHT_MAX, Retention};
+use super::config::{Config, CorruptionCheck, INFLIGHT_MAX, Retention};
 use super::convert::{self, ChangeKind};
 use super::error::{Fatal, RaftError};
 use super::handle::{Handle, Leadership, MemberView, Shared, Status};
@@ -50,7 +50,7 @@ use read_index::ReadIndex;
 use rollback::RollbackGuard;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use watchdog::ApplyWatchdog;
+use watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
 
 /// Proposals stay in the inbox while this many bytes are uncommitted.
 const UNCOMMITTED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -109,6 +109,9 @@ pub(super) struct Node<L: LogStore> {
     learners: Learners,
     compactor: Compactor,
     disk_space: DiskSpace,
+    corruption: CorruptionCheck,
+    /// The earliest next leadership transfer for a disk fault, which the other members may share.
+    next_fault_transfer: Instant,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
     pending: Option<PendingReady>,
@@ -155,6 +158,8 @@ impl<L: LogStore> Node<L> {
             disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
             watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
+            corruption: config.corruption.clone(),
+            next_fault_transfer: now,
             pending: None,
             synced_commit: log.log().hard_state().commit,
             drain_deadline: None,
@@ -289,8 +294,12 @@ impl<L: LogStore> Node<L> {
             );
             self.transfer.request(None, now);
         }
-        if can_transfer && self.disk_space.should_transfer_leadership(now) {
-            tracing::warn!("out of disk space; transferring leadership");
+        if can_transfer
+            && now >= self.next_fault_transfer
+            && let Some(error) = self.disk_error()
+        {
+            tracing::warn!(error, "disk fault; transferring leadership");
+            self.next_fault_transfer = now + TRANSFER_BACKOFF;
             self.transfer.request(None, now);
         }
         self.publish_status();
@@ -934,6 +943,11 @@ impl<L: LogStore> Node<L> {
 
     // Status
 
+    fn disk_error(&self) -> Option<String> {
+        let no_space = self.disk_space.error().map(|error| error.to_string());
+        no_space.or_else(&*self.corruption)
+    }
+
     fn publish_disk_space(&self) {
         self.publish_status();
         self.shared.inbox.restrict(self.disk_space.restriction());
@@ -946,7 +960,7 @@ impl<L: LogStore> Node<L> {
 
     fn publish_status(&self) {
         let raft = &self.raw.raft;
-        let disk_error = self.disk_space.error().map(|error| error.to_string());
+        let disk_error = self.disk_error();
         let status = Status {
             raft_id: raft.id,
             term: raft.term,

@@ -22,11 +22,13 @@ use std::time::Instant;
 /// Starts the member that owns `log` and makes it the store's proposer. The log and the store must
 /// have been opened together, which validates them against each other.
 pub fn start(
-    config: Config,
+    mut config: Config,
     log: RaftLog,
     store: Store,
     outbox: Box<dyn Outbox>,
 ) -> Result<Handle, RaftError> {
+    let checked = store.clone();
+    config.corruption = Arc::new(move || checked.db().corruption());
     let mut machine = StoreMachine::new(store.clone(), config.incoming.clone());
     let applied = Applied {
         index: store.applied(),

@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
+use super::failure::FailureKind;
 use super::{files, state_dir};
 use error::{ADVICE_CORRUPT, engine_error};
 use lease::PathLease;
@@ -140,6 +141,8 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
     /// the database must be reopened.
     wal_error: OnceLock<DbError>,
+    /// The first corruption that a read has found.
+    corruption: OnceLock<String>,
     sealer: Arc<Sealer>,
     hasher: Arc<IndexHasher>,
     schema: Schema,
@@ -211,6 +214,7 @@ impl Db {
             path: path.to_owned(),
             read_only: false,
             wal_error: OnceLock::new(),
+            corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
             schema,
@@ -296,6 +300,7 @@ impl Db {
             path: path.to_owned(),
             read_only,
             wal_error: OnceLock::new(),
+            corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
             schema,
@@ -331,6 +336,26 @@ impl Db {
     /// Returns the schema as it was when the database was opened.
     pub fn schema(&self) -> &Schema {
         &self.schema
+    }
+
+    /// Describes the corruption that a read has found since the database was opened, if any.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        let reason = self.corruption.get()?;
+        Some(format!(
+            "database is corrupt ({reason}); start it with --rejoin, or restore a backup if it is \
+             the only manager"
+        ))
+    }
+
+    /// Wraps the error of a read, and records it if it shows corruption.
+    fn read_error(&self, operation: &str, error: rocksdb::Error) -> DbError {
+        if FailureKind::of_rocksdb(&error) == FailureKind::Corruption
+            && self.corruption.set(error.to_string()).is_ok()
+            && !self.read_only
+        {
+            tracing::error!(%error, "database is corrupt");
+        }
+        engine_error(operation, &self.path, error)
     }
 
     pub fn options(&self) -> DbOptions {
@@ -397,7 +422,7 @@ impl Db {
         let family = self.family(family)?;
         self.db
             .get_cf(family, key)
-            .map_err(|error| engine_error("read from", &self.path, error))
+            .map_err(|error| self.read_error("read from", error))
     }
 
     /// Reads the latest version of a `meta` record.
@@ -542,7 +567,7 @@ impl Db {
             }
             iterator
                 .status()
-                .map_err(|error| engine_error("read from", &self.path, error))?;
+                .map_err(|error| self.read_error("read from", error))?;
         }
         // The compaction writes the live rows before it deletes anything.
         if files::free_bytes(&self.path).is_ok_and(|free| free < live_bytes + GARBAGE_BYTES_MIN) {

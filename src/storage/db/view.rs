@@ -1,12 +1,11 @@
 //! Owned RocksDB snapshots and range iterators.
 
 use std::ops::Bound;
-use std::path::Path;
 use std::sync::Arc;
 
 use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 
-use super::{ColumnFamily, Db, DbError, decode_record, engine_error, range_options};
+use super::{ColumnFamily, Db, DbError, decode_record, range_options};
 use crate::storage::codec::Record;
 
 self_cell::self_cell!(
@@ -38,7 +37,7 @@ impl View {
         let family = self.db().family(family)?;
         self.snapshot()
             .get_cf(family, key)
-            .map_err(|error| engine_error("read from", self.db().path(), error))
+            .map_err(|error| self.db().read_error("read from", error))
     }
 
     /// Reads several keys, which must be sorted. Each block is read at most once.
@@ -60,7 +59,7 @@ impl View {
             .into_iter()
             .map(|value| Ok(value?.map(|value| value.to_vec())))
             .collect::<Result<_, rocksdb::Error>>()
-            .map_err(|error| engine_error("read from", self.db().path(), error))
+            .map_err(|error| self.db().read_error("read from", error))
     }
 
     /// Reads a `meta` record.
@@ -82,7 +81,7 @@ impl View {
             .snapshot()
             .raw_iterator_cf_opt(handle, range_options(from, until));
         iterator.seek_to_first();
-        Ok(Rows::new(self.db().path(), iterator))
+        Ok(Rows::new(self.db(), iterator))
     }
 
     /// Iterates over a column family without filling the block cache.
@@ -105,7 +104,7 @@ impl View {
         options.fill_cache(fill_cache);
         let mut iterator = self.snapshot().raw_iterator_cf_opt(handle, options);
         iterator.seek_to_first();
-        Ok(Rows::new(self.db().path(), iterator))
+        Ok(Rows::new(self.db(), iterator))
     }
 
     /// Iterates over the keys that start with `prefix`.
@@ -131,16 +130,16 @@ pub type Row<'a> = (&'a [u8], &'a [u8]);
 
 /// A cursor over a key range.
 pub struct Rows<'a> {
-    path: &'a Path,
+    db: &'a Db,
     iterator: DBRawIterator<'a>,
     /// True if the current row has been returned, so the next call must advance.
     consumed: bool,
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(path: &'a Path, iterator: DBRawIterator<'a>) -> Rows<'a> {
+    pub(super) fn new(db: &'a Db, iterator: DBRawIterator<'a>) -> Rows<'a> {
         Rows {
-            path,
+            db,
             iterator,
             consumed: false,
         }
@@ -156,7 +155,7 @@ impl<'a> Rows<'a> {
         if !self.consumed {
             self.iterator
                 .status()
-                .map_err(|error| engine_error("scan", self.path, error))?;
+                .map_err(|error| self.db.read_error("scan", error))?;
         }
         Ok(self.iterator.item())
     }

@@ -89,7 +89,11 @@ pub enum ValidationError {
          {truncated}; {ADVICE_RESTORE}"
     )]
     StateBehind { applied: u64, truncated: u64 },
-    #[error("the log has no member identity, but data is present; {ADVICE_RESTORE}")]
+    #[error(
+        "the log has no member identity, but data is present; {ADVICE_RESTORE}. \
+         --accept-log-loss cannot replace a missing log: on a single manager, restore the output \
+         of `swarm-db backup --without-log`"
+    )]
     NoIdentity,
     #[error(
         "raft/db/ACTIVE is missing or unreadable ({0}), but the log is in use; {ADVICE_RESTORE}"

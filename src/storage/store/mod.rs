@@ -279,6 +279,11 @@ impl Store {
     /// Opens a store. Loads names and counts, but no objects.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         upgrade(&db)?;
+        Store::load(db, options)
+    }
+
+    /// Opens a store without the one-way layout upgrade, which must precede the first write.
+    pub(crate) fn load(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         let state = State::load(&db, options.object_cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
         Ok(Store {
@@ -399,6 +404,11 @@ impl Store {
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.inner.state.load().applied
+    }
+
+    /// Upgrades the layout of a store that was opened with [`Store::load`]. Blocks.
+    pub(crate) fn upgrade_layout(&self) -> Result<(), StoreError> {
+        upgrade(&self.db())
     }
 
     /// Returns the active database. Unlike a view, it does not keep deleted rows alive.
