@@ -99,8 +99,8 @@ pub struct Status {
     pub applied: u64,
     /// All voters and learners, ordered by raft ID.
     pub members: Vec<MemberView>,
-    /// The reason this member cannot store writes: it is out of space or has detected that a disk
-    /// was reverted to an older state.
+    /// The reason this member cannot store writes: it is out of space or corrupt, or has detected
+    /// that a disk was reverted to an older state.
     pub storage_error: Option<String>,
     /// The applier or the raft thread has stalled for a reason other than a full disk.
     pub wedged: bool,

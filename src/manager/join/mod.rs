@@ -429,7 +429,7 @@ impl JoinClient<'_> {
             // Replace the peer's text: it advises a forced recovery of "this manager", which the
             // operator would take to mean the joiner.
             if status.message().starts_with(NO_LEADER)
-                || status.message() == RaftError::NoClusterLeader.to_string()
+                || status.message() == RaftError::LostLeadership.to_string()
             {
                 return JoinGroupError::NoQuorum(address);
             }

@@ -347,7 +347,7 @@ impl MembershipService {
             Some(engine) if is_engine && self.member.configuration().len() == 2 => {
                 Ok(self.admission(engine.raft_id))
             }
-            _ => Err(rejection(RaftError::NoClusterLeader)),
+            _ => Err(rejection(RaftError::LostLeadership)),
         }
     }
 
