@@ -41,6 +41,9 @@ pub const MESSAGE_UNKNOWN: &str =
 /// How long to wait for handlers and streams at the end of a term. They can no longer write.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// Maximum number of assignment streams that read their node's tasks at the same time.
+const ASSIGNMENT_LOADS_MAX: usize = 8;
+
 /// The fields of the cluster object that sessions use.
 #[derive(Clone, PartialEq)]
 pub struct ClusterInfo {
@@ -73,6 +76,8 @@ pub struct ActiveTerm {
     pub pacer: Pacer,
     /// Limits concurrent registrations.
     pub registrations: Arc<Semaphore>,
+    /// Limits the blocking threads that assignment streams use.
+    pub assignment_loads: Arc<Semaphore>,
     /// Cancelled when the term ends, before teardown.
     pub cancel: CancellationToken,
     /// Tracks streams, registrations and pending calls.
@@ -106,6 +111,7 @@ impl ActiveTerm {
         );
         let active = ActiveTerm {
             store: term.store.clone(),
+            assignment_loads: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
             registrations: Arc::new(Semaphore::new(settings.registrations_max)),
             pacer: Pacer::new(settings.assignment_wait_max),
             settings,

@@ -32,6 +32,8 @@ use crate::api::types::{
     Assignment, AssignmentChange, AssignmentsMessage, Config, Node, ResourceType, Secret, Task,
     TaskState,
 };
+use crate::runtime::blocking;
+use crate::services::orchestrator::task::{is_completed_job_task, is_runnable, is_terminal};
 use crate::storage::{
     Action, By, Change, EventBatch, Interest, ReadTx, RecvError, Store, StoreError, Subscription,
 };
@@ -148,26 +150,25 @@ impl AssignmentSet {
         true
     }
 
-    /// Reconciles the set with all of the node's tasks. Returns whether a change was queued.
+    /// Makes `tasks` the content of the set.
     pub fn resync(
         &mut self,
         tasks: &[Arc<Task>],
         source: &impl DependencySource,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let present: HashSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
         let sent_ids = self.tasks.keys();
         let gone: Vec<Arc<str>> = sent_ids
             .filter(|id| !present.contains(&***id))
             .cloned()
             .collect();
-        let mut relevant = false;
         for id in gone {
-            relevant |= self.remove(&id);
+            self.remove(&id);
         }
         for task in tasks {
-            relevant |= self.update(task, source)?;
+            self.update(task, source)?;
         }
-        Ok(relevant)
+        Ok(())
     }
 
     /// Drains the pending changes into a message. The first is complete, the rest incremental.
@@ -343,19 +344,13 @@ fn id_only_item(kind: Kind, id: String) -> Item {
 }
 
 /// Starts an assignment stream for a session.
-pub fn start(
+pub async fn start(
     active: &Arc<ActiveTerm>,
     session: OpenStream,
 ) -> Result<Feed<AssignmentsMessage>, DispatcherError> {
-    let (set, events) = view_and_watch(&active.store, &session.node_id, |tx, tasks| {
-        let mut set = AssignmentSet::default();
-        for task in tasks {
-            set.update(&task, tx)?;
-        }
-        Ok(set)
-    });
+    let (set, events) = load(active, &session.node_id, AssignmentSet::default()).await?;
     let stream = AssignmentStream {
-        set: set?,
+        set,
         driver_secrets: DriverSecrets::default(),
         events,
         batching: Batching::new(active.settings.assignment_events_max),
@@ -447,12 +442,9 @@ impl AssignmentStream {
         &mut self,
         outbox: &Outbox<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
-        let set = &mut self.set;
-        let (relevant, events) = view_and_watch(&self.active.store, &self.node_id, |tx, tasks| {
-            set.resync(&tasks, tx)
-        });
-        self.events = events;
-        if relevant? {
+        let set = std::mem::take(&mut self.set);
+        (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
+        if !self.set.pending.is_empty() {
             self.send(outbox).await;
         }
         Ok(())
@@ -527,37 +519,65 @@ fn split_off_excess(changes: &mut Vec<AssignmentChange>) -> Vec<AssignmentChange
     excess.map_or_else(Vec::new, |index| changes.split_off(index.max(1)))
 }
 
-/// Calls `work` with a node's tasks, and subscribes to subsequent changes.
-fn view_and_watch<R>(
-    store: &Store,
+/// Brings `set` up to date with the store, and subscribes to subsequent changes. Reads on the
+/// blocking pool, so that heartbeats are served while all nodes reconnect.
+async fn load(
+    active: &ActiveTerm,
     node_id: &str,
-    work: impl FnOnce(&ReadTx, Vec<Arc<Task>>) -> Result<R, StoreError>,
-) -> (Result<R, StoreError>, Subscription) {
-    let interests = [Interest::TaskNode(node_id.to_owned())];
-    store.view_and_watch(&interests, |tx| {
-        let tasks = tx.find::<Task>(By::NodeId(node_id.to_owned()))?;
-        work(tx, without_old_history(tasks))
+    mut set: AssignmentSet,
+) -> Result<(AssignmentSet, Subscription), DispatcherError> {
+    let permit = Arc::clone(&active.assignment_loads).acquire_owned();
+    let Some(Ok(permit)) = active.cancel.run_until_cancelled(permit).await else {
+        return Err(DispatcherError::Stopped);
+    };
+    let guards = (permit, active.tracker.token());
+    let (store, node_id) = (active.store.clone(), node_id.to_owned());
+    blocking(move || {
+        let _guards = guards;
+        let (tx, events) =
+            store.view_and_watch(&[Interest::TaskNode(node_id.clone())], ReadTx::clone);
+        set.resync(&tasks_to_assign(&tx, node_id, &set)?, &tx)?;
+        Ok((set, events))
     })
+    .await
 }
 
-/// Returns true if a task was told to stop and has stopped, so its agent has nothing left to do.
+/// Returns true if a task has stopped for good, so its agent has nothing left to do.
 fn is_history(task: &Task) -> bool {
-    task.desired_state >= TaskState::Shutdown as i32
-        && observed_state(task) > TaskState::Running as i32
+    is_completed_job_task(task) || (is_terminal(task) && !is_runnable(task))
 }
 
-/// Drops the oldest stopped tasks beyond [`HISTORY_BYTES_MAX`].
-fn without_old_history(mut tasks: Vec<Arc<Task>>) -> Vec<Arc<Task>> {
-    tasks.sort_by_key(|task| std::cmp::Reverse(task.meta().version().index));
+/// Returns a node's tasks without the oldest history beyond [`HISTORY_BYTES_MAX`]. Keeps all tasks
+/// that are in `sent`, since removing them would delete their containers and logs.
+fn tasks_to_assign(
+    tx: &ReadTx,
+    node_id: String,
+    sent: &AssignmentSet,
+) -> Result<Vec<Arc<Task>>, StoreError> {
+    let mut tasks = Vec::new();
+    let mut history = BTreeMap::new();
     let mut history_bytes = 0;
-    tasks.retain(|task| {
+    tx.each::<Task>(By::NodeId(node_id), |task| {
         if !is_history(task) {
-            return true;
+            tasks.push(Arc::clone(task));
+            return;
         }
         history_bytes += task.encoded_len();
-        history_bytes <= HISTORY_BYTES_MAX
-    });
-    tasks
+        history.insert(
+            (task.meta().version().index, task.id.clone()),
+            Arc::clone(task),
+        );
+        while history_bytes > HISTORY_BYTES_MAX
+            && let Some((_, oldest)) = history.pop_first()
+        {
+            history_bytes -= oldest.encoded_len();
+            if sent.tasks.contains_key(oldest.id.as_str()) {
+                tasks.push(oldest);
+            }
+        }
+    })?;
+    tasks.extend(history.into_values());
+    Ok(tasks)
 }
 
 impl DependencySource for ReadTx {
@@ -1046,43 +1066,56 @@ mod tests {
         .into_iter()
         .map(Arc::new)
         .collect();
-        assert!(set.resync(&now, &FakeSource).unwrap());
+        set.resync(&now, &FakeSource).unwrap();
         let expected = ["-secret s1", "+task changed", "-task gone", "+task new"];
         assert_eq!(take_changes(&mut set), expected);
         let settled: Vec<Arc<Task>> = now.iter().take(2).cloned().collect();
         set.remove("new");
         take_changes(&mut set);
-        assert!(!set.resync(&settled, &FakeSource).unwrap());
+        set.resync(&settled, &FakeSource).unwrap();
+        assert!(take_changes(&mut set).is_empty());
     }
 
-    #[test]
-    fn complete_set_has_all_live_tasks_and_the_newest_history() {
-        // Two of these tasks fit into the history limit.
-        let large_task = |index: u64, desired: TaskState, observed: TaskState| {
-            Arc::new(Task {
-                id: index.to_string(),
-                meta: Some(Meta {
-                    version: Some(Version { index }),
-                    ..Default::default()
-                }),
+    #[tokio::test]
+    async fn old_history_is_omitted_unless_already_sent() {
+        let store = crate::storage::testutil::TestStore::new();
+        for (id, desired, observed) in [
+            ("running", TaskState::Running, TaskState::Running),
+            ("stopping", TaskState::Shutdown, TaskState::Running),
+            ("old-job", TaskState::Complete, TaskState::Complete),
+            ("old-failure", TaskState::Shutdown, TaskState::Failed),
+            ("job", TaskState::Complete, TaskState::Complete),
+            ("failure", TaskState::Shutdown, TaskState::Failed),
+        ] {
+            let task = Task {
+                id: id.into(),
+                node_id: "n1".into(),
+                job_iteration: id.ends_with("job").then(Version::default),
                 desired_state: desired as i32,
                 status: Some(TaskStatus {
                     state: observed as i32,
+                    // Two tasks fit into the history limit.
                     message: "x".repeat(HISTORY_BYTES_MAX / 3),
                     ..Default::default()
                 }),
                 ..Default::default()
-            })
+            };
+            store.update(|tx| tx.create(task)).await.unwrap();
+        }
+        let assigned = |sent: &AssignmentSet| {
+            let tasks = store.view(|tx| tasks_to_assign(tx, "n1".into(), sent));
+            let mut ids = Vec::from_iter(tasks.unwrap().iter().map(|task| task.id.clone()));
+            ids.sort();
+            ids
         };
-        let mut tasks = vec![
-            large_task(1, TaskState::Running, TaskState::Running),
-            large_task(2, TaskState::Shutdown, TaskState::Running),
-        ];
-        tasks.extend((3..9).map(|index| large_task(index, TaskState::Shutdown, TaskState::Failed)));
-        let sent = without_old_history(tasks);
+        let mut set = AssignmentSet::default();
+        assert_eq!(assigned(&set), ["failure", "job", "running", "stopping"]);
+
+        let sent = Arc::new(plain_task("old-job", TaskState::Running));
+        set.update(&sent, &FakeSource).unwrap();
         assert_eq!(
-            Vec::from_iter(sent.iter().map(|task| task.id.as_str())),
-            ["8", "7", "2", "1"]
+            assigned(&set),
+            ["failure", "job", "old-job", "running", "stopping"]
         );
     }
 }

@@ -144,13 +144,11 @@ impl Dispatcher {
             return false;
         };
         let mut registry = active.registry.lock();
-        let Some(session) = registry.connected_session(node_id) else {
+        if !registry.is_connected(node_id) {
             return false;
-        };
-        let must_move = session
-            .forwarded_by
-            .lock()
-            .as_ref()
+        }
+        let must_move = registry
+            .forwarder(node_id)
             .is_some_and(|id| managers.contains(id));
         if must_move {
             registry.disconnect(node_id);

@@ -140,7 +140,6 @@ impl DispatcherApi for Dispatcher {
             Registration::new(&caller, request.session_id, request.description, &managers)?
         };
         let session = active.open_session(registration).await?;
-        session.forwarded_by.lock().clone_from(&caller.forwarded_by);
         let stream = session.open_stream(active.settings.session_streams_max)?;
         Ok(Response::new(session::start(&active, stream).await?))
     }
@@ -208,6 +207,6 @@ impl DispatcherApi for Dispatcher {
         let caller = caller(&request)?;
         let active = self.active()?;
         let stream = active.open_stream(&caller.node_id, &request.get_ref().session_id)?;
-        Ok(Response::new(assignments::start(&active, stream)?))
+        Ok(Response::new(assignments::start(&active, stream).await?))
     }
 }

@@ -275,6 +275,11 @@ impl Registry {
         }
     }
 
+    /// Returns the node ID of the follower that forwarded a node's latest `Session` call.
+    pub fn forwarder(&self, node_id: &str) -> Option<&String> {
+        self.entries.get(node_id)?.forwarder.as_ref()
+    }
+
     /// Returns whether the follower that forwards a node's calls appears to have failed: the
     /// follower is late, has no open stream, or had to register again within the last `window`.
     pub fn lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
@@ -299,8 +304,7 @@ impl Registry {
         let due: Vec<Arc<str>> = due.map(|(_, node_id)| Arc::clone(node_id)).collect();
         let mut grace_granted = Vec::new();
         for node_id in due {
-            let grace = extra_grace(self, &node_id);
-            let Some(entry) = self.entries.get_mut(&node_id) else {
+            let Some(entry) = self.entries.get(&node_id) else {
                 continue;
             };
             let awaits_heartbeat =
@@ -308,7 +312,10 @@ impl Registry {
             if !awaits_heartbeat || entry.grace_granted {
                 continue;
             }
-            if !grace.is_zero() {
+            let grace = extra_grace(self, &node_id);
+            if !grace.is_zero()
+                && let Some(entry) = self.entries.get_mut(&node_id)
+            {
                 (entry.grace_granted, entry.late) = (true, true);
                 self.set_deadline(&node_id, Some(now + grace));
                 grace_granted.push(node_id);
@@ -373,12 +380,10 @@ impl Registry {
         }
     }
 
-    /// Returns the node's session, if the node has a stream open on it.
-    pub fn connected_session(&self, node_id: &str) -> Option<&LiveSession> {
-        match &self.entries.get(node_id)?.presence {
-            Presence::Registered(session) if session.has_streams() => Some(session),
-            _ => None,
-        }
+    /// Returns whether a node has a session with an open stream.
+    pub fn is_connected(&self, node_id: &str) -> bool {
+        let presence = self.entries.get(node_id).map(|entry| &entry.presence);
+        matches!(presence, Some(Presence::Registered(session)) if session.has_streams())
     }
 
     /// Ends a node's session. The node keeps its deadline and may register again at once.

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::ids;
@@ -39,8 +38,6 @@ pub struct LiveSession {
     pub node_id: Arc<str>,
     /// 25 random characters, never stored.
     pub id: String,
-    /// The node ID of the manager that forwarded the latest `Session` call, if one did.
-    pub forwarded_by: Mutex<Option<String>>,
     ended: CancellationToken,
     reason: OnceLock<EndReason>,
     streams: AtomicUsize,
@@ -51,7 +48,6 @@ impl LiveSession {
         LiveSession {
             node_id,
             id: ids::new_id(),
-            forwarded_by: Mutex::default(),
             ended: CancellationToken::new(),
             reason: OnceLock::new(),
             streams: AtomicUsize::new(0),
