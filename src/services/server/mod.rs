@@ -175,6 +175,8 @@ pub async fn serve(
 ) {
     let name = listener.name();
     let close_all = CancellationToken::new();
+    // Connections run in their own tasks, which must also end if this one is aborted.
+    let _close_on_abort = close_all.clone().drop_guard();
     let service = ServiceBuilder::new()
         .layer_fn(metrics::MetricsService)
         .map_response(oversized::map_status)
