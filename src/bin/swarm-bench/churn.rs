@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tonic::Streaming;
 
 use crate::cluster::{ClusterArgs, Manager, usage};
@@ -63,7 +63,8 @@ impl Sample {
         let block_cache_bytes = manager
             .metric(r#"swarm_store_cache_bytes{cache="block"}"#)
             .await?;
-        let block_cache_mb = block_cache_bytes.unwrap_or(0) >> 20;
+        let block_cache_mb =
+            block_cache_bytes.context("the manager reports no block cache size")? >> 20;
         Ok(Sample {
             memory_mb: manager.usage()?.rss_mb.saturating_sub(block_cache_mb),
             block_cache_mb,

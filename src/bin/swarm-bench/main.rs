@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
 use disk::DiskSpeed;
 use swarm_manager::agent::exec::process::spawn::raise_open_files_limit;
@@ -89,11 +90,21 @@ async fn main() -> ExitCode {
     let cli = Cli::parse();
     raise_open_files_limit();
     let handles_signals = matches!(cli.command, Command::Agents(_));
+    let must_clean_up = matches!(&cli.command, Command::Writes(args) if args.managers.is_none());
+    let stop = CancellationToken::new();
+    let aborted = async {
+        if must_clean_up {
+            shutdown_signal().await?;
+            eprintln!("Removing the benchmark's configs; interrupt again to leave them.");
+            stop.cancel();
+        }
+        shutdown_signal().await
+    };
     // On a signal, dropping the benchmark's future kills its child processes and removes their
     // directories.
     let result = tokio::select! {
-        result = run(cli) => result,
-        signal_result = shutdown_signal(), if !handles_signals => {
+        result = run(cli, &stop) => result,
+        signal_result = aborted, if !handles_signals => {
             signal_result.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
         }
     };
@@ -115,7 +126,7 @@ async fn shutdown_signal() -> anyhow::Result<()> {
     }
 }
 
-async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
+async fn run(Cli { format, command }: Cli, stop: &CancellationToken) -> anyhow::Result<()> {
     match command {
         Command::Disk { dir, duration } => {
             let speed = DiskSpeed::measure(&dir, duration)?;
@@ -124,7 +135,7 @@ async fn run(Cli { format, command }: Cli) -> anyhow::Result<()> {
                 Format::Table => Ok(print_text(&format!("{speed}\n"))?),
             }
         }
-        Command::Writes(args) => writes::run(format, args).await,
+        Command::Writes(args) => writes::run(format, args, stop).await,
         Command::Failover(args) => failover::run(format, args).await,
         Command::Elections(args) => elections::run(format, args).await,
         Command::Recovery(args) => recovery::run(format, args).await,

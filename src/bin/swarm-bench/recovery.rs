@@ -58,6 +58,8 @@ async fn measure(args: &RecoveryArgs) -> anyhow::Result<Duration> {
         args.objects,
         &vec![b'x'; args.bytes],
         BULK_CONCURRENCY,
+        &Default::default(),
+        &mut Vec::new(),
     )
     .await?;
     let leader = cluster.wait_healthy().await?;

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::timing::retry;
@@ -69,19 +70,27 @@ pub async fn create_config(control: &mut Control, data: Vec<u8>) -> tonic::Resul
     Ok(response.into_inner().config.unwrap_or_default().id)
 }
 
-/// Creates `count` configs and returns their IDs and latencies.
+/// Creates `count` configs and appends their IDs to `ids`.
+/// Returns the latencies. A failure cancels `stop`, after which only the requests in flight finish.
 pub async fn create_configs(
     control: &Control,
     count: usize,
     data: &[u8],
     concurrency: usize,
-) -> tonic::Result<(Vec<String>, Vec<Duration>)> {
-    let writes = futures::stream::iter(0..count).map(async |_| {
+    stop: &CancellationToken,
+    ids: &mut Vec<String>,
+) -> anyhow::Result<Vec<Duration>> {
+    let numbers = (0..count).take_while(|_| !stop.is_cancelled());
+    let writes = futures::stream::iter(numbers).map(async |_| {
         let start = Instant::now();
-        let id = create_config(&mut control.clone(), data.to_vec()).await?;
-        Ok((id, start.elapsed()))
+        let id = create_config(&mut control.clone(), data.to_vec()).await;
+        (id.inspect_err(|_| stop.cancel()), start.elapsed())
     });
-    writes.buffer_unordered(concurrency).try_collect().await
+    let (results, latencies): (Vec<_>, Vec<_>) = writes.buffer_unordered(concurrency).unzip().await;
+    ids.extend(results.iter().flatten().cloned());
+    results.into_iter().try_for_each(|id| id.map(drop))?;
+    anyhow::ensure!(!stop.is_cancelled(), "stopped: nothing was measured");
+    Ok(latencies)
 }
 
 /// Adds about `total_bytes` of incompressible configs to the store.

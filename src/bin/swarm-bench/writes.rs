@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, ClusterArgs};
 use crate::disk::DiskSpeed;
@@ -31,7 +33,7 @@ pub struct WritesArgs {
     bytes: usize,
     /// Start a temporary cluster of this many managers instead of using --socket
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7))]
-    managers: Option<u8>,
+    pub managers: Option<u8>,
     /// With --managers: write through a follower
     #[arg(long)]
     follower: bool,
@@ -39,9 +41,13 @@ pub struct WritesArgs {
     cluster: ClusterArgs,
 }
 
-pub async fn run(format: Format, args: WritesArgs) -> anyhow::Result<()> {
+pub async fn run(format: Format, args: WritesArgs, stop: &CancellationToken) -> anyhow::Result<()> {
     let callers = usize::from(args.callers);
     anyhow::ensure!(args.count >= callers, "--count must be at least --callers");
+    anyhow::ensure!(
+        !args.follower || args.managers > Some(1),
+        "--follower needs at least 2 managers"
+    );
     args.cluster.prepare()?;
     let disk = DiskSpeed::baseline(&args.cluster.dir)?;
     // Declared here to keep the managers running until the function returns.
@@ -56,16 +62,18 @@ pub async fn run(format: Format, args: WritesArgs) -> anyhow::Result<()> {
         }
     };
 
+    let (data, mut ids) = (vec![b'x'; args.bytes], Vec::new());
     let start = Instant::now();
-    let (ids, latencies) =
-        create_configs(&control, args.count, &vec![b'x'; args.bytes], callers).await?;
+    let latencies = create_configs(&control, args.count, &data, callers, stop, &mut ids).await;
     let rate = args.count as f64 / start.elapsed().as_secs_f64();
     if args.managers.is_none() {
-        remove_configs(&control, ids).await?;
+        remove_configs(&control, ids)
+            .await
+            .context("cannot remove the configs named bench-*")?;
     }
 
     let ratio_to_disk = rate / disk.syncs_per_second;
-    let [p50, p90, p99] = percentiles(latencies, [50, 90, 99]);
+    let [p50, p90, p99] = percentiles(latencies?, [50, 90, 99]);
     let text = format!(
         "{callers} callers: {rate:.0} acknowledged writes/s, {ratio_to_disk:.2} times the disk's \
          sync rate (p50 {p50:.1?}, p90 {p90:.1?}, p99 {p99:.1?})"
