@@ -127,7 +127,7 @@ fn describe_node(node: &Node) -> String {
     format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
-/// Minimum length of an ID prefix, except for secrets and configs.
+/// Minimum length of an ID prefix.
 const ID_PREFIX_LEN_MIN: usize = 4;
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
@@ -292,6 +292,9 @@ pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Se
     if let Some(index) = found.iter().position(|secret| secret.id == reference) {
         return Ok(found.remove(index));
     }
+    if reference.len() < ID_PREFIX_LEN_MIN {
+        found.clear();
+    }
     let by_name = context
         .list(filters(vec![reference.to_string()], vec![]))
         .await?;
@@ -316,6 +319,9 @@ pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Co
         .await?;
     if let Some(index) = found.iter().position(|config| config.id == reference) {
         return Ok(found.remove(index));
+    }
+    if reference.len() < ID_PREFIX_LEN_MIN {
+        found.clear();
     }
     let by_name = context
         .list(filters(vec![reference.to_string()], vec![]))

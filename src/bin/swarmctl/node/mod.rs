@@ -381,16 +381,19 @@ async fn set_roles(
     target: NodeRole,
     force: bool,
 ) -> anyhow::Result<()> {
-    let mut were_live_managers = Vec::new();
+    // Read before any change, since a demoted manager closes its control socket.
+    let connected_id = connected_node_id(context).await?;
+    let mut before = Vec::new();
     for node in &args.nodes {
-        were_live_managers.push(is_live_manager(&resolve::node(context, node).await?));
+        before.push(resolve::node(context, node).await?);
         let id = update_spec(context, node, force, |spec| spec.set_desired_role(target)).await?;
         print_text(&format!("{id}\n"))?;
     }
     if args.wait {
         let deadline = Instant::now() + args.timeout;
-        for (node, was_live_manager) in args.nodes.iter().zip(were_live_managers) {
-            wait_for_role(context, node, was_live_manager, target, deadline).await?;
+        for (reference, node) in args.nodes.iter().zip(before) {
+            let (is_self, was_live_manager) = (node.id == connected_id, is_live_manager(&node));
+            wait_for_role(context, reference, is_self, was_live_manager, target, deadline).await?;
         }
     }
     Ok(())
@@ -398,16 +401,15 @@ async fn set_roles(
 
 /// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. If
 /// the demoted node `was_live_manager` before the change and is still ready, also waits for its
-/// worker certificate, so that its role can be changed again.
+/// worker certificate, so that its role can be changed again. `is_self` marks the connected manager.
 async fn wait_for_role(
     context: &mut Context,
     reference: &str,
+    is_self: bool,
     was_live_manager: bool,
     target: NodeRole,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let connected_id = connected_node_id(context).await?;
-    let mut is_self = reference == "self";
     loop {
         let node = match resolve::node(context, reference).await {
             Ok(node) => node,
@@ -415,7 +417,6 @@ async fn wait_for_role(
             Err(_) if is_self && target == NodeRole::Worker => return Ok(()),
             Err(error) => return Err(error),
         };
-        is_self = node.id == connected_id;
         let member = node.manager_status.as_ref();
         let reached = node.role == target as i32
             && match target {
@@ -539,10 +540,12 @@ pub async fn remove(
                 spec.set_desired_role(worker)
             })
             .await?;
+            let (is_self, was_live_manager) = (false, false);
             wait_for_role(
                 context,
                 &node.id,
-                false,
+                is_self,
+                was_live_manager,
                 worker,
                 Instant::now() + DEMOTION_TIMEOUT,
             )
