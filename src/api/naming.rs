@@ -3,7 +3,8 @@
 //! Tasks usually have no name of their own and derive one from their service, slot and ID. Names
 //! are compared case-insensitively using [`lower`].
 
-use super::types::{Node, NodeRole, Task};
+use super::types::task_spec::Runtime;
+use super::types::{Node, NodeRole, Task, TaskSpec};
 
 /// Returns true if the image selects a host process. The Docker CLI turns `host` into
 /// `host:latest`.
@@ -32,6 +33,15 @@ pub fn short_task_name(task: &Task) -> String {
         Some(short) => short.to_owned(),
         None => full,
     }
+}
+
+/// Returns the lower-case name of a spec's runtime.
+pub(crate) fn runtime_name(spec: &TaskSpec) -> Option<String> {
+    Some(match spec.runtime.as_ref()? {
+        Runtime::Attachment(_) => "attachment".to_owned(),
+        Runtime::Container(_) => "container".to_owned(),
+        Runtime::Generic(generic) => lower(&generic.kind),
+    })
 }
 
 /// Returns the node's user-assigned name, or else its hostname.

@@ -189,7 +189,7 @@ impl Certificate {
     }
 
     /// Parses a PEM bundle. Invalid certificates, other kinds of block and trailing text are
-    /// errors. Malformed PEM before a valid block is skipped.
+    /// errors. Malformed PEM before a valid block is skipped, as by Go's `pem.Decode`.
     pub fn parse_bundle(text: &[u8]) -> Result<Vec<Certificate>, CertError> {
         let mut certificates = Vec::new();
         let mut blocks = pem::blocks(text);

@@ -9,7 +9,7 @@ use super::error::ControlResult;
 use super::list::filter::{NameFilters, Values, enum_matches, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::{ControlService, fetch, fetch_for_update, required};
-use crate::api::naming::task_name;
+use crate::api::naming::{runtime_name, task_name};
 use crate::api::types::*;
 use crate::services::orchestrator::updater::is_dirty;
 use crate::storage::{By, ReadTx, Tx};
@@ -73,6 +73,11 @@ impl Scan for ListTasksRequest {
         let mut services = HashMap::new();
         let by = match (filter.selector(), filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
+            // Each state can take a scan, so several states are cheaper to filter from one.
+            (By::All, _) if filters.desired_states.len() == 1 => filters
+                .desired_states()
+                .next()
+                .map_or(By::All, By::DesiredState),
             (by, _) => by,
         };
         tx.try_each(by, |task: Arc<Task>| {
@@ -84,15 +89,6 @@ impl Scan for ListTasksRequest {
             Ok(())
         })
     }
-}
-
-/// Returns the runtime's name as used in filters.
-pub(super) fn runtime_name(spec: Option<&TaskSpec>) -> Option<String> {
-    Some(match spec?.runtime.as_ref()? {
-        task_spec::Runtime::Container(_) => "container".to_owned(),
-        task_spec::Runtime::Attachment(_) => "attachment".to_owned(),
-        task_spec::Runtime::Generic(generic) => generic.kind.to_lowercase(),
-    })
 }
 
 /// Selects the tasks of a stack's services. Also selects the tasks of all removed services, since
@@ -155,7 +151,7 @@ impl<'a> TaskFilter<'a> {
             String::new()
         };
         let runtime_matches = self.runtimes.is_empty()
-            || runtime_name(task.spec.as_ref()).is_some_and(|name| self.runtimes.matches(&name));
+            || runtime_name(task.spec()).is_some_and(|name| self.runtimes.matches(&name));
         self.names.all_match(&task.id, &name)
             && self.services.matches(&task.service_id)
             && runtime_matches

@@ -279,7 +279,7 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's tasks from the store's task digests and collects the movable ones.
+/// Counts a service's tasks and collects the movable ones.
 fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,
@@ -287,17 +287,15 @@ fn collect_movable(
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
-    for (id, digest) in context.view.task_digests(by)? {
-        if digest.desired_state > RUNNING {
-            continue;
-        }
-        if digest.state == RUNNING && digest.desired_state == RUNNING {
+    context.view.each::<Task>(by, |task| {
+        if task.desired_state == RUNNING && task.status().state == RUNNING {
             running += 1;
-            tasks.entry(digest.node_id).or_default().push(id);
-        } else {
-            waiting.push(id);
+            let on_node = tasks.entry(task.node_id.clone()).or_default();
+            on_node.push(task.id.as_str().into());
+        } else if task.desired_state <= RUNNING {
+            waiting.push(task.id.clone());
         }
-    }
+    })?;
     // Each running task beyond the replica count is a replacement that runs beside its old task.
     // Replacements that are still starting are added below.
     let mut moving = running.saturating_sub(task::replicas(&service));

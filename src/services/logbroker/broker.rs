@@ -317,11 +317,11 @@ impl Selection {
             }
         }
         for id in selector.service_ids {
-            for (_, task) in view.task_digests(By::ServiceId(id))? {
-                if follow || task.state >= TaskState::Running as i32 {
-                    nodes.insert(task.node_id);
+            view.each::<Task>(By::ServiceId(id), |task| {
+                if follow || task.status().state >= TaskState::Running as i32 {
+                    nodes.insert(task.node_id.clone());
                 }
-            }
+            })?;
         }
         Ok(Selection { nodes, unscheduled })
     }

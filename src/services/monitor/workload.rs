@@ -15,9 +15,11 @@ use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Network, Node, Service, Task, TaskState};
 use crate::api::{naming, pair};
 use crate::services::bootstrap::default_cluster;
-use crate::services::orchestrator::task::{self, COMPLETE, FAILED, NEW, REJECTED, RUNNING};
+use crate::services::orchestrator::task::{
+    self, COMPLETE, FAILED, NEW, REJECTED, RUNNING, SlotKey,
+};
 use crate::services::orchestrator::updater::is_dirty;
-use crate::storage::tables::digest::{TaskCounts, TaskDigest};
+use crate::storage::tables::digest::TaskCounts;
 use crate::storage::{By, ReadTx, StoreError};
 
 /// A task that has run this long no longer counts as crash-looping.
@@ -260,6 +262,14 @@ fn exited_unexpectedly(service: &Service, state: i32) -> bool {
     matches!(state, FAILED | REJECTED) || (state == COMPLETE && !task::is_job(service))
 }
 
+/// The fields that [`read_failures`] keeps per task, which take far less memory than the task.
+struct TaskDigest {
+    slot: SlotKey,
+    desired_state: i32,
+    state: i32,
+    version: u64,
+}
+
 /// Sets `restarting` and `last_error`. Skips running tasks whose slot has no exit in its history.
 fn fill_failures(
     view: &ReadTx,
@@ -275,7 +285,13 @@ fn fill_failures(
     let mut digests = Vec::new();
     view.each::<Task>(By::ServiceId(service.id.clone()), |task| {
         if exited_unexpectedly(service, task.status().state) || Failures::before(task).is_some() {
-            digests.push((task.id.clone(), TaskDigest::of(task)));
+            let digest = TaskDigest {
+                slot: SlotKey::of(task, service),
+                desired_state: task.desired_state,
+                state: task.status().state,
+                version: task.meta().version().index,
+            };
+            digests.push((task.id.clone(), digest));
         }
     })?;
     let exited = || {
@@ -293,11 +309,11 @@ fn fill_failures(
     if is_periodic && last_exit.is_none_or(|(_, task)| task.state == COMPLETE) {
         return Ok(());
     }
-    let slots: HashSet<_> = exited().map(|(_, task)| slot(task)).collect();
+    let slots: HashSet<_> = exited().map(|(_, task)| &task.slot).collect();
     for (id, digest) in &digests {
         let is_live = digest.desired_state <= COMPLETE && digest.state != COMPLETE;
         if is_live
-            && (digest.state != RUNNING || slots.contains(&slot(digest)))
+            && (digest.state != RUNNING || slots.contains(&digest.slot))
             && let Some(task) = get_if_up_to_date(id)?
             && (digest.state != RUNNING || state_age(&task, now) < STABLE_SECS)
             && let Some(failures) = Failures::before(&task)
@@ -310,11 +326,6 @@ fn fill_failures(
         }
     }
     Ok(())
-}
-
-/// Returns a task's slot number, and its node if it is global.
-fn slot(task: &TaskDigest) -> (u64, &str) {
-    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
 }
 
 fn pending_reason(task: &Task) -> &'static str {

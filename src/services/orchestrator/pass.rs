@@ -111,7 +111,8 @@ fn task_ids(view: &ReadTx, by: By) -> Result<Vec<String>, StoreError> {
 }
 
 /// Deletes a task whose service does not exist. A task that is still stopping keeps its resources
-/// and is left to the reaper.
+/// and is left to the reaper. One that was never told to stop is deleted at once, as in SwarmKit;
+/// its agent stops it when the assignment is removed.
 fn remove_if_ownerless(tx: &mut Tx, id: &str) -> Result<(), StoreError> {
     let Some(task) = tx.get::<Task>(id)? else {
         return Ok(());

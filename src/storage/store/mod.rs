@@ -28,13 +28,12 @@ use tokio::sync::{Notify, mpsc};
 
 use super::crypto::seal::DekRing;
 use super::db::{ColumnFamily, Db, DbError, meta};
-use super::tables::keys::Id;
 use super::tables::upgrade::upgrade;
 use super::tables::{By, rows};
 use crate::api::types::{Task, TaskState};
 
 use super::membership::Membership;
-use super::tables::digest::{TaskCounts, TaskDigest};
+use super::tables::digest::TaskCounts;
 use super::tables::object::{StoreObject, Table};
 use super::watch::events::{Interest, Registry, Subscription};
 use super::{ProposeError, StoreError, metrics};
@@ -193,12 +192,13 @@ impl ReadTx {
         }
         let mut lost = summary::RunningOnDownNodes::new();
         for node_id in self.down_node_ids()? {
-            for (_, task) in self.task_digests(By::NodeId(node_id.clone()))? {
+            self.each::<Task>(By::NodeId(node_id.clone()), |task| {
+                let iteration = task.job_iteration.map(|version| version.index);
                 let count = lost
-                    .entry((task.service_id, task.job_iteration))
+                    .entry((task.service_id.clone(), iteration))
                     .or_default();
-                *count += u64::from(task.state == TaskState::Running as i32);
-            }
+                *count += u64::from(task.status().state == TaskState::Running as i32);
+            })?;
         }
         Ok(cached.get_or_init(|| lost))
     }
@@ -220,15 +220,6 @@ impl ReadTx {
     /// Counts the matching objects. Constant time for [`By::All`].
     pub fn count<T: StoreObject>(&self, by: By) -> Result<usize, StoreError> {
         self.reader().count(T::TABLE, &by)
-    }
-
-    /// Returns the ID and digest of each matching task. A digest takes far less memory than a task.
-    pub(crate) fn task_digests(&self, by: By) -> Result<Vec<(Id, TaskDigest)>, StoreError> {
-        let mut digests = Vec::new();
-        self.each::<Task>(by, |task| {
-            digests.push((task.id.as_str().into(), TaskDigest::of(task)))
-        })?;
-        Ok(digests)
     }
 
     /// Calls `f`, in ID order, with each task whose desired and observed states satisfy `matches`.

@@ -14,36 +14,6 @@ pub const SERVICE_NAMES_MAX: usize = 32;
 /// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
 pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
 
-/// The most frequently read fields of a task.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskDigest {
-    pub service_id: String,
-    pub node_id: String,
-    pub slot: u64,
-    /// The desired `TaskState`.
-    pub desired_state: i32,
-    /// The observed `TaskState`.
-    pub state: i32,
-    /// `meta.version.index`.
-    pub version: u64,
-    /// Set only for jobs.
-    pub job_iteration: Option<u64>,
-}
-
-impl TaskDigest {
-    pub fn of(task: &Task) -> TaskDigest {
-        TaskDigest {
-            service_id: task.service_id.clone(),
-            node_id: task.node_id.clone(),
-            slot: task.slot,
-            desired_state: task.desired_state,
-            state: task.status().state,
-            version: task.meta().version().index,
-            job_iteration: task.job_iteration.as_ref().map(|version| version.index),
-        }
-    }
-}
-
 /// Task counts by desired and observed state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskCounts {
@@ -171,7 +141,7 @@ impl Discarded {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::{TaskStatus, Version};
+    use crate::api::types::TaskStatus;
     use crate::storage::codec;
 
     fn task(desired: TaskState, observed: TaskState) -> Task {
@@ -181,8 +151,6 @@ mod tests {
                 state: observed as i32,
                 ..Default::default()
             }),
-            job_iteration: Some(Version { index: 4 }),
-            slot: 7,
             ..Default::default()
         }
     }
@@ -210,10 +178,6 @@ mod tests {
 
     #[test]
     fn records_round_trip_and_stay_small() {
-        let digest = TaskDigest::of(&task(TaskState::Running, TaskState::Pending));
-
-        assert_eq!((digest.slot, digest.job_iteration), (7, Some(4)));
-
         let mut discarded = Discarded::default();
         for index in 0..5000 {
             discarded.record(u64::MAX - 5000 + index);

@@ -4,11 +4,10 @@ use std::borrow::Cow;
 
 use super::object::Table;
 use super::{KeySink, NameRule, Schema};
-use crate::api::naming::{lower, task_name};
+use crate::api::naming::{lower, runtime_name, task_name};
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task,
-    TaskSpec, Volume,
+    Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
 };
 use crate::storage::tables::keys::Index;
 use crate::storage::{By, StoreError};
@@ -221,15 +220,6 @@ pub fn task_matches(task: &Task, by: &By) -> bool {
             .any(|config| config.config_id == *id),
         _ => false,
     }
-}
-
-/// Returns the lower-case name of a spec's runtime.
-fn runtime_name(spec: &TaskSpec) -> Option<String> {
-    Some(match spec.runtime.as_ref()? {
-        Runtime::Attachment(_) => "attachment".to_owned(),
-        Runtime::Container(_) => "container".to_owned(),
-        Runtime::Generic(generic) => lower(&generic.kind),
-    })
 }
 
 impl Schema for Volume {

@@ -65,41 +65,50 @@ pub fn upgrade(db: &Arc<Db>) -> Result<(), StoreError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::Task;
     use crate::storage::db::{Schema, meta};
     use crate::storage::testutil::TestStore;
 
     #[tokio::test]
     async fn opening_layout_2_deletes_only_obsolete_entries() {
-        let on_node = |id| {
-            ValueBuilder::new(Table::Task, Index::Node)
-                .text(id)
-                .with_id("task")
+        let mut store = TestStore::new();
+        let task = Task {
+            id: "task".into(),
+            service_id: "service".into(),
+            node_id: "node".into(),
+            ..Default::default()
         };
-        let store = TestStore::new();
-        {
-            let db = store.db();
-            let mut changes = db.changes();
-            let schema = Schema {
-                version: 2,
-                created_by: "0.1.0".into(),
-            };
-            changes.put_record(meta::SCHEMA, &schema).unwrap();
-            changes.put(ColumnFamily::Idx, &on_node(""), &[]);
-            changes.put(ColumnFamily::Idx, &on_node("node"), &[]);
-            changes.commit().unwrap();
-        }
+        store.update(|tx| tx.create(task)).await.unwrap();
+        let obsolete = OBSOLETE_PREFIXES.iter();
+        let obsolete = Vec::from_iter(obsolete.map(|prefix| [prefix, &b"task"[..]].concat()));
 
-        let store = store.reopen();
-        let db = store.db();
-        assert_eq!(
-            db.record::<Schema>(meta::SCHEMA).unwrap().unwrap().version,
-            3
-        );
-        assert!(db.get(ColumnFamily::Idx, &on_node("")).unwrap().is_none());
-        assert!(
-            db.get(ColumnFamily::Idx, &on_node("node"))
-                .unwrap()
-                .is_some()
-        );
+        // An interrupted upgrade leaves obsolete entries in layout 3.
+        for version in [2, 3] {
+            {
+                let db = store.db();
+                let mut changes = db.changes();
+                let schema = Schema {
+                    version,
+                    created_by: "0.1.0".into(),
+                };
+                changes.put_record(meta::SCHEMA, &schema).unwrap();
+                for key in &obsolete {
+                    changes.put(ColumnFamily::Idx, key, &[]);
+                }
+                changes.commit().unwrap();
+            }
+
+            store = store.reopen();
+            let db = store.db();
+            assert_eq!(
+                db.record::<Schema>(meta::SCHEMA).unwrap().unwrap().version,
+                3
+            );
+            for key in &obsolete {
+                assert!(db.get(ColumnFamily::Idx, key).unwrap().is_none());
+            }
+            assert_eq!(store.len(Table::Task), 1);
+            assert!(store.check().unwrap().is_clean());
+        }
     }
 }

@@ -393,7 +393,15 @@ async fn set_roles(
         let deadline = Instant::now() + args.timeout;
         for (reference, node) in args.nodes.iter().zip(before) {
             let (is_self, was_live_manager) = (node.id == connected_id, is_live_manager(&node));
-            wait_for_role(context, reference, is_self, was_live_manager, target, deadline).await?;
+            wait_for_role(
+                context,
+                reference,
+                is_self,
+                was_live_manager,
+                target,
+                deadline,
+            )
+            .await?;
         }
     }
     Ok(())

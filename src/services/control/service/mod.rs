@@ -12,9 +12,9 @@ use super::error::{ControlError, ControlResult};
 use super::list::filter::{NameFilters, Values, first_or_all, labels_match};
 use super::list::{Emit, Scan};
 use super::network::has_ingress;
-use super::task::runtime_name;
 use super::validate::{limits, service};
 use super::{ControlService, fetch, fetch_for_update, present, required};
+use crate::api::naming::runtime_name;
 use crate::api::network::{is_ingress, needs_ingress};
 use crate::api::types::*;
 use crate::api::{defaults, ids, time};
@@ -101,7 +101,7 @@ impl Scan for ListServicesRequest {
         let by = first_or_all([by_name, by_name_prefix, by_id_prefix, by_runtime]);
         tx.try_each(by, |service: Arc<Service>| {
             let annotations = service.spec().annotations.as_ref();
-            let runtime = || runtime_name(service.spec().task.as_ref());
+            let runtime = || runtime_name(service.spec().task());
             let name = annotations.map_or("", |annotations| &annotations.name);
             if names.all_match(&service.id, name)
                 && labels_match(&filters.labels, annotations.map(|a| &a.labels))

@@ -40,8 +40,7 @@ impl ControlService {
     }
 }
 
-/// Counts a service's tasks without decoding them, using the store's task summaries (digests) for
-/// jobs and its per-state counters otherwise.
+/// Counts a service's tasks. Reads them only for jobs, since the store's counts ignore iterations.
 fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     let on_down_nodes = tx.running_on_down_nodes()?;
     let on_down_nodes = |iteration| {
@@ -88,14 +87,14 @@ fn count_job(
     iteration: u64,
 ) -> ControlResult<()> {
     let mut unfinished = 0;
-    for (_, task) in tx.task_digests(By::ServiceId(status.service_id.clone()))? {
-        if task.job_iteration != Some(iteration) {
-            continue;
+    tx.each::<Task>(By::ServiceId(status.service_id.clone()), |task| {
+        if task.job_iteration == Some(Version { index: iteration }) {
+            let state = task.status().state;
+            status.running_tasks += u64::from(state == RUNNING);
+            status.completed_tasks += u64::from(state == COMPLETE);
+            unfinished += u64::from(task.desired_state <= COMPLETE && state != COMPLETE);
         }
-        status.running_tasks += u64::from(task.state == RUNNING);
-        status.completed_tasks += u64::from(task.state == COMPLETE);
-        unfinished += u64::from(task.desired_state <= COMPLETE && task.state != COMPLETE);
-    }
+    })?;
     status.desired_tasks = match mode {
         Some(Mode::ReplicatedJob(mode)) => mode.max_concurrent,
         Some(Mode::GlobalJob(_)) => unfinished,

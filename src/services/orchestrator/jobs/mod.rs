@@ -119,8 +119,7 @@ async fn load_iteration(
     Ok(progress)
 }
 
-/// Builds the progress of `iteration` without decoding whole tasks. Also returns the IDs of tasks
-/// of other iterations.
+/// Builds the progress of `iteration`. Also returns the IDs of tasks of other iterations.
 fn scan(
     view: &ReadTx,
     service_id: String,
@@ -128,13 +127,13 @@ fn scan(
 ) -> Result<(JobProgress, Vec<String>), StoreError> {
     let mut progress = JobProgress::new(iteration);
     let mut stale = Vec::new();
-    for (id, digest) in view.task_digests(By::ServiceId(service_id))? {
-        if digest.job_iteration == Some(iteration) {
-            progress.record_task(digest.slot, digest.desired_state, digest.state);
-        } else if digest.desired_state < REMOVE {
-            stale.push(id.to_string());
+    view.each::<Task>(By::ServiceId(service_id), |task| {
+        if task.job_iteration.map(|version| version.index) == Some(iteration) {
+            progress.record_task(task.slot, task.desired_state, task.status().state);
+        } else if task.desired_state < REMOVE {
+            stale.push(task.id.clone());
         }
-    }
+    })?;
     Ok((progress, stale))
 }
 

@@ -150,13 +150,11 @@ impl Reconciler for Reaper {
         }
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
         self.to_scan.clear();
-        view.each::<Task>(By::DesiredState(TaskState::Remove), |task| {
-            self.queue_for_task(task)
-        })?;
+        view.each_task_in_states(
+            |desired, observed| desired == REMOVE || observed == ORPHANED,
+            |task| self.queue_for_task(task),
+        )?;
         view.each::<Task>(By::ServiceId(String::new()), |task| {
-            self.queue_for_task(task)
-        })?;
-        view.each::<Task>(By::TaskState(TaskState::Orphaned), |task| {
             self.queue_for_task(task)
         })?;
         self.slots

@@ -33,11 +33,15 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
             ScanScope::DownNode(id) => By::NodeId(id),
             ScanScope::RemovedService(id) => By::ServiceId(id),
         };
-        let tasks = read(&store, move |view| view.task_digests(by)).await?;
-        let removed = tasks
-            .into_iter()
-            .filter(|(_, task)| task.desired_state == REMOVE);
-        cleanup.extend(removed.map(|(id, _)| id.to_string()));
+        cleanup = read(&store, move |view| {
+            view.each::<Task>(by, |task| {
+                if task.desired_state == REMOVE {
+                    cleanup.insert(task.id.clone());
+                }
+            })?;
+            Ok(cleanup)
+        })
+        .await?;
     }
     if pass.check_all_slots {
         let limit = pass.history_limit;

@@ -13,7 +13,7 @@ use crate::services::orchestrator::pass::{CREATIONS_MAX, VacantSlot, create_in_s
 use crate::services::orchestrator::slots::{self, Slots};
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
-use crate::services::orchestrator::updater::is_rolling_back;
+use crate::services::orchestrator::updater::{is_in_progress, is_rolling_back};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
 /// Scales a service to its replica count. Returns true if another pass is needed.
@@ -80,13 +80,17 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
         return Ok(None);
     };
     let by_service = By::ServiceId(id.to_owned());
-    let mut census = SlotCensus::default();
-    view.each::<Task>(by_service.clone(), |task| census.add(&service, task))?;
-    let tasks = match census.into_steady_slots(&service) {
-        Some(slots) => Tasks::Steady(slots),
-        None => Tasks::All(view.find(by_service)?),
-    };
-    Ok(Some((service, tasks)))
+    let counts = view.task_counts_of_service(id);
+    let runnable = counts.sum(|desired, _| desired <= task::COMPLETE);
+    // A census that is certain to fail would only read the tasks twice.
+    if !is_in_progress(&service) && runnable <= task::replicas(&service) {
+        let mut census = SlotCensus::default();
+        view.each::<Task>(by_service.clone(), |task| census.add(&service, task))?;
+        if let Some(slots) = census.into_steady_slots(&service) {
+            return Ok(Some((service, Tasks::Steady(slots))));
+        }
+    }
+    Ok(Some((service, Tasks::All(view.find(by_service)?))))
 }
 
 /// Returns the tasks of the slots that remain with `desired` replicas.
@@ -135,7 +139,7 @@ async fn scale_up(
 }
 
 /// Creates the next tasks of a [`ScaleUp`], unless the service has changed. Returns true if it
-/// created any.
+/// created any. The pass after the last creation recounts the slots.
 async fn continue_scale_up(
     store: &Store,
     batch: &mut Batch,
@@ -156,7 +160,7 @@ async fn continue_scale_up(
         .take(CREATIONS_MAX as usize)
         .collect();
     let created = create_tasks(batch, pass, &service, slots).await?;
-    if created {
+    if created && !remainder.empty_slots.is_empty() {
         pass.mode.scale_ups.insert(service.id.clone(), remainder);
     }
     Ok(created)
