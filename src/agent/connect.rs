@@ -97,12 +97,7 @@ impl Broker {
                 remotes: self.remotes.clone(),
             });
         }
-        self.select_remote(&[]).await
-    }
-
-    /// Connects to a remote manager that is not in `excludes` (node IDs or addresses).
-    pub async fn select_remote(&self, excludes: &[&str]) -> Result<Connection, ConnectError> {
-        let remote = self.remotes.select(excludes)?;
+        let remote = self.remotes.select(&[])?;
         let result = tokio::time::timeout(DIAL_TIMEOUT, self.dialer.dial(&remote.addr)).await;
         let error = match result {
             Ok(Ok(channel)) => {

@@ -120,6 +120,7 @@ struct Queue {
 /// A callback that receives the task ID and status after each write attempt, even a failed one.
 pub type OnStatus = Arc<dyn Fn(&str, &TaskStatus) + Send + Sync>;
 
+#[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
@@ -160,10 +161,7 @@ impl TaskDb {
     ) -> Result<(TaskDb, Vec<StoredTask>), DbError> {
         let disk = Disk::open(path, key)?;
         let stored = disk.read_all()?;
-        let shared = Arc::new(Shared {
-            queue: Mutex::default(),
-            wake: Condvar::new(),
-        });
+        let shared = Arc::new(Shared::default());
         let writer = Writer {
             stored_ids: stored.iter().map(|stored| stored.task.id.clone()).collect(),
             deletes_since_compaction: 0,
@@ -280,7 +278,7 @@ impl Writer {
                         .put_task(&mut batch, task, !self.stored_ids.contains(&task.id))?;
                 }
                 for id in &assignments.unassign {
-                    self.disk.unassign(&mut batch, id)?;
+                    batch.delete_cf(self.disk.family(ASSIGNED)?, id);
                 }
             }
             Change::Delete(ids) => {
@@ -414,11 +412,6 @@ impl Disk {
         status: &TaskStatus,
     ) -> Result<(), DbError> {
         self.put_sealed(batch, STATUS, id, &status.encode_to_vec())
-    }
-
-    fn unassign(&self, batch: &mut WriteBatch, id: &str) -> Result<(), DbError> {
-        batch.delete_cf(self.family(ASSIGNED)?, id);
-        Ok(())
     }
 
     fn delete(&self, batch: &mut WriteBatch, id: &str) -> Result<(), DbError> {

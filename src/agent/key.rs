@@ -122,10 +122,9 @@ impl WorkerKey {
     /// Writes one copy for each KEK.
     fn write(&self, path: &Path, keks: &[&Kek]) -> Result<(), KeyError> {
         let copies = keks.iter().map(|kek| WrappedKey::wrap(&self.0, kek));
-        let mut copies = copies.collect::<io::Result<Vec<WrappedKey>>>();
-        let first = copies.as_mut().ok().and_then(Vec::pop);
-        let record = copies.and_then(|more| {
-            let first = first.ok_or_else(|| io::Error::other("no KEK given"))?;
+        let copies: io::Result<Vec<WrappedKey>> = copies.collect();
+        let record = copies.and_then(|mut more| {
+            let first = more.pop().ok_or_else(|| io::Error::other("no KEK given"))?;
             let record = KeyRecord {
                 version: VERSION,
                 first,

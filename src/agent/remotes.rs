@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rand::Rng;
+use rand::seq::IndexedRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -96,17 +97,10 @@ impl Remotes {
             })
             .map(|(remote, weight)| (remote, (*weight).max(0) as f64 + SELECTION_BIAS))
             .collect();
-        let total: f64 = candidates.iter().map(|(_, share)| share).sum();
-        let (last, _) = candidates.last().ok_or(NoRemotes)?;
-        let mut point = rng.random::<f64>() * total;
-        for (remote, share) in &candidates {
-            point -= share;
-            if point < 0.0 {
-                return Ok((*remote).clone());
-            }
-        }
-        // Reachable only through floating-point rounding.
-        Ok((*last).clone())
+        let (remote, _) = candidates
+            .choose_weighted(rng, |(_, share)| *share)
+            .map_err(|_| NoRemotes)?;
+        Ok((*remote).clone())
     }
 
     /// Replaces the set with the managers in a session message, using each listed weight as an

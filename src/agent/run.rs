@@ -292,13 +292,7 @@ impl SessionLoop {
             self.backoff = Duration::ZERO;
         }
         self.fail_if_untrusted = false;
-        self.phase.send_if_modified(|phase| {
-            let first = matches!(phase, Phase::Starting);
-            if first {
-                *phase = Phase::Ready;
-            }
-            first
-        });
+        self.phase.send_replace(Phase::Ready);
         tracing::info!(manager = session.target(), "registered with the managers");
         let started_at = Instant::now();
         let end = session.run(&self.context).await;

@@ -60,25 +60,23 @@ impl TestExecutor {
 /// A [`TestExecutor`] shared between a test and the agent.
 pub(crate) struct SharedExecutor(pub(crate) Arc<TestExecutor>);
 
+#[tonic::async_trait]
 impl Executor for SharedExecutor {
-    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        Box::pin(std::future::ready(Ok(self.0.description.lock().clone())))
+    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+        Ok(self.0.description.lock().clone())
     }
 
-    fn configure(&self, node: Arc<Node>) -> BoxFuture<'_, Result<(), ExecutorError>> {
+    async fn configure(&self, node: Arc<Node>) -> Result<(), ExecutorError> {
         self.0.record(format!("configure {}", node.id));
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 
-    fn set_network_keys(
-        &self,
-        keys: Arc<Vec<EncryptionKey>>,
-    ) -> BoxFuture<'_, Result<(), ExecutorError>> {
+    async fn set_network_keys(&self, keys: Arc<Vec<EncryptionKey>>) -> Result<(), ExecutorError> {
         self.0.record(format!("{} keys", keys.len()));
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 
-    fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
+    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
         if self.0.panicking_task.lock().as_deref() == Some(&task.id) {
             panic!("injected panic");
         }
@@ -87,15 +85,12 @@ impl Executor for SharedExecutor {
             exit: self.0.exit_signal(&task.id),
             id: task.id.clone(),
         };
-        Box::pin(std::future::ready(Ok(
-            Arc::new(controller) as Arc<dyn Controller>
-        )))
+        Ok(Arc::new(controller))
     }
 
-    fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
+    async fn retain(&self, task_ids: BTreeSet<String>) {
         let ids: Vec<String> = task_ids.into_iter().collect();
         self.0.record(format!("retain {}", ids.join(" ")));
-        Box::pin(std::future::ready(()))
     }
 }
 
@@ -106,45 +101,40 @@ struct TestController {
 }
 
 impl TestController {
-    fn record_success(&self, what: &str) -> BoxFuture<'_, Result<(), TaskError>> {
+    fn record_success(&self, what: &str) -> Result<(), TaskError> {
         self.executor.record(format!("{what} {}", self.id));
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 }
 
+#[tonic::async_trait]
 impl Controller for TestController {
-    fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
+    async fn update(&self, _task: Arc<Task>) -> Result<(), TaskError> {
         self.record_success("update")
     }
-    fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
+    async fn prepare(&self) -> Result<(), TaskError> {
         self.record_success("prepare")
     }
-    fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
+    async fn start(&self) -> Result<(), TaskError> {
         self.record_success("start")
     }
-    fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            self.exit.notified().await;
-            Ok(())
-        })
+    async fn wait(&self) -> Result<(), TaskError> {
+        self.exit.notified().await;
+        Ok(())
     }
-    fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
+    async fn shutdown(&self) -> Result<(), TaskError> {
         self.record_success("shutdown")
     }
-    fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>> {
+    async fn terminate(&self) -> Result<(), TaskError> {
         self.record_success("terminate")
     }
-    fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            if self.executor.removals_hang.load(Ordering::Acquire) {
-                std::future::pending::<()>().await;
-            }
-            self.record_success("remove").await
-        })
+    async fn remove(&self) -> Result<(), TaskError> {
+        if self.executor.removals_hang.load(Ordering::Acquire) {
+            std::future::pending::<()>().await;
+        }
+        self.record_success("remove")
     }
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
+    async fn close(&self) {}
 }
 
 /// A call received by a [`FakeManager`].

@@ -82,10 +82,8 @@ impl Worker {
         reporter: Arc<Reporter>,
     ) -> (Worker, JoinHandle<()>) {
         let (worker, inbox) = Worker::channel();
-        let db = Arc::new(db);
         let mut actor = Actor {
-            sink: Arc::new(DbSink(db.clone())),
-            db,
+            db: Arc::new(db),
             executor,
             dependencies,
             reporter,
@@ -154,12 +152,10 @@ impl Worker {
     }
 }
 
-/// A sink that stores statuses. The database then passes them to the reporter.
-struct DbSink(Arc<TaskDb>);
-
-impl StatusSink for DbSink {
+/// The database passes each status to the reporter after storing it.
+impl StatusSink for TaskDb {
     fn put(&self, task_id: &str, status: TaskStatus) {
-        self.0.put_status(task_id, status);
+        self.put_status(task_id, status);
     }
 }
 
@@ -178,7 +174,6 @@ struct TaskEntry {
 
 struct Actor {
     db: Arc<TaskDb>,
-    sink: Arc<dyn StatusSink>,
     executor: Arc<dyn Executor>,
     dependencies: Arc<Dependencies>,
     reporter: Arc<Reporter>,
@@ -341,8 +336,7 @@ impl Actor {
 
     fn spawn(&mut self, task: Arc<Task>) {
         let id = task.id.clone();
-        let (handle, join_handle) =
-            TaskHandle::spawn(task, self.executor.clone(), self.sink.clone());
+        let (handle, join_handle) = TaskHandle::spawn(task, self.executor.clone(), self.db.clone());
         let entry = TaskEntry {
             handle,
             driver: join_handle.abort_handle(),

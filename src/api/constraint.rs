@@ -41,7 +41,8 @@ pub struct Constraint {
 enum Key {
     Id,
     Hostname,
-    Address(IpPattern),
+    /// The network that must contain the node's address, or `None` if the value is invalid.
+    Address(Option<IpNet>),
     Role,
     Os,
     Architecture,
@@ -49,15 +50,6 @@ enum Key {
     EngineLabel(String),
     /// Never satisfied.
     Unknown,
-}
-
-/// The value of a `node.ip` constraint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IpPattern {
-    One(IpAddr),
-    Network(IpNet),
-    /// Neither an address nor a network: never satisfied.
-    Invalid,
 }
 
 const NODE_LABEL_PREFIX: &str = "node.labels.";
@@ -148,7 +140,7 @@ impl Constraint {
             self.equals(labels.get(key).map_or("", String::as_str))
         };
         let equal = match &self.key {
-            Key::Unknown | Key::Address(IpPattern::Invalid) => return false,
+            Key::Unknown | Key::Address(None) => return false,
             Key::Id => self.equals(&node.id),
             Key::Hostname => self.equals(&description.hostname),
             Key::Role => self.equals(role_name(super::pair::effective_role(node))),
@@ -156,7 +148,10 @@ impl Constraint {
             Key::Architecture => self.equals(&description.platform().architecture),
             Key::NodeLabel(key) => label_equals(&node.spec().annotations().labels, key),
             Key::EngineLabel(key) => label_equals(&description.engine().labels, key),
-            Key::Address(pattern) => pattern.matches_node(node),
+            Key::Address(Some(network)) => {
+                let address = node.status().addr.parse::<IpAddr>();
+                address.is_ok_and(|address| network.contains(&address.to_canonical()))
+            }
         };
         equal != self.negated
     }
@@ -168,53 +163,29 @@ impl Constraint {
 
 impl Key {
     fn parse(key: &str, value: &str) -> Key {
-        let fixed_keys = [
-            ("node.id", Key::Id),
-            ("node.hostname", Key::Hostname),
-            ("node.role", Key::Role),
-            ("node.platform.os", Key::Os),
-            ("node.platform.arch", Key::Architecture),
-        ];
-        if let Some((_, parsed)) = fixed_keys
-            .into_iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(key))
-        {
-            return parsed;
-        }
-        if key.eq_ignore_ascii_case("node.ip") {
-            return Key::Address(IpPattern::parse(value));
-        }
         if let Some(label) = label_after_prefix(key, NODE_LABEL_PREFIX) {
             return Key::NodeLabel(label.to_owned());
         }
         if let Some(label) = label_after_prefix(key, ENGINE_LABEL_PREFIX) {
             return Key::EngineLabel(label.to_owned());
         }
-        Key::Unknown
+        match key.to_ascii_lowercase().as_str() {
+            "node.id" => Key::Id,
+            "node.hostname" => Key::Hostname,
+            "node.ip" => Key::Address(parse_network(value)),
+            "node.role" => Key::Role,
+            "node.platform.os" => Key::Os,
+            "node.platform.arch" => Key::Architecture,
+            _ => Key::Unknown,
+        }
     }
 }
 
-impl IpPattern {
-    fn parse(value: &str) -> IpPattern {
-        if let Ok(address) = value.parse::<IpAddr>() {
-            IpPattern::One(address.to_canonical())
-        } else if let Ok(network) = value.parse::<IpNet>() {
-            IpPattern::Network(canonical_network(network))
-        } else {
-            IpPattern::Invalid
-        }
-    }
-
-    /// Returns true if the node's observed address is known and matches.
-    fn matches_node(self, node: &Node) -> bool {
-        let Ok(actual) = node.status().addr.parse::<IpAddr>() else {
-            return false;
-        };
-        match self {
-            IpPattern::One(address) => address == actual.to_canonical(),
-            IpPattern::Network(network) => network.contains(&actual.to_canonical()),
-            IpPattern::Invalid => false,
-        }
+/// Parses a network, or a single address as the network that contains only it.
+fn parse_network(value: &str) -> Option<IpNet> {
+    match value.parse::<IpAddr>() {
+        Ok(address) => Some(address.to_canonical().into()),
+        Err(_) => value.parse().ok().map(canonical_network),
     }
 }
 

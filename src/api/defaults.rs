@@ -3,11 +3,13 @@
 //! Stored specs keep exactly what the user sent, so defaults can change between releases.
 //! [`fill_service_spec`] is applied to a copy for clients that request the defaults.
 
+use std::sync::LazyLock;
+
 use prost_types::Duration;
 
 use super::types::update_config::{FailureAction, UpdateOrder};
 use super::types::{
-    ContainerSpec, RestartPolicy, ServiceSpec, UpdateConfig, restart_policy, task_spec,
+    ContainerSpec, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig, restart_policy, task_spec,
 };
 
 /// How long a container may take to stop before it is killed.
@@ -46,6 +48,17 @@ pub fn restart_policy() -> RestartPolicy {
         condition: RESTART_CONDITION as i32,
         delay: Some(RESTART_DELAY),
         ..Default::default()
+    }
+}
+
+impl TaskSpec {
+    /// Returns the container spec, which is empty if the task has another runtime.
+    pub fn container(&self) -> &ContainerSpec {
+        static EMPTY: LazyLock<ContainerSpec> = LazyLock::new(ContainerSpec::default);
+        match &self.runtime {
+            Some(task_spec::Runtime::Container(container)) => container,
+            _ => &EMPTY,
+        }
     }
 }
 

@@ -31,13 +31,17 @@ pub fn new_id() -> String {
 /// dropped and the next [`ID_LEN`] are kept.
 fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
     bytes[0] |= 0x80;
-    let mut limbs = [u32::from(bytes[0]), 0, 0, 0, 0];
-    for (limb, part) in limbs[1..].iter_mut().zip(bytes[1..].chunks_exact(4)) {
-        *limb = part
-            .iter()
-            .fold(0, |limb, byte| limb << 8 | u32::from(*byte));
-    }
-    let mut digits = [0u8; DIGITS];
+    to_base36(&bytes, DIGITS)[1..=ID_LEN].to_owned()
+}
+
+/// Encodes a big-endian number in lowercase base 36, zero-padded to `width` digits.
+pub(crate) fn to_base36(number: &[u8], width: usize) -> String {
+    let limb = |part: &[u8]| {
+        part.iter()
+            .fold(0, |limb, byte| limb << 8 | u32::from(*byte))
+    };
+    let mut limbs: Vec<u32> = number.rchunks(4).rev().map(limb).collect();
+    let mut digits = vec![0; width];
     for part in digits.rchunks_mut(CHUNK_DIGITS) {
         let mut rest = divide(&mut limbs);
         for digit in part.iter_mut().rev() {
@@ -45,7 +49,7 @@ fn id_from_bytes(mut bytes: [u8; RANDOM_BYTES]) -> String {
             rest /= 36;
         }
     }
-    digits[1..=ID_LEN].iter().copied().map(char::from).collect()
+    digits.into_iter().map(char::from).collect()
 }
 
 /// Divides a big-endian number by 36^[`CHUNK_DIGITS`] in place and returns the remainder.

@@ -4,7 +4,7 @@
 //! nanoseconds of the same sign and, unlike a standard duration, may be negative. No function here
 //! panics on out-of-range input.
 
-use std::time::{Duration as StdDuration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration as StdDuration, SystemTime};
 
 use prost_types::{Duration, Timestamp};
 use time::OffsetDateTime;
@@ -63,27 +63,12 @@ fn apply_test_offset(now: SystemTime) -> Option<SystemTime> {
 
 /// Converts a system time to a timestamp, saturating at ±292 billion years.
 pub fn from_system(time: SystemTime) -> Timestamp {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => Timestamp {
-            seconds: i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
-            nanos: after.subsec_nanos() as i32,
-        },
-        Err(before) => {
-            let nanos = i128::try_from(before.duration().as_nanos()).unwrap_or(i128::MAX);
-            timestamp_from_nanos(-nanos)
-        }
-    }
+    time.into()
 }
 
 /// Converts a timestamp to a system time, or `None` if the platform cannot represent it.
 pub(crate) fn to_system(time: &Timestamp) -> Option<SystemTime> {
-    let nanos = timestamp_nanos(time);
-    let distance = nanos_to_std(nanos.unsigned_abs())?;
-    if nanos < 0 {
-        UNIX_EPOCH.checked_sub(distance)
-    } else {
-        UNIX_EPOCH.checked_add(distance)
-    }
+    SystemTime::try_from(*time).ok()
 }
 
 /// Returns the signed number of nanoseconds since the Unix epoch.
@@ -134,11 +119,8 @@ pub fn from_std(duration: StdDuration) -> Duration {
 /// Converts to a standard duration. Returns `None` if it is negative.
 pub(crate) fn to_std(duration: &Duration) -> Option<StdDuration> {
     let nanos = duration_nanos(duration);
-    if nanos < 0 {
-        None
-    } else {
-        nanos_to_std(nanos.unsigned_abs())
-    }
+    let seconds = u64::try_from(nanos.div_euclid(NANOS_PER_SECOND)).ok()?;
+    Some(StdDuration::new(seconds, (nanos % NANOS_PER_SECOND) as u32))
 }
 
 /// Converts to a standard duration, treating an absent or negative one as zero.
@@ -160,12 +142,6 @@ pub fn rfc3339_nano(time: &Timestamp) -> String {
         .ok()
         .and_then(|time| time.format(&Rfc3339).ok())
         .unwrap_or_default()
-}
-
-fn nanos_to_std(nanos: u128) -> Option<StdDuration> {
-    let per_second = NANOS_PER_SECOND.unsigned_abs();
-    let seconds = u64::try_from(nanos / per_second).ok()?;
-    Some(StdDuration::new(seconds, (nanos % per_second) as u32))
 }
 
 fn saturate(seconds: i128) -> i64 {

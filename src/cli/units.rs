@@ -62,7 +62,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, String> {
 
 /// Parses a duration such as `500ms`, `1m30s` or `2160h`.
 pub fn parse_duration(text: &str) -> Result<prost_types::Duration, String> {
-    let duration: Duration = if text == "0" {
+    let duration = if text == "0" {
         Duration::ZERO
     } else {
         humantime::parse_duration(text).map_err(|error| {

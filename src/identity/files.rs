@@ -56,12 +56,8 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
 
 /// Removes a file if it exists.
 pub fn remove(path: &Path) -> Result<(), FileError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(file_error("remove", path)(error))
-        }
-        _ => Ok(()),
-    }
+    files::if_exists(fs::remove_file(path)).map_err(file_error("remove", path))?;
+    Ok(())
 }
 
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
@@ -87,11 +83,7 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
 }
 
 pub fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
-    match read(path) {
-        Ok(content) => Ok(Some(content)),
-        Err(error) if error.is_missing() => Ok(None),
-        Err(error) => Err(error),
-    }
+    files::if_exists(fs::read(path)).map_err(file_error("read", path))
 }
 
 /// Creates a directory and its missing parents with `mode`. Existing ones are unchanged.

@@ -117,18 +117,12 @@ pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, Addres
         }
         None => (text, DEFAULT_REMOTE_PORT),
     };
-    let on_interface: Vec<IpAddr> = if_addrs::get_if_addrs()
-        .map_err(|error| invalid(format!("cannot list the network interfaces: {error}")))?
-        .into_iter()
-        .filter(|interface| interface.name == host)
-        .map(|interface| interface.ip())
-        .collect();
-    match on_interface
-        .iter()
-        .find(|ip| ip.is_ipv4())
-        .or(on_interface.first())
-    {
-        Some(ip) => Ok(SocketAddr::new(*ip, port)),
+    let all = all_addresses()
+        .map_err(|error| invalid(format!("cannot list the network interfaces: {error}")))?;
+    let on_interface = all.iter().filter(|address| address.interface == host);
+    // Prefer IPv4.
+    match on_interface.min_by_key(|address| address.ip.is_ipv6()) {
+        Some(address) => Ok(SocketAddr::new(address.ip, port)),
         None => Err(invalid(
             "it must be an IP address or a network interface, with an optional port".to_string(),
         )),

@@ -78,19 +78,13 @@ impl ChangeHandler {
         if current.root().roots_pem() == roots {
             return;
         }
-        let root = RootCa::from_roots(roots, self.security.clock().now());
-        let result = root.map_err(|error| error.to_string()).and_then(|root| {
-            self.security
-                .replace_root(root)
-                .map_err(|error| error.to_string())
-        });
-        match result {
-            Ok(()) => {
-                tracing::info!("updated root certificates")
-            }
-            Err(error) => {
-                tracing::error!(%error, "cannot update root certificates")
-            }
+        let replace = || {
+            let root = RootCa::from_roots(roots, self.security.clock().now())?;
+            anyhow::Ok(self.security.replace_root(root)?)
+        };
+        match replace() {
+            Ok(()) => tracing::info!("updated root certificates"),
+            Err(error) => tracing::error!(%error, "cannot update root certificates"),
         }
     }
 }

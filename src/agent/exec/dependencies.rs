@@ -10,7 +10,6 @@ use parking_lot::RwLock;
 use super::TaskError;
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Assignment, AssignmentChange, Config, Secret, Task, VolumeAssignment};
 
 #[derive(Default)]
@@ -48,6 +47,7 @@ impl Dependencies {
     }
 
     /// Returns the IDs of all secrets, configs and volumes.
+    #[cfg(test)]
     pub fn ids(&self) -> (Vec<String>, Vec<String>, Vec<String>) {
         let stores = self.0.read();
         (
@@ -111,7 +111,7 @@ impl TaskDependencies {
     /// Returns a referenced secret, preferring a secret driver's task-specific value, which is
     /// stored as `<id>.<task ID>`.
     pub fn secret(&self, id: &str) -> Result<Arc<Secret>, TaskError> {
-        let references = self.container().map_or(&[][..], |spec| &spec.secrets);
+        let references = &self.task.spec().container().secrets;
         if !references.iter().any(|reference| reference.secret_id == id) {
             return Err(unauthorized("secret", id));
         }
@@ -127,7 +127,7 @@ impl TaskDependencies {
 
     /// Returns a referenced config.
     pub fn config(&self, id: &str) -> Result<Arc<Config>, TaskError> {
-        let references = self.container().map_or(&[][..], |spec| &spec.configs);
+        let references = &self.task.spec().container().configs;
         if !references.iter().any(|reference| reference.config_id == id) {
             return Err(unauthorized("config", id));
         }
@@ -143,13 +143,6 @@ impl TaskDependencies {
         }
         let stores = self.all.0.read();
         require(stores.volumes.get(id), "volume", id, stores.initialized)
-    }
-
-    fn container(&self) -> Option<&crate::api::types::ContainerSpec> {
-        match self.task.spec().runtime.as_ref()? {
-            Runtime::Container(spec) => Some(spec),
-            _ => None,
-        }
     }
 }
 
@@ -179,6 +172,7 @@ fn require<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::types::task_spec::Runtime;
     use crate::api::types::{
         ConfigReference, ContainerSpec, SecretReference, TaskSpec, VolumeAttachment,
     };

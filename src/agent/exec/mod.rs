@@ -15,8 +15,6 @@ pub mod sim;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-
 use crate::api::types::{
     ContainerStatus, EncryptionKey, LogStream, Node, NodeDescription, PortStatus, Task,
 };
@@ -67,25 +65,23 @@ pub struct ExecutorError {
 }
 
 /// A task runtime.
+#[tonic::async_trait]
 pub trait Executor: Send + Sync + 'static {
     /// Returns the node's platform, resources and plugins. The agent adds hostname and TLS info.
-    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>>;
+    async fn describe(&self) -> Result<NodeDescription, ExecutorError>;
 
     /// Handles a change to the node object, other than to its status or metadata.
-    fn configure(&self, _node: Arc<Node>) -> BoxFuture<'_, Result<(), ExecutorError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn configure(&self, _node: Arc<Node>) -> Result<(), ExecutorError> {
+        Ok(())
     }
 
     /// Installs new overlay network keys. The default ignores them.
-    fn set_network_keys(
-        &self,
-        _keys: Arc<Vec<EncryptionKey>>,
-    ) -> BoxFuture<'_, Result<(), ExecutorError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn set_network_keys(&self, _keys: Arc<Vec<EncryptionKey>>) -> Result<(), ExecutorError> {
+        Ok(())
     }
 
     /// Creates the controller for a task. A non-temporary error rejects or fails the task.
-    fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>>;
+    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError>;
 
     /// Returns a cursor at the start of a task's log, or `None` if the executor keeps no logs.
     fn log(&self, _task_id: &str) -> Option<Box<dyn LogCursor>> {
@@ -94,45 +90,44 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Frees the resources of all tasks except the given ones. Called after each complete
     /// assignment set with the tasks that are assigned or being removed.
-    fn retain(&self, _task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
+    async fn retain(&self, _task_ids: BTreeSet<String>) {}
 }
 
 /// The lifecycle operations of one task.
+#[tonic::async_trait]
 pub trait Controller: Send + Sync + 'static {
     /// Replaces the task object for subsequent steps.
-    fn update(&self, task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn update(&self, task: Arc<Task>) -> Result<(), TaskError>;
 
-    fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn prepare(&self) -> Result<(), TaskError>;
 
     /// Starts the task and waits until it is running and, if it has a health check, healthy.
-    fn start(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn start(&self) -> Result<(), TaskError>;
 
     /// Waits for the task to exit. Returns `Ok` for exit code 0.
-    fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn wait(&self) -> Result<(), TaskError>;
 
     /// Stops the task gracefully, kills it after its grace period, and waits for it to exit.
-    fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn shutdown(&self) -> Result<(), TaskError>;
 
     /// Kills the task and waits for it to exit.
-    fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn terminate(&self) -> Result<(), TaskError>;
 
     /// Stops the task if necessary and frees its resources.
-    fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>>;
+    async fn remove(&self) -> Result<(), TaskError>;
 
     /// Releases the controller without stopping the task. Later calls fail with
     /// [`TaskError::Closed`].
-    fn close(&self) -> BoxFuture<'_, ()>;
+    async fn close(&self);
 
     /// Returns the runtime status, once the task has been started.
-    fn container_status(&self) -> BoxFuture<'_, Option<ContainerStatus>> {
-        Box::pin(std::future::ready(None))
+    async fn container_status(&self) -> Option<ContainerStatus> {
+        None
     }
 
     /// Returns the ports bound on the host.
-    fn port_status(&self) -> BoxFuture<'_, Option<PortStatus>> {
-        Box::pin(std::future::ready(None))
+    async fn port_status(&self) -> Option<PortStatus> {
+        None
     }
 
     /// Returns a non-fatal warning for the task status, such as an unenforced limit.

@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-
 use super::{Controller, Executor, ExecutorError, TaskError};
 use crate::agent::host;
 use crate::api::types::{EngineDescription, NodeDescription, PluginDescription, Resources, Task};
@@ -14,9 +12,10 @@ use crate::api::types::{EngineDescription, NodeDescription, PluginDescription, R
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoneExecutor;
 
+#[tonic::async_trait]
 impl Executor for NoneExecutor {
-    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        let description = NodeDescription {
+    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+        Ok(NodeDescription {
             resources: Some(Resources::default()),
             engine: Some(EngineDescription {
                 engine_version: host::engine_version(),
@@ -27,15 +26,12 @@ impl Executor for NoneExecutor {
                 ..Default::default()
             }),
             ..host::name_and_platform()
-        };
-        Box::pin(std::future::ready(Ok(description)))
+        })
     }
 
-    fn controller(
-        &self,
-        _task: Arc<Task>,
-    ) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        let error = TaskError::fatal("this node runs no tasks (--executor none)");
-        Box::pin(std::future::ready(Err(error)))
+    async fn controller(&self, _task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
+        Err(TaskError::fatal(
+            "this node runs no tasks (--executor none)",
+        ))
     }
 }

@@ -331,7 +331,6 @@ fn retry_delay(attempt: u32) -> Duration {
 mod tests {
     use std::collections::{BTreeMap, VecDeque};
 
-    use futures::future::BoxFuture;
     use parking_lot::Mutex;
     use tokio::sync::mpsc;
 
@@ -389,39 +388,38 @@ mod tests {
 
     struct ScriptedController(Arc<Script>);
 
+    #[tonic::async_trait]
     impl Controller for ScriptedController {
-        fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("update"))
+        async fn update(&self, _task: Arc<Task>) -> Result<(), TaskError> {
+            self.0.call("update").await
         }
-        fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("prepare"))
+        async fn prepare(&self) -> Result<(), TaskError> {
+            self.0.call("prepare").await
         }
-        fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("start"))
+        async fn start(&self) -> Result<(), TaskError> {
+            self.0.call("start").await
         }
-        fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("wait"))
+        async fn wait(&self) -> Result<(), TaskError> {
+            self.0.call("wait").await
         }
-        fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("shutdown"))
+        async fn shutdown(&self) -> Result<(), TaskError> {
+            self.0.call("shutdown").await
         }
-        fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("terminate"))
+        async fn terminate(&self) -> Result<(), TaskError> {
+            self.0.call("terminate").await
         }
-        fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-            Box::pin(self.0.call("remove"))
+        async fn remove(&self) -> Result<(), TaskError> {
+            self.0.call("remove").await
         }
-        fn close(&self) -> BoxFuture<'_, ()> {
-            Box::pin(async {
-                self.0.calls.lock().push("close");
-            })
+        async fn close(&self) {
+            self.0.calls.lock().push("close");
         }
-        fn container_status(&self) -> BoxFuture<'_, Option<ContainerStatus>> {
-            Box::pin(std::future::ready(Some(ContainerStatus {
+        async fn container_status(&self) -> Option<ContainerStatus> {
+            Some(ContainerStatus {
                 container_id: "c".to_owned(),
                 pid: 7,
                 exit_code: 0,
-            })))
+            })
         }
         fn warning(&self) -> Option<String> {
             self.0.warning.clone()
@@ -430,18 +428,16 @@ mod tests {
 
     struct ScriptedExecutor(Arc<Script>);
 
+    #[tonic::async_trait]
     impl Executor for ScriptedExecutor {
-        fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-            Box::pin(std::future::ready(Ok(NodeDescription::default())))
+        async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+            Ok(NodeDescription::default())
         }
-        fn controller(
-            &self,
-            _task: Arc<Task>,
-        ) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-            Box::pin(std::future::ready(match &self.0.creation_error {
+        async fn controller(&self, _task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
+            match &self.0.creation_error {
                 Some(error) => Err(error.clone()),
-                None => Ok(Arc::new(ScriptedController(self.0.clone())) as Arc<dyn Controller>),
-            }))
+                None => Ok(Arc::new(ScriptedController(self.0.clone()))),
+            }
         }
     }
 

@@ -83,7 +83,7 @@ struct Evaluation<'e, 'c> {
 impl Evaluation<'_, '_> {
     fn eval_nodes(&mut self, nodes: &[Node], dot: &Value) -> EvalResult<()> {
         for node in nodes {
-            self.charge_step()?;
+            self.charge(STEP_WORK)?;
             match node {
                 Node::Text(text) => self.write(text)?,
                 Node::Action(pipeline) => {
@@ -99,10 +99,6 @@ impl Evaluation<'_, '_> {
             }
         }
         Ok(())
-    }
-
-    fn charge_step(&mut self) -> EvalResult<()> {
-        self.charge(STEP_WORK)
     }
 
     /// Deducts `bytes` from the expander's work budget.
@@ -204,13 +200,8 @@ impl Evaluation<'_, '_> {
 
     /// Assigns to the innermost variable of that name.
     fn set_variable(&mut self, name: &str, value: Value) {
-        if let Some((_, slot)) = self
-            .variables
-            .iter_mut()
-            .rev()
-            .find(|(variable, _)| variable == name)
-        {
-            *slot = value;
+        if let Some(variable) = self.variable(name) {
+            *variable = value;
         }
     }
 
@@ -234,10 +225,13 @@ impl Evaluation<'_, '_> {
     }
 
     fn eval_operand(&mut self, operand: &Operand, dot: &Value) -> EvalResult<Value> {
-        self.charge_step()?;
+        self.charge(STEP_WORK)?;
         let term = match &operand.term {
             Term::Dot => dot.clone(),
-            Term::Variable(name) => self.variable(name)?,
+            Term::Variable(name) => match self.variable(name) {
+                Some(value) => value.clone(),
+                None => return invalid(format!("undefined variable \"${name}\"")),
+            },
             Term::Function(name) => self.call(name, &[], dot, None)?,
             Term::Str(value) => Value::Str(value.clone()),
             Term::Int(value) => Value::Int(*value),
@@ -249,16 +243,9 @@ impl Evaluation<'_, '_> {
         self.eval_fields(term, &operand.fields)
     }
 
-    fn variable(&self, name: &str) -> EvalResult<Value> {
-        match self
-            .variables
-            .iter()
-            .rev()
-            .find(|(variable, _)| variable == name)
-        {
-            Some((_, value)) => Ok(value.clone()),
-            None => invalid(format!("undefined variable \"${name}\"")),
-        }
+    fn variable(&mut self, name: &str) -> Option<&mut Value> {
+        let (_, value) = self.variables.iter_mut().rfind(|(key, _)| key == name)?;
+        Some(value)
     }
 
     fn eval_fields(&mut self, term: Value, fields: &[String]) -> EvalResult<Value> {

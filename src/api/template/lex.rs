@@ -49,32 +49,25 @@ pub(super) fn split(template: &str) -> Result<Vec<Piece>, TemplateError> {
     while let Some((text, after)) = rest.split_once(LEFT_DELIMITER) {
         let (after, trim_end) = strip_left_marker(after);
         push_text(&mut pieces, text, trim_start, trim_end);
-        let (action, next, trim_next) = if after.starts_with("/*") {
-            let (next, trim_next) = skip_comment(after)?;
-            (None, next, trim_next)
+        (rest, trim_start) = if after.starts_with("/*") {
+            skip_comment(after)?
         } else {
             let (tokens, next, trim_next) = lex_action(after)?;
-            (Some(tokens), next, trim_next)
+            pieces.push(Piece::Action(tokens));
+            (next, trim_next)
         };
-        pieces.extend(action.map(Piece::Action));
-        rest = next;
-        trim_start = trim_next;
     }
     push_text(&mut pieces, rest, trim_start, false);
     Ok(pieces)
 }
 
-fn push_text(pieces: &mut Vec<Piece>, text: &str, trim_start: bool, trim_end: bool) {
-    let text = if trim_start {
-        text.trim_start_matches(SPACE)
-    } else {
-        text
-    };
-    let text = if trim_end {
-        text.trim_end_matches(SPACE)
-    } else {
-        text
-    };
+fn push_text(pieces: &mut Vec<Piece>, mut text: &str, trim_start: bool, trim_end: bool) {
+    if trim_start {
+        text = text.trim_start_matches(SPACE);
+    }
+    if trim_end {
+        text = text.trim_end_matches(SPACE);
+    }
     if !text.is_empty() {
         pieces.push(Piece::Text(text.to_owned()));
     }

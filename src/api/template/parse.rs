@@ -60,6 +60,10 @@ const FUNCTIONS: [&str; 20] = [
     "or", "print", "printf", "println", "slice", "urlquery",
 ];
 
+const KEYWORDS: [&str; 10] = [
+    "block", "break", "continue", "define", "else", "end", "if", "range", "template", "with",
+];
+
 /// Parses a template, which may call `custom_functions` as well as the built-ins.
 pub(super) fn parse(template: &str, custom_functions: &[&str]) -> Result<Vec<Node>, TemplateError> {
     let mut parser = Parser {
@@ -394,23 +398,7 @@ impl Action {
 
     fn keyword(&self) -> Option<&str> {
         match self.peek() {
-            Some(Token::Word(word))
-                if matches!(
-                    word.as_str(),
-                    "block"
-                        | "break"
-                        | "continue"
-                        | "define"
-                        | "else"
-                        | "end"
-                        | "if"
-                        | "range"
-                        | "template"
-                        | "with"
-                ) =>
-            {
-                Some(word)
-            }
+            Some(Token::Word(word)) if KEYWORDS.contains(&word.as_str()) => Some(word),
             _ => None,
         }
     }
@@ -455,11 +443,12 @@ impl Action {
             };
             names.push(name.clone());
             self.skip();
-            if self.consume(&Token::Declare) {
-                return check_declaration(names, in_range).map(|names| (names, true));
-            }
-            if self.consume(&Token::Assign) {
-                return check_declaration(names, in_range).map(|names| (names, false));
+            let declares = self.consume(&Token::Declare);
+            if declares || self.consume(&Token::Assign) {
+                if names.len() > 2 {
+                    return Err(error("too many declarations"));
+                }
+                return Ok((names, declares));
             }
             if !self.consume(&Token::Comma) {
                 break;
@@ -471,11 +460,4 @@ impl Action {
         self.pos = start_pos;
         Ok((Vec::new(), false))
     }
-}
-
-fn check_declaration(names: Vec<String>, in_range: bool) -> Result<Vec<String>, TemplateError> {
-    if names.len() > if in_range { 2 } else { 1 } {
-        return Err(error("too many declarations"));
-    }
-    Ok(names)
 }

@@ -3,46 +3,15 @@
 use anyhow::{Context as _, bail};
 use zeroize::Zeroizing;
 
-use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::{DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use swarm_manager::storage::crypto::seal::DekRing;
 use swarm_manager::storage::state_dir::StateDir;
-
-/// Unlock key options.
-#[derive(clap::Args)]
-pub struct Unlock {
-    #[command(flatten)]
-    args: UnlockArgs,
-}
 
 /// The data keys of a stopped node.
 pub struct NodeKeys {
     pub ring: DekRing,
     /// Whether an unlock key was needed.
     pub locked: bool,
-}
-
-impl Unlock {
-    /// Reads the unlock keys. Call only once, since they may come from standard input.
-    pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
-        self.args.read()
-    }
-
-    /// Loads the data keys of a stopped node.
-    pub fn keys(&self, dir: &StateDir) -> anyhow::Result<NodeKeys> {
-        node_keys(dir, &self.read()?)
-    }
-
-    /// Extracts the data keys from a node key file's contents. Errors mention the file's `name`,
-    /// and `valid_when`, a phrase that says when the required unlock key was valid.
-    pub fn parse_node_keys(
-        &self,
-        content: &[u8],
-        name: &str,
-        valid_when: &str,
-    ) -> anyhow::Result<NodeKeys> {
-        parse_node_keys(content, name, valid_when, &self.read()?)
-    }
 }
 
 /// Loads the data keys from the PEM headers of the node key.
@@ -59,7 +28,9 @@ pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys>
     )
 }
 
-fn parse_node_keys(
+/// Extracts the data keys from a node key file's contents. Errors mention the file's `name`, and
+/// `valid_when`, a phrase that says when the required unlock key was valid.
+pub fn parse_node_keys(
     content: &[u8],
     name: &str,
     valid_when: &str,

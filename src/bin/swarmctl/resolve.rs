@@ -6,9 +6,11 @@ use anyhow::bail;
 use futures::TryStreamExt as _;
 
 use crate::Context;
+use swarm_manager::api::list::ListRequest;
 use swarm_manager::api::network;
 use swarm_manager::api::types;
 use swarm_manager::api::types::*;
+use swarm_manager::storage::StoreObject;
 
 pub use swarm_manager::api::naming::node_name;
 
@@ -207,19 +209,16 @@ pub async fn network(context: &mut Context, name: &str) -> anyhow::Result<Networ
     single_match("network", name, all)
 }
 
-pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<Cluster> {
+pub async fn clusters(context: &mut Context) -> anyhow::Result<Vec<Cluster>> {
     let request = ListClustersRequest::default();
-    let found = context
-        .control
-        .list_clusters(request)
-        .await?
-        .into_inner()
-        .clusters;
-    let matching = found
-        .into_iter()
-        .filter(|cluster| cluster.id == reference || cluster_name(cluster) == reference)
-        .collect();
-    single_match("cluster", reference, matching)
+    let response = context.control.list_clusters(request).await?;
+    Ok(response.into_inner().clusters)
+}
+
+pub async fn cluster(context: &mut Context, reference: &str) -> anyhow::Result<Cluster> {
+    let mut found = clusters(context).await?;
+    found.retain(|cluster| cluster.id == reference || cluster_name(cluster) == reference);
+    single_match("cluster", reference, found)
 }
 
 /// Finds a task by ID, ID prefix, or slot such as `web.3` (the newest task there).
@@ -277,6 +276,25 @@ pub async fn tasks_where(
     Ok(pages.try_concat().await?)
 }
 
+/// Finds an object by ID, then by name, then by ID prefix. `request` takes names and ID prefixes.
+async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
+    context: &mut Context,
+    reference: &str,
+    request: impl Fn(Vec<String>, Vec<String>) -> R,
+) -> anyhow::Result<R::Object> {
+    let values = vec![reference.to_owned()];
+    let mut by_id = context.list(request(vec![], values.clone())).await?;
+    if let Some(index) = by_id.iter().position(|object| object.id() == reference) {
+        return Ok(by_id.remove(index));
+    }
+    if reference.len() < ID_PREFIX_LEN_MIN {
+        by_id.clear();
+    }
+    let by_name = context.list(request(values, vec![])).await?;
+    let found = if by_name.is_empty() { by_id } else { by_name };
+    single_match(R::Object::TABLE.name(), reference, found)
+}
+
 /// Finds a secret by ID, name or ID prefix, in that order.
 pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Secret> {
     let filters = |names: Vec<String>, id_prefixes: Vec<String>| ListSecretsRequest {
@@ -286,23 +304,7 @@ pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Se
             ..Default::default()
         }),
     };
-    let mut found = context
-        .list(filters(vec![], vec![reference.to_string()]))
-        .await?;
-    if let Some(index) = found.iter().position(|secret| secret.id == reference) {
-        return Ok(found.remove(index));
-    }
-    if reference.len() < ID_PREFIX_LEN_MIN {
-        found.clear();
-    }
-    let by_name = context
-        .list(filters(vec![reference.to_string()], vec![]))
-        .await?;
-    single_match(
-        "secret",
-        reference,
-        if by_name.is_empty() { found } else { by_name },
-    )
+    by_id_or_name(context, reference, filters).await
 }
 
 /// Finds a config by ID, name or ID prefix, in that order.
@@ -314,23 +316,7 @@ pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Co
             ..Default::default()
         }),
     };
-    let mut found = context
-        .list(filters(vec![], vec![reference.to_string()]))
-        .await?;
-    if let Some(index) = found.iter().position(|config| config.id == reference) {
-        return Ok(found.remove(index));
-    }
-    if reference.len() < ID_PREFIX_LEN_MIN {
-        found.clear();
-    }
-    let by_name = context
-        .list(filters(vec![reference.to_string()], vec![]))
-        .await?;
-    single_match(
-        "config",
-        reference,
-        if by_name.is_empty() { found } else { by_name },
-    )
+    by_id_or_name(context, reference, filters).await
 }
 
 /// Names of nodes and services by ID, for readable lists.

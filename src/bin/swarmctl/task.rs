@@ -16,7 +16,6 @@ use swarm_manager::api::time;
 use swarm_manager::api::types::*;
 use swarm_manager::cli::output::{Row, print_text};
 use swarm_manager::cli::units::age;
-use swarm_manager::docker_api::container_of;
 use swarm_manager::services::orchestrator::task::{
     is_completed_job_task, is_terminal, slot_order_key,
 };
@@ -279,9 +278,7 @@ fn row<'a>(names: &Names, task: &Task, args: &'a ListArgs) -> TaskRow<'a> {
         },
         age: age(status.timestamp.as_ref(), &time::now()),
         node_id: task.node_id.clone(),
-        image: container_of(task.spec.as_ref())
-            .map_or("", |container| &container.image)
-            .to_owned(),
+        image: task.spec().container().image.clone(),
         ports: view::ports(status.port_status.iter().flat_map(|status| &status.ports)),
         labels: task.service_annotations.clone().unwrap_or_default().labels,
         is_history: false,

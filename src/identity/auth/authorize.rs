@@ -18,7 +18,7 @@ use std::task::{Context, Poll};
 use http::{HeaderMap, Request, Response};
 use tonic::body::Body;
 use tonic::{Code, Status};
-use tower::{Layer, Service};
+use tower::Service;
 
 use super::audit::Audit;
 use super::forwarded::{self, Forwarded};
@@ -289,32 +289,11 @@ fn role_list(roles: &[Role]) -> String {
     format!("[{}]", units.join(" "))
 }
 
-/// A layer that applies an [`Authorizer`] to every service of a server.
-#[derive(Clone)]
-pub struct AuthorizeLayer(Arc<Authorizer>);
-
-impl AuthorizeLayer {
-    pub fn new(authorizer: Arc<Authorizer>) -> AuthorizeLayer {
-        AuthorizeLayer(authorizer)
-    }
-}
-
-impl<S> Layer<S> for AuthorizeLayer {
-    type Service = Authorized<S>;
-
-    fn layer(&self, inner: S) -> Authorized<S> {
-        Authorized {
-            authorizer: self.0.clone(),
-            inner,
-        }
-    }
-}
-
-/// See [`AuthorizeLayer`].
+/// A service that applies an [`Authorizer`] before it calls `inner`.
 #[derive(Clone)]
 pub struct Authorized<S> {
-    authorizer: Arc<Authorizer>,
-    inner: S,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) inner: S,
 }
 
 impl<S, B> Service<Request<B>> for Authorized<S>

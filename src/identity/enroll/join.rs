@@ -170,11 +170,7 @@ async fn download_root_once(
     digest: Option<&Digest>,
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
-    let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let transport = TransportSecurity::unverified(clock)?;
-    let channel = connect::connect(&address, transport).await;
-    let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    let roots = request_root(&address, channel).await?;
+    let roots = request_root(managers, TransportSecurity::unverified(clock)?).await?;
     let found = sha256(&roots);
     if let Some(expected) = digest.copied()
         && found != expected
@@ -254,19 +250,22 @@ pub async fn fetch_current_root(
     managers: &dyn Managers,
     security: &SecurityConfig,
 ) -> Result<RootCa, JoinError> {
-    let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let channel = connect::connect(&address, TransportSecurity::node(security)).await;
-    let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    let roots = request_root(&address, channel).await?;
+    let roots = request_root(managers, TransportSecurity::node(security)).await?;
     Ok(RootCa::from_roots(&roots, security.clock().now())?)
 }
 
-async fn request_root(address: &Address, channel: Channel) -> Result<Vec<u8>, JoinError> {
+async fn request_root(
+    managers: &dyn Managers,
+    transport: TransportSecurity,
+) -> Result<Vec<u8>, JoinError> {
+    let address = managers.pick(true).ok_or(JoinError::NoManager)?;
+    let channel = connect::connect(&address, transport).await;
+    let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
     let response = CaClient::new(channel)
         .get_root_ca_certificate(with_timeout(GetRootCaCertificateRequest {}))
         .await;
     let response =
-        response.map_err(|status| call_error(address, "GetRootCACertificate", status))?;
+        response.map_err(|status| call_error(&address, "GetRootCACertificate", status))?;
     Ok(response.into_inner().certificate)
 }
 
@@ -340,13 +339,9 @@ impl CertificateRequest<'_> {
             Address::Unix(_) => TransportSecurity::Plain,
             Address::Tcp(_) => self.transport.clone(),
         };
-        match connect::connect(&address, transport).await {
-            Ok(channel) => Ok((address, channel)),
-            Err(error) => {
-                self.managers.observe(&address, false);
-                Err(error.into())
-            }
-        }
+        let channel = connect::connect(&address, transport).await;
+        let channel = channel.inspect_err(|_| self.managers.observe(&address, false))?;
+        Ok((address, channel))
     }
 
     /// Makes one attempt. Stores a new node's ID in `assigned_node_id`, so later attempts only

@@ -9,6 +9,7 @@ use std::fmt;
 use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq;
 
+use crate::api::ids::to_base36;
 use crate::identity::pki::cert::{Digest, sha256};
 
 const PREFIX: &str = "SWMTKN";
@@ -113,24 +114,6 @@ pub fn same_digest(one: &Digest, other: &[u8]) -> bool {
 /// Compares two tokens in constant time. An empty stored token matches nothing.
 pub fn same_token(presented: &str, stored: &str) -> bool {
     !stored.is_empty() && bool::from(presented.as_bytes().ct_eq(stored.as_bytes()))
-}
-
-/// Encodes a big-endian number in lowercase base 36, zero-padded to `digits`.
-fn to_base36(number: &[u8], digits: usize) -> String {
-    const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
-    let mut number = number.to_vec();
-    let mut text = vec![b'0'; digits];
-    for digit in text.iter_mut().rev() {
-        let mut remainder = 0usize;
-        for byte in &mut number {
-            let value = remainder * 256 + usize::from(*byte);
-            // The remainder was below 36, so the quotient is below 256.
-            *byte = (value / 36) as u8;
-            remainder = value % 36;
-        }
-        *digit = ALPHABET[remainder];
-    }
-    text.into_iter().map(char::from).collect()
 }
 
 /// Decodes base 36, ignoring case. Returns `None` on an invalid digit or overflow.

@@ -8,6 +8,7 @@
 use std::time::{Duration, SystemTime};
 
 use const_oid::ObjectIdentifier;
+use const_oid::db::rfc5912;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::EndEntityCert;
 use x509_parser::prelude::{
@@ -15,7 +16,7 @@ use x509_parser::prelude::{
 };
 
 use super::pem;
-use super::private_key::{self as algorithms, curve_name};
+use super::private_key::curve_name;
 use crate::api::roles::Role;
 use crate::api::time::rfc3339_secs;
 use crate::identity::clock::unix_secs;
@@ -274,11 +275,13 @@ impl Certificate {
 
     /// Checks that the key and signature algorithms are supported for a CA.
     pub(crate) fn check_ca_algorithms(&self) -> Result<(), CertError> {
-        use algorithms::{
-            ECDSA_SHA256, ECDSA_SHA384, ECDSA_SHA512, RSA_SHA256, RSA_SHA384, RSA_SHA512,
-        };
         match self.signature_algorithm {
-            ECDSA_SHA256 | ECDSA_SHA384 | ECDSA_SHA512 | RSA_SHA256 | RSA_SHA384 | RSA_SHA512 => {}
+            rfc5912::ECDSA_WITH_SHA_256
+            | rfc5912::ECDSA_WITH_SHA_384
+            | rfc5912::ECDSA_WITH_SHA_512
+            | rfc5912::SHA_256_WITH_RSA_ENCRYPTION
+            | rfc5912::SHA_384_WITH_RSA_ENCRYPTION
+            | rfc5912::SHA_512_WITH_RSA_ENCRYPTION => {}
             other => return Err(CertError::SignatureAlgorithm(other.to_string())),
         }
         check_ca_key(&self.public_key_info)
@@ -296,10 +299,10 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
     let info = pkcs8::SubjectPublicKeyInfoRef::from_der(public_key_info)
         .map_err(|_| CertError::KeyAlgorithm)?;
     match info.algorithm.oid {
-        algorithms::EC_PUBLIC_KEY => {
+        rfc5912::ID_EC_PUBLIC_KEY => {
             let curve = info.algorithm.parameters_oid();
             let curve = curve.map_err(|_| CertError::EcKey("no named curve".into()))?;
-            if curve == algorithms::P256 || curve == algorithms::P384 {
+            if curve == rfc5912::SECP_256_R_1 || curve == rfc5912::SECP_384_R_1 {
                 return Ok(());
             }
             let name = curve_name(curve);
@@ -307,7 +310,7 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
                 "curve {name} is not supported for a CA; use P-256 or P-384"
             )))
         }
-        algorithms::RSA_ENCRYPTION => {
+        rfc5912::RSA_ENCRYPTION => {
             let (_, info) = x509_parser::x509::SubjectPublicKeyInfo::from_der(public_key_info)
                 .map_err(|_| CertError::KeyAlgorithm)?;
             let Ok(PublicKey::RSA(key)) = info.parsed() else {

@@ -21,7 +21,7 @@ use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages,
     SubjectAltName, SubjectKeyIdentifier,
 };
-use x509_cert::time::Time;
+use x509_cert::time::{Time, Validity};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
@@ -72,12 +72,6 @@ impl From<der::Error> for IssueError {
     fn from(error: der::Error) -> IssueError {
         IssueError::Encode(error.to_string())
     }
-}
-
-#[derive(Sequence)]
-pub(super) struct Validity {
-    not_before: Time,
-    not_after: Time,
 }
 
 /// The signed part of a certificate, with names and keys as raw values.
@@ -138,15 +132,14 @@ pub(crate) fn self_signed_root(
         extension(&constraints, true)?,
         extension(&key_id(&public_key)?, false)?,
     ];
-    let der = sign_certificate(
+    sign_certificate(
         &signer,
         &name,
         &name,
         &public_key,
         (not_before, not_before + ROOT_LIFETIME.as_secs() as i64),
         extensions,
-    )?;
-    reparse(&der)
+    )
 }
 
 /// The subject of a node certificate.
@@ -203,15 +196,14 @@ pub(crate) fn node_certificate(
         .map(|name| Ia5String::new(name).map(GeneralName::DnsName))
         .collect::<Result<Vec<_>, _>>()?;
     extensions.push(extension(&SubjectAltName(dns_names), false)?);
-    let der = sign_certificate(
+    sign_certificate(
         ca_key,
         &ca.subject,
         &subject,
         public_key,
         (start - LEAF_BACKDATE.as_secs() as i64, start + lifetime),
         extensions,
-    )?;
-    reparse(&der)
+    )
 }
 
 /// Creates a PEM CSR with no subject or attributes.
@@ -258,7 +250,7 @@ fn sign_certificate(
     public_key: &[u8],
     (not_before, not_after): (i64, i64),
     extensions: Vec<Extension>,
-) -> Result<Vec<u8>, IssueError> {
+) -> Result<Certificate, IssueError> {
     let serial = random_serial()?;
     let content = TbsCertificate {
         version: 2, // X.509 v3
@@ -273,7 +265,7 @@ fn sign_certificate(
         public_key: AnyRef::from_der(public_key)?,
         extensions,
     };
-    sign(signer, &content.to_der()?)
+    reparse(&sign(signer, &content.to_der()?)?)
 }
 
 pub(super) fn sign(signer: &SigningKey, content: &[u8]) -> Result<Vec<u8>, IssueError> {

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use const_oid::ObjectIdentifier;
+use const_oid::db::rfc5912;
 use der::asn1::{BitStringRef, OctetStringRef};
 use der::{Decode, Encode, Sequence};
 use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfo, SubjectPublicKeyInfoRef};
@@ -14,27 +15,6 @@ use ring::signature::{self, EcdsaKeyPair, KeyPair, RsaKeyPair};
 use zeroize::Zeroizing;
 
 use super::pem::{self, Block};
-
-pub(super) const EC_PUBLIC_KEY: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
-pub(super) const RSA_ENCRYPTION: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
-pub(super) const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
-pub(super) const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
-pub(super) const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
-
-pub(super) const ECDSA_SHA256: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.2");
-pub(super) const ECDSA_SHA384: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.3");
-pub(super) const ECDSA_SHA512: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.4");
-pub(super) const RSA_SHA256: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.11");
-pub(super) const RSA_SHA384: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.12");
-pub(super) const RSA_SHA512: ObjectIdentifier =
-    ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.13");
 
 /// PEM label of a plain PKCS#8 key.
 pub(crate) const PKCS8_LABEL: &str = "PRIVATE KEY";
@@ -119,6 +99,16 @@ enum Material<'a> {
     },
 }
 
+impl Material<'_> {
+    fn algorithm(&self) -> AlgorithmIdentifierRef<'_> {
+        let (oid, parameters) = match self {
+            Material::Ec { curve, .. } => (rfc5912::ID_EC_PUBLIC_KEY, Some(curve.into())),
+            Material::Rsa { .. } => (rfc5912::RSA_ENCRYPTION, Some(der::AnyRef::NULL)),
+        };
+        AlgorithmIdentifierRef { oid, parameters }
+    }
+}
+
 impl PrivateKey {
     /// Generates a P-256 key in PKCS#8 format.
     pub fn generate() -> Result<PrivateKey, KeyError> {
@@ -170,17 +160,17 @@ impl PrivateKey {
 
     /// Converts the key to PKCS#8.
     pub fn to_pkcs8(&self) -> Result<PrivateKey, KeyError> {
-        let (algorithm, inner) = match self.material()? {
+        let material = self.material()?;
+        let inner = match material {
             _ if self.form == KeyForm::Pkcs8 => return Ok(self.clone()),
-            Material::Ec { curve, .. } => {
+            Material::Ec { .. } => {
                 let mut key = EcPrivateKey::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
                 key.curve = None;
-                (curve_algorithm(curve), encode(&key)?)
+                encode(&key)?
             }
-            Material::Rsa { pkcs1 } => (rsa_algorithm(), Zeroizing::new(pkcs1.to_vec())),
+            Material::Rsa { pkcs1 } => Zeroizing::new(pkcs1.to_vec()),
         };
-        let algorithm = algorithm_ref(&algorithm)?;
-        let der = encode(&PrivateKeyInfo::new(algorithm, &inner))?;
+        let der = encode(&PrivateKeyInfo::new(material.algorithm(), &inner))?;
         Ok(PrivateKey {
             form: KeyForm::Pkcs8,
             der,
@@ -212,15 +202,16 @@ impl PrivateKey {
 
     /// Returns the public key as a DER SubjectPublicKeyInfo.
     pub fn public_key_info(&self) -> Result<Vec<u8>, KeyError> {
-        let (algorithm, public) = match self.material()? {
-            Material::Ec { curve, public, .. } => (curve_algorithm(curve), public.to_vec()),
+        let material = self.material()?;
+        let public = match material {
+            Material::Ec { public, .. } => public.to_vec(),
             Material::Rsa { pkcs1 } => {
                 let pair = RsaKeyPair::from_der(pkcs1).map_err(|_| KeyError::Malformed)?;
-                (rsa_algorithm(), pair.public_key().as_ref().to_vec())
+                pair.public_key().as_ref().to_vec()
             }
         };
         let info = SubjectPublicKeyInfoRef {
-            algorithm: algorithm_ref(&algorithm)?,
+            algorithm: material.algorithm(),
             subject_public_key: BitStringRef::from_bytes(&public)
                 .map_err(|_| KeyError::Malformed)?,
         };
@@ -250,12 +241,12 @@ impl PrivateKey {
             KeyForm::Sec1 => (self.der.as_slice(), None),
             KeyForm::Pkcs8 => {
                 let info = PrivateKeyInfo::from_der(&self.der).map_err(|_| KeyError::Malformed)?;
-                if info.algorithm.oid == RSA_ENCRYPTION {
+                if info.algorithm.oid == rfc5912::RSA_ENCRYPTION {
                     return Ok(Material::Rsa {
                         pkcs1: info.private_key,
                     });
                 }
-                if info.algorithm.oid != EC_PUBLIC_KEY {
+                if info.algorithm.oid != rfc5912::ID_EC_PUBLIC_KEY {
                     let oid = info.algorithm.oid;
                     return Err(KeyError::Unsupported(format!("algorithm {oid}")));
                 }
@@ -280,45 +271,11 @@ impl PrivateKey {
 /// Returns the NIST name of a curve, or its OID.
 pub(super) fn curve_name(curve: ObjectIdentifier) -> String {
     match curve {
-        P256 => "P-256".into(),
-        P384 => "P-384".into(),
-        P521 => "P-521".into(),
+        rfc5912::SECP_256_R_1 => "P-256".into(),
+        rfc5912::SECP_384_R_1 => "P-384".into(),
+        rfc5912::SECP_521_R_1 => "P-521".into(),
         other => other.to_string(),
     }
-}
-
-/// An algorithm identifier with its parameters in DER.
-struct Algorithm {
-    oid: ObjectIdentifier,
-    parameters: Vec<u8>,
-}
-
-fn curve_algorithm(curve: ObjectIdentifier) -> Algorithm {
-    let mut parameters = vec![
-        der::Tag::ObjectIdentifier.octet(),
-        curve.as_bytes().len() as u8,
-    ];
-    parameters.extend_from_slice(curve.as_bytes());
-    Algorithm {
-        oid: EC_PUBLIC_KEY,
-        parameters,
-    }
-}
-
-fn rsa_algorithm() -> Algorithm {
-    Algorithm {
-        oid: RSA_ENCRYPTION,
-        parameters: vec![der::Tag::Null.octet(), 0],
-    }
-}
-
-fn algorithm_ref(algorithm: &Algorithm) -> Result<AlgorithmIdentifierRef<'_>, KeyError> {
-    let parameters =
-        der::AnyRef::from_der(&algorithm.parameters).map_err(|_| KeyError::Malformed)?;
-    Ok(AlgorithmIdentifierRef {
-        oid: algorithm.oid,
-        parameters: Some(parameters),
-    })
 }
 
 fn encode(value: &impl Encode) -> Result<Zeroizing<Vec<u8>>, KeyError> {
@@ -340,8 +297,14 @@ enum SigningPair {
 impl SigningKey {
     fn ec(curve: ObjectIdentifier, private: &[u8], public: &[u8]) -> Result<Self, KeyError> {
         let (ring_algorithm, algorithm) = match curve {
-            P256 => (&signature::ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_SHA256),
-            P384 => (&signature::ECDSA_P384_SHA384_ASN1_SIGNING, ECDSA_SHA384),
+            rfc5912::SECP_256_R_1 => (
+                &signature::ECDSA_P256_SHA256_ASN1_SIGNING,
+                rfc5912::ECDSA_WITH_SHA_256,
+            ),
+            rfc5912::SECP_384_R_1 => (
+                &signature::ECDSA_P384_SHA384_ASN1_SIGNING,
+                rfc5912::ECDSA_WITH_SHA_384,
+            ),
             other => {
                 let name = curve_name(other);
                 return Err(KeyError::Unsupported(format!(
@@ -364,21 +327,25 @@ impl SigningKey {
             .map_err(|error| KeyError::Unsupported(error.to_string()))?;
         let bits = pair.public().modulus_len() * 8;
         let (padding, algorithm): (&'static dyn signature::RsaEncoding, _) = if bits >= 4096 {
-            (&signature::RSA_PKCS1_SHA512, RSA_SHA512)
+            (
+                &signature::RSA_PKCS1_SHA512,
+                rfc5912::SHA_512_WITH_RSA_ENCRYPTION,
+            )
         } else if bits >= 3072 {
-            (&signature::RSA_PKCS1_SHA384, RSA_SHA384)
+            (
+                &signature::RSA_PKCS1_SHA384,
+                rfc5912::SHA_384_WITH_RSA_ENCRYPTION,
+            )
         } else {
-            (&signature::RSA_PKCS1_SHA256, RSA_SHA256)
+            (
+                &signature::RSA_PKCS1_SHA256,
+                rfc5912::SHA_256_WITH_RSA_ENCRYPTION,
+            )
         };
         Ok(SigningKey {
             pair: SigningPair::Rsa(pair, padding),
             algorithm,
         })
-    }
-
-    /// Returns the OID of the signature algorithm.
-    pub fn algorithm(&self) -> ObjectIdentifier {
-        self.algorithm
     }
 
     /// Returns the X.509 algorithm identifier: NULL parameters for RSA, none for ECDSA.
@@ -432,8 +399,8 @@ mod tests {
         let key = PrivateKey::generate().unwrap();
         assert_eq!(key.form(), KeyForm::Pkcs8);
         let info = PrivateKeyInfo::from_der(key.der()).unwrap();
-        assert_eq!(info.algorithm.oid, EC_PUBLIC_KEY);
-        assert_eq!(info.algorithm.parameters_oid(), Ok(P256));
+        assert_eq!(info.algorithm.oid, rfc5912::ID_EC_PUBLIC_KEY);
+        assert_eq!(info.algorithm.parameters_oid(), Ok(rfc5912::SECP_256_R_1));
         assert!(info.public_key.is_none());
         let inner = EcPrivateKey::from_der(info.private_key).unwrap();
         assert_eq!(inner.version, 1);
@@ -447,7 +414,7 @@ mod tests {
         let sec1 = key.to_traditional().unwrap();
         assert_eq!(sec1.form(), KeyForm::Sec1);
         let inner = EcPrivateKey::from_der(sec1.der()).unwrap();
-        assert_eq!(inner.curve, Some(P256));
+        assert_eq!(inner.curve, Some(rfc5912::SECP_256_R_1));
         assert_eq!(sec1.to_pkcs8().unwrap(), key);
         assert_eq!(sec1.public_key_info(), key.public_key_info());
         assert!(
@@ -481,14 +448,14 @@ mod tests {
             &["pkcs8", "-topk8", "-nocrypt", "-in", "rsa", "-out", "rsa8"],
         );
         for (name, form, algorithm) in [
-            ("p256", KeyForm::Sec1, ECDSA_SHA256),
-            ("p384", KeyForm::Sec1, ECDSA_SHA384),
-            ("rsa", KeyForm::Pkcs1, RSA_SHA256),
-            ("rsa8", KeyForm::Pkcs8, RSA_SHA256),
+            ("p256", KeyForm::Sec1, rfc5912::ECDSA_WITH_SHA_256),
+            ("p384", KeyForm::Sec1, rfc5912::ECDSA_WITH_SHA_384),
+            ("rsa", KeyForm::Pkcs1, rfc5912::SHA_256_WITH_RSA_ENCRYPTION),
+            ("rsa8", KeyForm::Pkcs8, rfc5912::SHA_256_WITH_RSA_ENCRYPTION),
         ] {
             let key = PrivateKey::from_pem(&read(path, name)).unwrap();
             assert_eq!(key.form(), form, "{name}");
-            assert_eq!(key.signer().unwrap().algorithm(), algorithm, "{name}");
+            assert_eq!(key.signer().unwrap().algorithm, algorithm, "{name}");
             let round_tripped = key.to_pkcs8().unwrap().to_traditional().unwrap();
             assert_eq!(round_tripped, key.to_traditional().unwrap(), "{name}");
             openssl_ok(

@@ -20,7 +20,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
 use super::{SecurityConfig, TlsError};
 use crate::api::time;
@@ -144,11 +143,7 @@ pub async fn connect(
     address: &Address,
     transport: TransportSecurity,
 ) -> Result<Channel, ConnectError> {
-    let dialer = dialer(address.clone(), transport.clone());
-    endpoint(&transport)
-        .connect_with_connector(dialer)
-        .await
-        .map_err(|error| ConnectError::new(address, &error))
+    open(address, transport, None).await
 }
 
 /// Connects to a manager over TCP with this node's certificate.
@@ -166,18 +161,8 @@ pub(crate) async fn connect_with_on_close(
     address: &str,
     on_close: OnClose,
 ) -> Result<Channel, ConnectError> {
-    let (address, transport) = (Address::tcp(address), TransportSecurity::node(security));
-    let dialer = dialer(address.clone(), transport.clone());
-    let watched = dialer.map_response(move |io: DialedIo| {
-        let inner = io.into_inner();
-        let on_close = on_close.clone();
-        let watched: Box<dyn Io> = Box::new(NotifyOnClose { inner, on_close });
-        TokioIo::new(watched)
-    });
-    endpoint(&transport)
-        .connect_with_connector(watched)
-        .await
-        .map_err(|error| ConnectError::new(&address, &error))
+    let transport = TransportSecurity::node(security);
+    open(&Address::tcp(address), transport, Some(on_close)).await
 }
 
 /// Connects to a `swarmd` control socket.
@@ -201,8 +186,6 @@ fn endpoint(transport: &TransportSecurity) -> Endpoint {
 
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
-
-type DialedIo = TokioIo<Box<dyn Io>>;
 
 pub type OnClose = Arc<dyn Fn() + Send + Sync>;
 
@@ -246,38 +229,38 @@ impl AsyncWrite for NotifyOnClose {
     }
 }
 
-fn dialer(
-    address: Address,
+async fn open(
+    address: &Address,
     transport: TransportSecurity,
-) -> impl tower::Service<
-    http::Uri,
-    Response = DialedIo,
-    Error = io::Error,
-    Future = futures::future::BoxFuture<'static, io::Result<DialedIo>>,
-> + Send
-+ Clone {
-    tower::service_fn(move |_uri| {
-        let dialing = dial(address.clone(), transport.clone());
-        let with_timeout: futures::future::BoxFuture<'static, _> = Box::pin(async move {
-            tokio::time::timeout(DIAL_TIMEOUT, dialing)
-                .await
-                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s"))?
-        });
-        with_timeout
-    })
+    on_close: Option<OnClose>,
+) -> Result<Channel, ConnectError> {
+    let (endpoint, target) = (endpoint(&transport), address.clone());
+    let dialer = tower::service_fn(move |_: http::Uri| {
+        let dialing = tokio::time::timeout(DIAL_TIMEOUT, dial(target.clone(), transport.clone()));
+        let on_close = on_close.clone();
+        async move {
+            let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out after 5 s");
+            let mut inner = dialing.await.map_err(timed_out)??;
+            if let Some(on_close) = on_close {
+                inner = Box::new(NotifyOnClose { inner, on_close });
+            }
+            io::Result::Ok(TokioIo::new(inner))
+        }
+    });
+    let channel = endpoint.connect_with_connector(dialer).await;
+    channel.map_err(|error| ConnectError::new(address, &error))
 }
 
-async fn dial(address: Address, transport: TransportSecurity) -> io::Result<DialedIo> {
-    let stream: Box<dyn Io> = match address {
-        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, transport).await?,
+async fn dial(address: Address, transport: TransportSecurity) -> io::Result<Box<dyn Io>> {
+    match address {
+        Address::Unix(path) => wrap_tls(UnixStream::connect(path).await?, transport).await,
         Address::Tcp(address) => {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             enable_keepalive(&stream)?;
-            wrap_tls(stream, transport).await?
+            wrap_tls(stream, transport).await
         }
-    };
-    Ok(TokioIo::new(stream))
+    }
 }
 
 async fn wrap_tls(

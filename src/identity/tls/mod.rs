@@ -99,65 +99,38 @@ pub struct HandshakeConfig {
 }
 
 impl HandshakeConfig {
-    pub fn new(
+    /// Trusts the roots and any intermediate in `node_chain` that they certify.
+    ///
+    /// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
+    /// that missed the end of the rotation, and so has only the old root, verify peers that no
+    /// longer send the intermediate.
+    fn new(
         root: &RootCa,
         node_chain: &VerifiedChain,
-        key: PrivateKeyDer<'static>,
+        key: Arc<CertifiedKey>,
     ) -> Result<HandshakeConfig, TlsError> {
-        let chain = node_chain
-            .bundle
+        let authorities = node_chain.bundle.get(1..).unwrap_or_default();
+        let cross_signed = authorities
             .iter()
-            .map(|certificate| CertificateDer::from(certificate.der.clone()))
-            .collect();
-        let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(config_error)?;
-        let (client_verifier, server_verifier) = verifiers(root, node_chain)?;
-        Ok(HandshakeConfig {
-            key: Arc::new(key),
-            client_verifier,
-            server_verifier,
-        })
-    }
-
-    /// Returns a copy that trusts `root` instead.
-    pub(crate) fn with_root(
-        &self,
-        root: &RootCa,
-        node_chain: &VerifiedChain,
-    ) -> Result<HandshakeConfig, TlsError> {
-        let (client_verifier, server_verifier) = verifiers(root, node_chain)?;
-        Ok(HandshakeConfig {
-            key: self.key.clone(),
-            client_verifier,
-            server_verifier,
-        })
-    }
-}
-
-type Verifiers = (Arc<dyn ClientCertVerifier>, Arc<WebPkiServerVerifier>);
-
-/// Builds verifiers that trust the roots and any intermediate in `node_chain` that they certify.
-///
-/// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
-/// that missed the end of the rotation, and so has only the old root, verify peers that no longer
-/// send the intermediate.
-fn verifiers(root: &RootCa, node_chain: &VerifiedChain) -> Result<Verifiers, TlsError> {
-    let authorities = node_chain.bundle.get(1..).unwrap_or_default();
-    let cross_signed = authorities
-        .iter()
-        .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
-    let trusted = root.roots().certificates().iter().chain(cross_signed);
-    let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
-    let store = Arc::new(trusted.to_store());
-    let client_verifier =
-        WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
-            .allow_unauthenticated()
-            .clear_root_hint_subjects()
+            .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
+        let trusted = root.roots().certificates().iter().chain(cross_signed);
+        let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
+        let store = Arc::new(trusted.to_store());
+        let client_verifier =
+            WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
+                .allow_unauthenticated()
+                .clear_root_hint_subjects()
+                .build()
+                .map_err(config_error)?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
             .build()
             .map_err(config_error)?;
-    let server_verifier = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
-        .build()
-        .map_err(config_error)?;
-    Ok((client_verifier, server_verifier))
+        Ok(HandshakeConfig {
+            key,
+            client_verifier,
+            server_verifier,
+        })
+    }
 }
 
 /// A rustls resolver and verifier that delegates to the current credentials.
@@ -278,20 +251,6 @@ pub(super) fn node_client_config(
     Ok(with_client_defaults(config))
 }
 
-/// Builds a client configuration that verifies an external CA's host name against `roots`.
-pub(super) fn external_ca_client_config(
-    credentials: Arc<ArcSwap<Credentials>>,
-    roots: &Roots,
-    clock: &Clock,
-) -> Result<ClientConfig, TlsError> {
-    let config = client_builder(clock)?
-        .with_root_certificates(roots.to_store())
-        .with_client_cert_resolver(Arc::new(CurrentCredentials(credentials)));
-    let mut config = with_client_defaults(config);
-    config.alpn_protocols = vec![EXTERNAL_CA_ALPN.to_vec()];
-    Ok(config)
-}
-
 /// Builds a client configuration without a certificate, for a node that is joining.
 pub(crate) fn anonymous_client_config(
     root: &RootCa,
@@ -379,7 +338,11 @@ impl Credentials {
         let node_chain = root
             .verify(&pair.certificate_pem, clock.now(), allow_expired)
             .map_err(SecurityError::Certificate)?;
-        let handshake = HandshakeConfig::new(&root, &node_chain, to_rustls_key(&pair.key))?;
+        let bundle = node_chain.bundle.iter();
+        let chain = bundle.map(|certificate| certificate.der.clone().into());
+        let key = CertifiedKey::from_der(chain.collect(), to_rustls_key(&pair.key), &PROVIDER)
+            .map_err(config_error)?;
+        let handshake = HandshakeConfig::new(&root, &node_chain, Arc::new(key))?;
         Credentials::assemble(root, node_chain, handshake)
     }
 
@@ -559,12 +522,17 @@ impl SecurityConfig {
         self.client.clone()
     }
 
-    /// Returns a TLS configuration for dialing an external CA with these roots.
+    /// Builds a client configuration that verifies an external CA's host name against `roots`.
     pub(crate) fn external_ca_client_config(
         &self,
         roots: &Roots,
     ) -> Result<rustls::ClientConfig, TlsError> {
-        external_ca_client_config(self.current.clone(), roots, &self.clock)
+        let config = client_builder(&self.clock)?
+            .with_root_certificates(roots.to_store())
+            .with_client_cert_resolver(Arc::new(CurrentCredentials(self.current.clone())));
+        let mut config = with_client_defaults(config);
+        config.alpn_protocols = vec![EXTERNAL_CA_ALPN.to_vec()];
+        Ok(config)
     }
 
     /// Persists and switches to new roots. Fails if they do not verify the node certificate.
@@ -575,7 +543,7 @@ impl SecurityConfig {
             .roots()
             .verify_bundle(current.node_chain.bundle.clone(), self.clock.now(), false)
             .map_err(SecurityError::RootMismatch)?;
-        let handshake = current.handshake.with_root(&root, &node_chain)?;
+        let handshake = HandshakeConfig::new(&root, &node_chain, current.handshake.key.clone())?;
         save_root(&self.dir, root.roots_pem())?;
         let next = Credentials::assemble(Arc::new(root), node_chain, handshake)?;
         self.publish(next);

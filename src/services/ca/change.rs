@@ -75,6 +75,10 @@ impl ChangeError {
     }
 }
 
+fn cross_sign_error(error: impl ToString) -> ChangeError {
+    ChangeError::CrossSign(error.to_string())
+}
+
 fn failures_suffix(failures: &[ExternalError]) -> String {
     if failures.is_empty() {
         return ": none is configured".to_owned();
@@ -255,14 +259,10 @@ impl Planner<'_> {
 
     /// Starts a rotation to `root`, replacing any rotation in progress.
     async fn start_rotation(&self, root: &RootCa, key: &[u8]) -> Result<StoredRoot, ChangeError> {
-        let cross_sign_error =
-            |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
         let cross_signed = if !self.stored.ca_key.is_empty() {
-            let current = self
-                .current_signer()
-                .map_err(|error| cross_sign_error(&error))?;
+            let current = self.current_signer().map_err(cross_sign_error)?;
             let signed = current.cross_sign(root.roots_pem());
-            signed.map_err(|error| cross_sign_error(&error))?
+            signed.map_err(cross_sign_error)?
         } else if key.is_empty() {
             return Err(ChangeError::ExternalToExternal);
         } else {
@@ -278,22 +278,18 @@ impl Planner<'_> {
 
     /// Asks the current root's external CA to cross-sign `root`.
     async fn cross_sign_externally(&self, root: &RootCa) -> Result<Vec<u8>, ChangeError> {
-        let cross_sign_error =
-            |error: &dyn std::fmt::Display| ChangeError::CrossSign(error.to_string());
         let current = &self.stored.ca_cert;
         let urls = self.urls(current);
         if urls.is_empty() {
             return Err(ChangeError::NoExternalForCurrent);
         }
         let authority = external_ca(&[current], urls, self.security);
-        let authority = authority.map_err(|error| cross_sign_error(&error))?;
-        let request = root
-            .cross_sign_request()
-            .map_err(|error| cross_sign_error(&error))?;
+        let authority = authority.map_err(cross_sign_error)?;
+        let request = root.cross_sign_request().map_err(cross_sign_error)?;
         let certificate = root.roots().certificates().first();
-        let certificate = certificate.ok_or_else(|| cross_sign_error(&RootCaError::NoRoots))?;
+        let certificate = certificate.ok_or_else(|| cross_sign_error(RootCaError::NoRoots))?;
         let signed = authority.cross_sign(certificate, &request).await;
-        let signed = signed.map_err(|error| cross_sign_error(&error))?;
+        let signed = signed.map_err(cross_sign_error)?;
         // Check that nodes that trust the current root will accept the new signer.
         let parts = RootCaParts {
             roots: current,
@@ -304,7 +300,7 @@ impl Planner<'_> {
         // Reread the clock: the certificate's validity may start after `self.now`.
         let now = self.security.clock().now();
         RootCa::new(parts, now).map_err(|error| {
-            cross_sign_error(&format!(
+            cross_sign_error(format!(
                 "the external CA returned an invalid CA certificate: {error}; its `CA` \
                  profile must allow CA certificates and extension 2.5.29.19"
             ))

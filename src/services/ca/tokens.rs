@@ -10,8 +10,6 @@
 
 use std::sync::Arc;
 
-use prost_types::Any;
-
 use crate::api::admin::{JoinToken as TokenInfo, JoinedNode, StoredJoinToken};
 use crate::api::time;
 use crate::api::types::{Annotations, Cluster, NodeRole, Resource};
@@ -111,11 +109,6 @@ pub fn resource(stored: &StoredJoinToken) -> Resource {
     records::resource(id, stored)
 }
 
-/// Encodes a token as a resource payload.
-pub fn payload(stored: &StoredJoinToken) -> Option<Any> {
-    records::payload(stored)
-}
-
 /// Returns the root CA hash that tokens are bound to.
 pub fn root_of(cluster: &Cluster) -> &str {
     cluster.root_ca().ca_cert_hash.as_str()
@@ -164,7 +157,7 @@ impl ValidToken {
             joined_unix_seconds: now_unix_s,
         });
         let mut resource = Resource::clone(&self.resource);
-        resource.payload = payload(&self.stored);
+        resource.payload = records::payload(&self.stored);
         Ok(tx.update(resource)?.id.clone())
     }
 }

@@ -42,11 +42,8 @@ impl ControlService {
     ) -> ControlResult<Response<GetClusterResponse>> {
         let id = required(&request.cluster_id)?;
         self.read(|tx| {
-            let cluster = tx.get::<Cluster>(id)?;
-            let cluster = cluster.ok_or_else(|| ControlError::not_found("cluster", id))?;
-            Ok(GetClusterResponse {
-                cluster: Some(redacted(&cluster)),
-            })
+            let cluster = Some(redacted(&super::fetch(tx, "cluster", id)?));
+            Ok(GetClusterResponse { cluster })
         })
         .await
     }
@@ -101,7 +98,7 @@ impl ControlService {
                 // Fail early if the stored root is invalid.
                 load_root_ca(&current)?;
                 let new_root = if current.version() == version.index && !abort {
-                    change::plan_root_change(&current, &ca_config(&spec), &security).await?
+                    change::plan_root_change(&current, spec.ca_config(), &security).await?
                 } else {
                     None
                 };
@@ -118,7 +115,7 @@ impl ControlService {
                     }
                     replace_root(&mut cluster, new_root);
                     if abort {
-                        abort_rotation(&mut cluster, ca_config(&spec).force_rotate);
+                        abort_rotation(&mut cluster, spec.ca_config().force_rotate);
                     }
                     let root_ca = load_root_ca(&cluster)?;
                     warn_if_heartbeat_reset(&cluster, &spec);
@@ -150,10 +147,6 @@ fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     ) {
         tracing::warn!(?previous, "cluster update resets the heartbeat period");
     }
-}
-
-fn ca_config(spec: &ClusterSpec) -> CaConfig {
-    spec.ca_config.clone().unwrap_or_default()
 }
 
 /// Strips the signing certificate and key from a spec. They are stored in `Cluster.root_ca`, and
@@ -266,29 +259,23 @@ fn redacted(cluster: &Cluster) -> Cluster {
         ca_keys_mut(&mut root_ca).for_each(Vec::clear);
         root_ca
     });
-    let has_pool = !cluster.default_address_pool.is_empty();
-    let has_port = cluster.vxlanudp_port != 0;
-    Cluster {
+    let mut redacted = Cluster {
         id: cluster.id.clone(),
         meta: cluster.meta,
         spec,
         root_ca,
         blacklisted_certificates: cluster.blacklisted_certificates.clone(),
-        default_address_pool: if has_pool {
-            cluster.default_address_pool.clone()
-        } else {
-            vec![DEFAULT_ADDRESS_POOL.to_string()]
-        },
-        subnet_size: if has_pool {
-            cluster.subnet_size
-        } else {
-            DEFAULT_SUBNET_SIZE
-        },
-        vxlanudp_port: if has_port {
-            cluster.vxlanudp_port
-        } else {
-            DEFAULT_VXLAN_PORT
-        },
+        default_address_pool: cluster.default_address_pool.clone(),
+        subnet_size: cluster.subnet_size,
+        vxlanudp_port: cluster.vxlanudp_port,
         ..Default::default()
+    };
+    if redacted.default_address_pool.is_empty() {
+        redacted.default_address_pool = vec![DEFAULT_ADDRESS_POOL.to_string()];
+        redacted.subnet_size = DEFAULT_SUBNET_SIZE;
     }
+    if redacted.vxlanudp_port == 0 {
+        redacted.vxlanudp_port = DEFAULT_VXLAN_PORT;
+    }
+    redacted
 }

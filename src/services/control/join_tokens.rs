@@ -214,7 +214,7 @@ fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<Jo
     if token.revoked_unix_seconds == 0 {
         token.revoked_unix_seconds = now;
         let mut resource = Resource::clone(&resource);
-        resource.payload = tokens::payload(&stored);
+        resource.payload = records::payload(&stored);
         tx.update(resource)?;
     }
     Ok(describe(&stored, tokens::root_of(&cluster), now))

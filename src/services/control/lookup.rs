@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::{ControlError, ControlResult};
 use crate::api::time;
-use crate::api::types::{Cluster, Service, ServiceSpec, task_spec};
+use crate::api::types::{Cluster, Service, ServiceSpec};
 use crate::identity::pki::root_ca::RootCa;
 use crate::services::orchestrator::updater;
 use crate::storage::{By, Tx};
@@ -39,14 +39,9 @@ pub(super) fn services_using(
 
 fn references(spec: &ServiceSpec, id: &str) -> bool {
     let Some(task) = &spec.task else { return false };
-    let in_container = match &task.runtime {
-        Some(task_spec::Runtime::Container(container)) => {
-            let (secrets, configs) = (&container.secrets, &container.configs);
-            secrets.iter().any(|secret| secret.secret_id == id)
-                || configs.iter().any(|config| config.config_id == id)
-        }
-        _ => false,
-    };
+    let (secrets, configs) = (&task.container().secrets, &task.container().configs);
     let mut networks = spec.networks.iter().chain(&task.networks);
-    in_container || networks.any(|network| network.target == id)
+    secrets.iter().any(|secret| secret.secret_id == id)
+        || configs.iter().any(|config| config.config_id == id)
+        || networks.any(|network| network.target == id)
 }

@@ -23,17 +23,21 @@ use crate::services::scheduler::requirements::rejection::Reason;
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The stage of a task's lifecycle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Stage {
     /// Waiting for addresses or ports.
     Allocation,
     /// Waiting for a node.
     Scheduling,
     /// Waiting for the restart delay or a predecessor.
+    #[strum(serialize = "start delay")]
     StartDelay,
     /// Being prepared or started by its agent.
+    #[strum(serialize = "node")]
     Starting,
     /// On a node that is not ready or was removed.
+    #[strum(serialize = "unreachable node")]
     UnreachableNode,
     Running,
     Stopping,
@@ -60,16 +64,7 @@ impl Stage {
     }
 
     fn name(self) -> &'static str {
-        match self {
-            Stage::Allocation => "allocation",
-            Stage::Scheduling => "scheduling",
-            Stage::StartDelay => "start delay",
-            Stage::Starting => "node",
-            Stage::UnreachableNode => "unreachable node",
-            Stage::Running => "running",
-            Stage::Stopping => "stopping",
-            Stage::Ended => "ended",
-        }
+        self.into()
     }
 }
 

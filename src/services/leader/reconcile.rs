@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use std::ops::ControlFlow;
@@ -286,7 +286,7 @@ async fn event_loop<R: Reconciler>(
                 Err(RecvError::Lagged(_)) => return finish_work_after_lag(term, in_flight).await,
                 Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
             },
-            outcome = finished(&mut in_flight) => {
+            Some(outcome) = OptionFuture::from(in_flight.as_mut()) => {
                 in_flight = None;
                 cooldown_end = Instant::now() + cooldown(started.elapsed());
                 match outcome {
@@ -318,30 +318,18 @@ async fn stalled(store: &Store) {
     }
 }
 
-/// Waits for the in-flight work, or forever if there is none.
-async fn finished<O>(
-    in_flight: &mut Option<BoxFuture<'static, Result<O, StoreError>>>,
-) -> Result<O, StoreError> {
-    match in_flight {
-        Some(in_flight) => in_flight.await,
-        None => std::future::pending().await,
-    }
-}
-
 /// Waits for in-flight work before a reload. Its proposals may not be visible in a view yet and
 /// must not be repeated.
 async fn finish_work_after_lag<O>(
     term: &Term,
-    mut in_flight: Option<BoxFuture<'static, Result<O, StoreError>>>,
+    in_flight: Option<BoxFuture<'static, Result<O, StoreError>>>,
 ) -> anyhow::Result<LoopExit> {
-    if in_flight.is_none() {
+    let Some(in_flight) = in_flight else {
         return Ok(LoopExit::Lagged);
-    }
+    };
     tokio::select! {
         () = term.cancel.cancelled() => Ok(LoopExit::TermEnded),
-        outcome = finished(&mut in_flight) => {
-            Ok(outcome.map_or_else(LoopExit::StoreFailed, |_| LoopExit::Lagged))
-        }
+        outcome = in_flight => Ok(outcome.map_or_else(LoopExit::StoreFailed, |_| LoopExit::Lagged)),
     }
 }
 

@@ -4,7 +4,6 @@ use super::task;
 use crate::api::constraint::{self, Constraint};
 use crate::api::naming::is_host_image;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, TaskSpec, node_status};
 
 /// The plugin type through which a node advertises its executor.
@@ -72,7 +71,7 @@ pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
 
 /// Returns whether the spec needs the process executor.
 pub(crate) fn is_process(spec: &TaskSpec) -> bool {
-    matches!(&spec.runtime, Some(Runtime::Container(container)) if is_host_image(&container.image))
+    is_host_image(&spec.container().image)
 }
 
 /// Returns whether the node can run this kind of task. A node runs host processes if it advertises

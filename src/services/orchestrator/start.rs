@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use super::rebalance;
 use super::task::{self, READY, SlotKey, was_evicted};
 use super::updater::Policy;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{Node, Service, Task};
 use crate::api::{defaults, time};
 use crate::storage::{StoreError, Tx};
@@ -126,10 +125,7 @@ fn remaining_eviction_grace(task: &Task, now: Timestamp) -> Duration {
     if !was_evicted(task) || !has_container {
         return Duration::ZERO;
     }
-    let grace = match task.spec().runtime.as_ref() {
-        Some(Runtime::Container(container)) => container.stop_grace_period,
-        _ => None,
-    };
+    let grace = task.spec().container().stop_grace_period;
     time::to_std_or_zero(Some(&grace.unwrap_or(defaults::STOP_GRACE_PERIOD)))
         .saturating_sub(task::time_in_state(task, now))
 }

@@ -14,6 +14,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::identity::files::{self, FileError};
+use crate::storage::files::parent_of;
 
 /// Maximum length of a Unix socket path on Linux.
 const PATH_BYTES_MAX: usize = 107;
@@ -55,10 +56,7 @@ pub struct ControlSocket {
 impl ControlSocket {
     /// Binds the socket and grants access to the numeric `group`, if given.
     pub fn bind(path: &Path, group: Option<u32>) -> Result<ControlSocket, ControlSocketError> {
-        let directory = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
+        let directory = parent_of(path);
         files::ensure_dir(directory, files::PRIVATE_DIR_MODE)?;
         ensure_unused(path)?;
         let io_error = |action| {

@@ -45,10 +45,10 @@ use tonic::service::Routes;
 use tower::{ServiceBuilder, ServiceExt as _};
 
 use crate::identity::SecurityConfig;
-use crate::identity::auth::authorize::{AuthorizeLayer, Authorizer};
+use crate::identity::auth::authorize::{Authorized, Authorizer};
 use crate::storage::StoreError;
 use control_socket::ControlSocket;
-use proxy::{Proxy, ProxyLayer};
+use proxy::{Proxied, Proxy};
 
 /// Maximum size of a request message, for all services.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -177,12 +177,12 @@ pub async fn serve(
     let close_all = CancellationToken::new();
     // Connections run in their own tasks, which must also end if this one is aborted.
     let _close_on_abort = close_all.clone().drop_guard();
+    let inner = routes.prepare();
+    let inner = Authorized { authorizer, inner };
     let service = ServiceBuilder::new()
         .layer_fn(metrics::MetricsService)
         .map_response(oversized::map_status)
-        .layer(ProxyLayer::new(proxy))
-        .layer(AuthorizeLayer::new(authorizer))
-        .service(routes.prepare());
+        .service(Proxied { proxy, inner });
     let connections = TaskTracker::new();
     let mut incoming = accept::incoming(listener, security, close_all.child_token(), stop.clone());
     while let Some(accepted) = stop.run_until_cancelled(incoming.recv()).await.flatten() {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::BackupError;
+use crate::storage::crypto::seal::KeyLength;
 
 /// PBKDF2 iterations, and the minimum accepted from a backup.
 const ROUNDS: u32 = 600_000;
@@ -200,14 +201,8 @@ fn derive(
 }
 
 fn expand(root: &hkdf::Prk, purpose: &[u8], into: &mut [u8]) -> Option<()> {
-    struct Length(usize);
-    impl hkdf::KeyType for Length {
-        fn len(&self) -> usize {
-            self.0
-        }
-    }
     let purpose = [purpose];
-    let derived = root.expand(&purpose, Length(into.len())).ok()?;
+    let derived = root.expand(&purpose, KeyLength(into.len())).ok()?;
     derived.fill(into).ok()
 }
 

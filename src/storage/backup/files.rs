@@ -1,7 +1,7 @@
 //! Streaming copies of files into and out of a backup, with hashing and encryption.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
@@ -75,7 +75,7 @@ impl Writer<'_> {
         let (bytes, sha256) = match content {
             Content::Immutable(source) => {
                 let file = File::open(source).map_err(BackupError::io("read", source))?;
-                self.copy(path, source, file, linked, meter)?
+                self.copy(path, source, BufReader::new(file), linked, meter)?
             }
             Content::Bytes(bytes) => self.copy(path, &target, bytes, false, meter)?,
         };
@@ -93,7 +93,7 @@ impl Writer<'_> {
         &self,
         path: &str,
         source_path: &Path,
-        mut source: impl Read,
+        mut source: impl BufRead,
         is_linked: bool,
         meter: &mut ProgressMeter<'_>,
     ) -> Result<(u64, String), BackupError> {
@@ -104,13 +104,10 @@ impl Writer<'_> {
             create(target, FILE_MODE)?
         };
         let mut hash = Context::new(&SHA256);
-        let (mut bytes, mut chunk_index) = (0, 0);
-        let mut chunk = read_chunk(&mut source, source_path)?;
-        loop {
-            let next = match chunk.len() {
-                CHUNK_BYTES => read_chunk(&mut source, source_path)?,
-                _ => Vec::new(),
-            };
+        let mut bytes = 0;
+        for chunk_index in 0.. {
+            let (mut chunk, is_last) = read_chunk(&mut source, CHUNK_BYTES)
+                .map_err(BackupError::io("read", source_path))?;
             hash.update(&chunk);
             bytes += chunk.len() as u64;
             meter.advance(chunk.len())?;
@@ -119,7 +116,7 @@ impl Writer<'_> {
                     file: self.files.len() as u32 + 1,
                     name: path,
                     chunk: chunk_index,
-                    is_last: next.is_empty(),
+                    is_last,
                 };
                 cipher.seal(position, &mut chunk)?;
             }
@@ -128,11 +125,9 @@ impl Writer<'_> {
                 file.write_all(&chunk)
                     .map_err(BackupError::io("write", target))?;
             }
-            chunk_index += 1;
-            if next.is_empty() {
+            if is_last {
                 break;
             }
-            chunk = next;
         }
         sync(&file).map_err(BackupError::io("sync", target))?;
         Ok((bytes, HEXLOWER.encode(hash.finish().as_ref())))
@@ -194,15 +189,11 @@ pub fn sync(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads one chunk, which is short only at the end of the file.
-fn read_chunk(source: &mut impl Read, path: &Path) -> Result<Vec<u8>, BackupError> {
-    read_up_to(source, CHUNK_BYTES).map_err(BackupError::io("read", path))
-}
-
-fn read_up_to(source: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
+/// Reads up to `bytes` bytes. Also returns whether they are the last ones.
+fn read_chunk(source: &mut impl BufRead, bytes: usize) -> io::Result<(Vec<u8>, bool)> {
     let mut chunk = Vec::with_capacity(bytes);
     source.take(bytes as u64).read_to_end(&mut chunk)?;
-    Ok(chunk)
+    Ok((chunk, source.fill_buf()?.is_empty()))
 }
 
 /// Streams a decrypted file to `sink` and verifies it against the manifest. Files are numbered
@@ -217,7 +208,7 @@ pub fn read(
 ) -> Result<(), BackupError> {
     let corrupt = |reason: String| BackupError::corrupt(backup, &entry.path, reason);
     let path = backup.join(&entry.path);
-    let mut file = match File::open(&path) {
+    let mut file = match File::open(&path).map(BufReader::new) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(corrupt("file is missing".into()));
         }
@@ -227,24 +218,17 @@ pub fn read(
         Some(_) => CHUNK_BYTES + CHUNK_OVERHEAD_BYTES,
         None => CHUNK_BYTES,
     };
-    let read = |file: &mut File| {
-        read_up_to(file, stored_chunk_bytes).map_err(BackupError::io("read", &path))
-    };
     let mut hash = Context::new(&SHA256);
-    let (mut bytes, mut chunk_index) = (0, 0);
-    let mut chunk = read(&mut file)?;
-    loop {
-        let next = if chunk.len() == stored_chunk_bytes {
-            read(&mut file)?
-        } else {
-            Vec::new()
-        };
+    let mut bytes = 0;
+    for chunk_index in 0.. {
+        let (mut chunk, is_last) =
+            read_chunk(&mut file, stored_chunk_bytes).map_err(BackupError::io("read", &path))?;
         if let Some(cipher) = cipher {
             let position = ChunkPosition {
                 file: file_number,
                 name: &entry.path,
                 chunk: chunk_index,
-                is_last: next.is_empty(),
+                is_last,
             };
             cipher
                 .unseal(position, &mut chunk)
@@ -260,11 +244,9 @@ pub fn read(
         }
         sink(&chunk)?;
         meter.advance(chunk.len())?;
-        chunk_index += 1;
-        if next.is_empty() {
+        if is_last {
             break;
         }
-        chunk = next;
     }
     if bytes != entry.bytes {
         return Err(corrupt(format!(

@@ -142,7 +142,10 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    pub(crate) fn io(
+        operation: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(io::Error) -> BackupError {
         let path = path.to_owned();
         move |error| BackupError::Io {
             operation,
@@ -170,7 +173,8 @@ impl BackupError {
 }
 
 /// A phase of a backup or restore.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Step {
     /// Checkpointing the database.
     Checkpoint,
@@ -182,11 +186,7 @@ pub enum Step {
 
 impl Step {
     pub fn name(self) -> &'static str {
-        match self {
-            Step::Checkpoint => "checkpoint",
-            Step::Writing => "writing",
-            Step::Verifying => "verifying",
-        }
+        self.into()
     }
 }
 

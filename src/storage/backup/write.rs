@@ -121,11 +121,7 @@ fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, Backu
             path,
         })
     };
-    match read() {
-        Ok(file) => Ok(Some(file)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(BackupError::io("read", &full_path)(error)),
-    }
+    files::if_exists(read()).map_err(BackupError::io("read", &full_path))
 }
 
 /// Writes and verifies a backup of the checkpoint `database`. `plan.directory` must exist. An error

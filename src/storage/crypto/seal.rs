@@ -136,16 +136,10 @@ impl Dek {
         salt: &[u8],
         info: &[&[u8]],
     ) -> Result<Zeroizing<[u8; N]>, SealError> {
-        struct Length(usize);
-        impl hkdf::KeyType for Length {
-            fn len(&self) -> usize {
-                self.0
-            }
-        }
         let mut derived = Zeroizing::new([0; N]);
         hkdf::Salt::new(hkdf::HKDF_SHA256, salt)
             .extract(&self.0[..])
-            .expand(info, Length(N))
+            .expand(info, KeyLength(N))
             .and_then(|okm| okm.fill(&mut derived[..]))
             .map_err(|_| SealError::Crypto("derive a key"))?;
         Ok(derived)
@@ -158,6 +152,15 @@ impl fmt::Debug for Dek {
             Ok(id) => write!(f, "Dek({id})"),
             Err(_) => f.write_str("Dek"),
         }
+    }
+}
+
+/// An HKDF output length in bytes.
+pub(crate) struct KeyLength(pub usize);
+
+impl hkdf::KeyType for KeyLength {
+    fn len(&self) -> usize {
+        self.0
     }
 }
 

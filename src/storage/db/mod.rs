@@ -272,8 +272,8 @@ impl Db {
         options: &DbOptions,
         read_only: bool,
     ) -> Result<Db, DbError> {
-        let raw = RawMeta { db: &db, path };
-        let schema: Schema = raw.record(meta::SCHEMA)?;
+        let read = |key| required_meta(&db, path, key);
+        let schema: Schema = decode_record(path, meta::SCHEMA, &read(meta::SCHEMA)?)?;
         if !(SCHEMA_VERSION_MIN..=SCHEMA_VERSION).contains(&schema.version) {
             return Err(DbError::UnsupportedVersion {
                 path: path.display().to_string(),
@@ -281,9 +281,9 @@ impl Db {
                 supported: SCHEMA_VERSION,
             });
         }
-        let salt = raw.bytes(meta::SALT)?;
+        let salt = read(meta::SALT)?;
         let sealer = rows_sealer(path, ring, &salt)?;
-        let sealed_key = raw.bytes(meta::INDEX_KEY)?;
+        let sealed_key = read(meta::INDEX_KEY)?;
         let decrypted = sealer
             .open(&[b"meta", meta::INDEX_KEY], 0, &sealed_key)
             .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
@@ -381,7 +381,7 @@ impl Db {
     /// the rows.
     pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
         let path = &self.path;
-        let sealed = self.required_meta(meta::INDEX_KEY)?;
+        let sealed = required_meta(&self.db, path, meta::INDEX_KEY)?;
         let context: [&[u8]; 2] = [b"meta", meta::INDEX_KEY];
         let key = self
             .sealer
@@ -434,19 +434,8 @@ impl Db {
 
     /// Returns the last applied entry.
     pub fn applied(&self) -> Result<Applied, DbError> {
-        decode_record(
-            &self.path,
-            meta::APPLIED,
-            &self.required_meta(meta::APPLIED)?,
-        )
-    }
-
-    fn required_meta(&self, key: &[u8]) -> Result<Vec<u8>, DbError> {
-        RawMeta {
-            db: &self.db,
-            path: &self.path,
-        }
-        .bytes(key)
+        let bytes = required_meta(&self.db, &self.path, meta::APPLIED)?;
+        decode_record(&self.path, meta::APPLIED, &bytes)
     }
 
     /// Takes a snapshot. It pins obsolete files, so do not hold it for long.
@@ -539,19 +528,8 @@ impl Db {
     /// or disk space is short.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
-        let entries = std::fs::read_dir(&self.path)
-            .into_iter()
-            .flatten()
-            .flatten();
-        let data_files = entries.filter(|entry| {
-            entry
-                .path()
-                .extension()
-                .is_some_and(|ext| ext == "sst" || ext == "log")
-        });
-        let file_bytes: u64 = data_files
-            .filter_map(|entry| Some(entry.metadata().ok()?.len()))
-            .sum();
+        let file_bytes =
+            files::total_len(&self.path, ".sst") + files::total_len(&self.path, ".log");
         let mut live_bytes = 0;
         for family in ColumnFamily::ALL {
             let mut options = rocksdb::ReadOptions::default();
@@ -687,32 +665,17 @@ impl Changes<'_> {
     }
 }
 
-/// A reader for `meta` that works before the [`Db`] is constructed.
-struct RawMeta<'a> {
-    db: &'a DB,
-    path: &'a Path,
-}
-
-impl RawMeta<'_> {
-    fn bytes(&self, key: &[u8]) -> Result<Vec<u8>, DbError> {
-        let missing_error = || DbError::Unusable {
-            path: self.path.display().to_string(),
-            reason: format!("has no record {}", String::from_utf8_lossy(key)),
-            advice: ADVICE_CORRUPT,
-        };
-        let family = self
-            .db
-            .cf_handle(ColumnFamily::Meta.name())
-            .ok_or_else(missing_error)?;
-        self.db
-            .get_cf(family, key)
-            .map_err(|error| engine_error("read from", self.path, error))?
-            .ok_or_else(missing_error)
-    }
-
-    fn record<R: Record>(&self, key: &[u8]) -> Result<R, DbError> {
-        decode_record(self.path, key, &self.bytes(key)?)
-    }
+/// Reads a `meta` value that every database has.
+fn required_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Vec<u8>, DbError> {
+    let missing = || DbError::Unusable {
+        path: path.display().to_string(),
+        reason: format!("has no record {}", String::from_utf8_lossy(key)),
+        advice: ADVICE_CORRUPT,
+    };
+    let family = db.cf_handle(ColumnFamily::Meta.name());
+    db.get_cf(family.ok_or_else(missing)?, key)
+        .map_err(|error| engine_error("read from", path, error))?
+        .ok_or_else(missing)
 }
 
 fn decode_record<R: Record>(path: &Path, key: &[u8], bytes: &[u8]) -> Result<R, DbError> {

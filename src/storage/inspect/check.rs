@@ -117,34 +117,12 @@ fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
 /// share a name, and either or neither may be the recorded owner.
 const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
 
-/// Checksums by index.
-struct Checksums<'a> {
-    hashers: &'a [RandomState; 2],
-    sums: HashMap<IndexId, Checksum>,
-}
-
-impl<'a> Checksums<'a> {
-    fn new(hashers: &'a [RandomState; 2]) -> Checksums<'a> {
-        Checksums {
-            hashers,
-            sums: HashMap::new(),
-        }
-    }
-
-    fn add(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
-        let [low, high] = self
-            .hashers
-            .each_ref()
-            .map(|hasher| u128::from(hasher.hash_one((key, value))));
-        let sum = self.sums.entry(index_id(family, key)).or_default();
-        sum.count += 1;
-        sum.hashes = sum.hashes.wrapping_add(high << 64 | low);
-    }
-}
-
 /// The derived data, either as computed from the objects or as stored.
-struct DerivedData<'a> {
-    checksums: Checksums<'a>,
+#[derive(Clone, Default)]
+struct DerivedData {
+    /// Both sides of a comparison must use the same hashers.
+    hashers: [RandomState; 2],
+    checksums: HashMap<IndexId, Checksum>,
     service_tasks: BTreeMap<String, ServiceTasks>,
     /// Resource IDs by name index key.
     resource_names: BTreeMap<Vec<u8>, Vec<String>>,
@@ -161,22 +139,21 @@ impl Store {
 
 /// Checks a database snapshot.
 pub fn check(view: &View) -> Result<Report, StoreError> {
-    let hashers = [RandomState::new(), RandomState::new()];
+    let empty = DerivedData::default();
     let mut report = Report::default();
-    let expected = read_objects(view, &hashers, &mut report)?;
-    let actual = read_entries(view, &hashers, &mut report)?;
+    let expected = read_objects(view, empty.clone(), &mut report)?;
+    let actual = read_entries(view, empty, &mut report)?;
     compare_counts(&expected, &actual, &mut report);
     compare_service_tasks(&expected, &actual, &mut report);
     compare_resource_names(&expected, &actual, &mut report);
 
     let index_ids: HashSet<&IndexId> = expected
         .checksums
-        .sums
         .keys()
-        .chain(actual.checksums.sums.keys())
+        .chain(actual.checksums.keys())
         .collect();
     for index in index_ids {
-        if expected.checksums.sums.get(index) != actual.checksums.sums.get(index) {
+        if expected.checksums.get(index) != actual.checksums.get(index) {
             locate_faults(view, *index, &mut report)?;
         }
     }
@@ -185,12 +162,11 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
 }
 
 /// Computes the expected derived data from the objects.
-fn read_objects<'a>(
+fn read_objects(
     view: &View,
-    hashers: &'a [RandomState; 2],
+    mut data: DerivedData,
     report: &mut Report,
-) -> Result<DerivedData<'a>, StoreError> {
-    let mut data = DerivedData::new(hashers);
+) -> Result<DerivedData, StoreError> {
     for table in Table::ALL {
         let mut stored = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
         while let Some((key, sealed)) = stored.next_row()? {
@@ -208,12 +184,11 @@ fn read_objects<'a>(
 }
 
 /// Reads the stored derived data.
-fn read_entries<'a>(
+fn read_entries(
     view: &View,
-    hashers: &'a [RandomState; 2],
+    mut data: DerivedData,
     report: &mut Report,
-) -> Result<DerivedData<'a>, StoreError> {
-    let mut data = DerivedData::new(hashers);
+) -> Result<DerivedData, StoreError> {
     data.objects = records::table_counts(view)?;
     for family in [ColumnFamily::Uniq, ColumnFamily::Idx] {
         let mut entries = view.rows_with_prefix(family, &[])?;
@@ -240,27 +215,26 @@ fn read_entries<'a>(
             } else if records::is_name_record(key) {
                 // An unreadable record counts as an empty list, which matches no object.
                 let names = records::open_names(view.db(), key, value);
-                data.checksums.add(
+                data.add_entry(
                     family,
                     key,
                     &records::encode_names(&names.unwrap_or_default()),
                 );
             } else {
-                data.checksums.add(family, key, value);
+                data.add_entry(family, key, value);
             }
         }
     }
     Ok(data)
 }
 
-impl<'a> DerivedData<'a> {
-    fn new(hashers: &'a [RandomState; 2]) -> DerivedData<'a> {
-        DerivedData {
-            checksums: Checksums::new(hashers),
-            service_tasks: BTreeMap::new(),
-            resource_names: BTreeMap::new(),
-            objects: TableCounts::default(),
-        }
+impl DerivedData {
+    fn add_entry(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
+        let hash = |hasher: &RandomState| u128::from(hasher.hash_one((key, value)));
+        let [low, high] = self.hashers.each_ref().map(hash);
+        let sum = self.checksums.entry(index_id(family, key)).or_default();
+        sum.count += 1;
+        sum.hashes = sum.hashes.wrapping_add(high << 64 | low);
     }
 
     /// Adds an object's derived entries.
@@ -270,7 +244,7 @@ impl<'a> DerivedData<'a> {
                 let owners = self.resource_names.entry(key).or_default();
                 owners.push(object.id().to_owned());
             } else {
-                self.checksums.add(family, &key, &value);
+                self.add_entry(family, &key, &value);
             }
         }
         if let AnyObject::Task(task) = object {
@@ -308,7 +282,7 @@ fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreE
     Ok(entries)
 }
 
-fn compare_counts(expected: &DerivedData<'_>, actual: &DerivedData<'_>, report: &mut Report) {
+fn compare_counts(expected: &DerivedData, actual: &DerivedData, report: &mut Report) {
     for table in Table::ALL {
         if expected.objects.of(table) != actual.objects.of(table) {
             report.add(table, "", "count", FaultKind::Wrong);
@@ -316,11 +290,7 @@ fn compare_counts(expected: &DerivedData<'_>, actual: &DerivedData<'_>, report: 
     }
 }
 
-fn compare_service_tasks(
-    expected: &DerivedData<'_>,
-    actual: &DerivedData<'_>,
-    report: &mut Report,
-) {
+fn compare_service_tasks(expected: &DerivedData, actual: &DerivedData, report: &mut Report) {
     let mut fault = |id: &str, kind| report.add(Table::Service, id, "task summary", kind);
     for (id, tasks) in &expected.service_tasks {
         match actual.service_tasks.get(id) {
@@ -340,11 +310,7 @@ fn compare_service_tasks(
     }
 }
 
-fn compare_resource_names(
-    expected: &DerivedData<'_>,
-    actual: &DerivedData<'_>,
-    report: &mut Report,
-) {
+fn compare_resource_names(expected: &DerivedData, actual: &DerivedData, report: &mut Report) {
     for (name, owners) in &expected.resource_names {
         if owners.len() == 1 && !actual.resource_names.contains_key(name) {
             report.add(Table::Resource, &owners[0], "name", FaultKind::Missing);

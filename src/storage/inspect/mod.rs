@@ -394,17 +394,13 @@ impl Inspection {
 
 /// Summarizes an object for a listing.
 pub fn line(object: &AnyObject) -> ObjectLine {
-    let meta = object.meta();
-    let updated = meta
-        .and_then(|meta| meta.updated_at.as_ref())
-        .map(|time| rfc3339_secs(time.seconds));
+    let meta = object.meta().copied().unwrap_or_default();
+    let updated = meta.updated_at.map(|time| rfc3339_secs(time.seconds));
     ObjectLine {
         id: object.id().to_owned(),
         name: object.name().unwrap_or_default().into_owned(),
         detail: detail(object),
-        version: meta
-            .and_then(|meta| meta.version.as_ref())
-            .map_or(0, |version| version.index),
+        version: meta.version.unwrap_or_default().index,
         updated: updated.unwrap_or_default(),
     }
 }

@@ -107,6 +107,7 @@ impl StateHashes {
     }
 
     /// Returns the most recent result.
+    #[cfg(test)]
     pub fn newest(&self) -> Option<HashResult> {
         self.results.borrow().back().cloned()
     }

@@ -16,7 +16,7 @@ use crate::storage::tables::rows;
 use crate::storage::{OpenError, StoreError};
 
 /// Disk usage of a state directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Stats {
     pub tables: Vec<TableStats>,
     pub families: Vec<FamilyStats>,
@@ -42,7 +42,7 @@ pub struct LargeObject {
 }
 
 /// The rows of one table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct TableStats {
     pub table: &'static str,
     pub rows: u64,
@@ -111,13 +111,9 @@ impl Inspection {
     /// Computes the statistics by streaming the log and all rows.
     pub fn stats(&self) -> Result<Stats, OpenError> {
         let mut stats = Stats {
-            tables: Vec::new(),
-            families: Vec::new(),
             log: self.log_stats(),
             files: file_stats(self.dir().path()),
-            reclaimable: Reclaimable::default(),
-            largest: Vec::new(),
-            unreadable_rows: 0,
+            ..Stats::default()
         };
         if let Some(db) = self.opened_database() {
             let open_error = |error: StoreError| OpenError::Other(error.to_string());
@@ -209,10 +205,7 @@ fn count_changes(entry: Entry, changes: &mut [TableChanges]) {
 fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats, StoreError> {
     let mut stats = TableStats {
         table: table.name(),
-        rows: 0,
-        live_bytes: 0,
-        sealed_bytes: 0,
-        largest_bytes: 0,
+        ..TableStats::default()
     };
     let view = db.view();
     let mut cursor = view.rows_with_prefix(rows::family_of(table), &[table as u8])?;
@@ -315,11 +308,7 @@ fn file_stats(dir: &Path) -> Vec<FileStats> {
 }
 
 fn bytes_below(dir: &Path) -> u64 {
-    let (mut bytes, mut visited_count) = (0, 0);
-    each_file(dir, dir, &mut visited_count, &mut |_, file_bytes| {
-        bytes += file_bytes
-    });
-    bytes
+    file_stats(dir).iter().map(|kind| kind.bytes).sum()
 }
 
 /// Calls `f` with the relative path and size of each file. Skips unreadable entries and symlinks.

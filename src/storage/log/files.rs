@@ -230,12 +230,8 @@ impl RandomAccess for OverlayFile {
             OverlayFile::Disk(file) => file.read_at(buffer, offset),
             OverlayFile::Memory(content) => {
                 let content = content.read();
-                let start = usize::try_from(offset)
-                    .unwrap_or(usize::MAX)
-                    .min(content.len());
-                let read = buffer.len().min(content.len() - start);
-                buffer[..read].copy_from_slice(&content[start..start + read]);
-                Ok(read)
+                let mut rest = content.get(offset as usize..).unwrap_or_default();
+                rest.read(buffer)
             }
         }
     }
@@ -245,12 +241,9 @@ impl RandomAccess for OverlayFile {
             return Err(Error::from(ErrorKind::PermissionDenied));
         };
         let mut content = content.write();
-        let start = offset as usize;
-        if content.len() < start + bytes.len() {
-            content.resize(start + bytes.len(), 0);
-        }
-        content[start..start + bytes.len()].copy_from_slice(bytes);
-        Ok(bytes.len())
+        let mut cursor = std::io::Cursor::new(&mut *content);
+        cursor.set_position(offset);
+        cursor.write(bytes)
     }
 
     fn reserve(&self, _offset: u64, _bytes: u64) -> Result<()> {

@@ -437,11 +437,6 @@ impl Store {
         Ok(self.db().reclaim_space(cancelled)?)
     }
 
-    /// Returns the term of the last applied entry.
-    pub fn applied_term(&self) -> u64 {
-        self.inner.state.load().applied_term
-    }
-
     /// Sets the proposer. Without one, as in offline tools, transactions are applied directly and
     /// object versions are neither set nor checked.
     pub(crate) fn set_proposer(&self, proposer: Arc<dyn Proposer>) {

@@ -106,13 +106,11 @@ impl Schema for Service {
         if let Some(runtime) = runtime_name(spec.task()) {
             keys.text(Index::Runtime, &runtime);
         }
-        if let Some(Runtime::Container(container)) = &spec.task().runtime {
-            for secret in &container.secrets {
-                keys.text(Index::Secret, &secret.secret_id);
-            }
-            for config in &container.configs {
-                keys.text(Index::Config, &config.config_id);
-            }
+        for secret in &spec.task().container().secrets {
+            keys.text(Index::Secret, &secret.secret_id);
+        }
+        for config in &spec.task().container().configs {
+            keys.text(Index::Config, &config.config_id);
         }
         Ok(())
     }
@@ -204,20 +202,16 @@ pub fn is_unindexed(table: Table, by: &By) -> bool {
 
 /// Returns true if a task matches a selector for which [`is_unindexed`] holds.
 pub fn task_matches(task: &Task, by: &By) -> bool {
-    match (by, &task.spec().runtime) {
-        (By::NodeId(id), _) => task.node_id == *id,
-        (By::Name(name), _) => lower(&task_name(task)) == lower(name),
-        (By::DesiredState(state), _) => task.desired_state == *state as i32,
-        (By::TaskState(state), _) => task.status().state == *state as i32,
-        (By::Runtime(name), _) => runtime_name(task.spec()) == Some(lower(name)),
-        (By::ReferencedSecret(id), Some(Runtime::Container(container))) => container
-            .secrets
-            .iter()
-            .any(|secret| secret.secret_id == *id),
-        (By::ReferencedConfig(id), Some(Runtime::Container(container))) => container
-            .configs
-            .iter()
-            .any(|config| config.config_id == *id),
+    let container = task.spec().container();
+    let (secrets, configs) = (&container.secrets, &container.configs);
+    match by {
+        By::NodeId(id) => task.node_id == *id,
+        By::Name(name) => lower(&task_name(task)) == lower(name),
+        By::DesiredState(state) => task.desired_state == *state as i32,
+        By::TaskState(state) => task.status().state == *state as i32,
+        By::Runtime(name) => runtime_name(task.spec()) == Some(lower(name)),
+        By::ReferencedSecret(id) => secrets.iter().any(|secret| secret.secret_id == *id),
+        By::ReferencedConfig(id) => configs.iter().any(|config| config.config_id == *id),
         _ => false,
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::process::Child;
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
+use rustix::process::{Pid, Signal, WaitOptions};
 
 use super::record::{ProcessHandle, is_resource_exhaustion};
 use super::spawn::Spawn;
@@ -20,7 +20,7 @@ pub(crate) async fn run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
 
 async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     let mut process = CheckProcess(spawn.start()?);
-    match tokio::time::timeout(timeout, process.wait_for_exit()).await {
+    match tokio::time::timeout(timeout, ProcessHandle::of_child(&process.0)?.exited()).await {
         Ok(exited) => exited?,
         Err(_) => return Ok(false),
     }
@@ -29,15 +29,6 @@ async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
 
 /// A check process that is killed on drop.
 struct CheckProcess(Child);
-
-impl CheckProcess {
-    async fn wait_for_exit(&mut self) -> io::Result<()> {
-        let pid = Pid::from_child(&self.0);
-        ProcessHandle(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
-            .exited()
-            .await
-    }
-}
 
 impl Drop for CheckProcess {
     fn drop(&mut self) {

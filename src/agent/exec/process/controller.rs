@@ -82,61 +82,6 @@ impl ProcessController {
         Ok(())
     }
 
-    async fn prepare(&self) -> Result<(), TaskError> {
-        self.check_not_closed()?;
-        // Concurrent preparations would write the same files.
-        wait_for_in_flight(&self.preparation).await;
-        if !matches!(self.workspace.phase()?, Phase::NotStarted) {
-            return Err(TaskError::AlreadyPrepared);
-        }
-        let plan = self.plan()?.clone();
-        let dependencies = self.executor.dependencies.for_task(self.task.clone());
-        let payloads = payload::payloads(&plan, &dependencies)?;
-        if payloads.iter().any(|payload| payload.sensitive) && !self.executor.roots.on_tmpfs {
-            return Err(TaskError::fatal(
-                "process executor: secrets require a tmpfs for task files (--task-tmpfs)",
-            ));
-        }
-        let workspace = self.workspace.clone();
-        let strict = self.executor.config.strictness.strict_limits;
-        let preparation =
-            spawn_in_flight(move || prepare_workspace(&workspace, &plan, &payloads, strict));
-        *self.preparation.lock() = Some(preparation.clone());
-        let warnings = preparation.await?;
-        let mut all_warnings = self.plan()?.warnings.clone();
-        all_warnings.extend(warnings);
-        *self.warnings.lock() = all_warnings;
-        Ok(())
-    }
-
-    async fn start(&self) -> Result<(), TaskError> {
-        self.check_not_closed()?;
-        let started_here = match self.workspace.phase()? {
-            Phase::NotStarted => {
-                wait_for_in_flight(&self.preparation).await;
-                if !is_prepared(&self.workspace, self.plan()?) {
-                    self.prepare().await?;
-                }
-                self.launch().await?
-            }
-            Phase::Running(..) => false,
-            Phase::Exited(_) | Phase::Lost(_) => return Err(TaskError::AlreadyStarted),
-        };
-        self.started_at.lock().get_or_insert_with(Instant::now);
-        if let Some(health) = self.plan()?.health.clone() {
-            tokio::select! {
-                biased;
-                exit_state = self.workspace.exited() => return self.exit_result(exit_state?),
-                result = self.wait_until_healthy(&health) => result?,
-            }
-        }
-        if started_here {
-            Ok(())
-        } else {
-            Err(TaskError::AlreadyStarted)
-        }
-    }
-
     /// Starts the process through a shim. Returns false if another shim had already started it.
     async fn launch(&self) -> Result<bool, TaskError> {
         let launch = {
@@ -178,32 +123,12 @@ impl ProcessController {
         }))
     }
 
-    async fn wait(&self) -> Result<(), TaskError> {
-        self.check_not_closed()?;
-        let health = self.plan.as_ref().ok().and_then(|plan| plan.health.clone());
-        let exit_state = match health {
-            None => self.workspace.exited().await?,
-            Some(health) => tokio::select! {
-                biased;
-                exit_state = self.workspace.exited() => exit_state?,
-                result = self.monitor_health(&health) => return result,
-            },
-        };
-        self.exit_result(exit_state)
-    }
-
     /// Signals the shim and waits for the exit. `SIGTERM` stops gracefully and `SIGUSR1` kills.
     async fn stop(&self, signal: Signal) -> Result<(), TaskError> {
         self.check_not_closed()?;
         wait_for_in_flight(&self.preparation).await;
         wait_for_in_flight(&self.launch).await;
         self.workspace.stop(signal).await.map(|_| ())
-    }
-
-    async fn remove(&self) -> Result<(), TaskError> {
-        self.stop(Signal::TERM).await?;
-        let workspace = self.workspace.clone();
-        blocking(move || workspace.delete()).await
     }
 
     /// Maps the exit of the process to the task's result.
@@ -337,35 +262,6 @@ impl ProcessController {
             _ => Vec::new(),
         }
     }
-
-    fn container_status(&self) -> Option<ContainerStatus> {
-        let shim = self.workspace.control.read_shim().ok()??;
-        let exit = self.workspace.control.read_exit().ok().flatten();
-        Some(ContainerStatus {
-            container_id: self.workspace.id.clone(),
-            pid: match &exit {
-                Some(_) => 0,
-                None => shim.program.map_or(0, |program| program.pid),
-            },
-            exit_code: exit.map_or(0, |exit| exit.code),
-        })
-    }
-
-    fn port_status(&self) -> Option<PortStatus> {
-        let ports = self.ports();
-        (!ports.is_empty()).then(|| PortStatus {
-            ports: ports
-                .iter()
-                .map(|port| PortConfig {
-                    name: String::new(),
-                    protocol: port.protocol,
-                    target_port: port.target,
-                    published_port: port.published,
-                    publish_mode: PublishMode::Host as i32,
-                })
-                .collect(),
-        })
-    }
 }
 
 /// Creates the task's directories, files and cgroups. Returns warnings.
@@ -464,47 +360,127 @@ async fn wait_for_in_flight<T: Clone>(work: &Mutex<Option<InFlight<T>>>) {
     }
 }
 
+#[tonic::async_trait]
 impl Controller for ProcessController {
     /// Does nothing: only the desired state of a task can change.
-    fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(std::future::ready(self.check_not_closed()))
+    async fn update(&self, _task: Arc<Task>) -> Result<(), TaskError> {
+        self.check_not_closed()
     }
 
-    fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.prepare())
+    async fn prepare(&self) -> Result<(), TaskError> {
+        self.check_not_closed()?;
+        // Concurrent preparations would write the same files.
+        wait_for_in_flight(&self.preparation).await;
+        if !matches!(self.workspace.phase()?, Phase::NotStarted) {
+            return Err(TaskError::AlreadyPrepared);
+        }
+        let plan = self.plan()?.clone();
+        let dependencies = self.executor.dependencies.for_task(self.task.clone());
+        let payloads = payload::payloads(&plan, &dependencies)?;
+        if payloads.iter().any(|payload| payload.sensitive) && !self.executor.roots.on_tmpfs {
+            return Err(TaskError::fatal(
+                "process executor: secrets require a tmpfs for task files (--task-tmpfs)",
+            ));
+        }
+        let workspace = self.workspace.clone();
+        let strict = self.executor.config.strictness.strict_limits;
+        let preparation =
+            spawn_in_flight(move || prepare_workspace(&workspace, &plan, &payloads, strict));
+        *self.preparation.lock() = Some(preparation.clone());
+        let warnings = preparation.await?;
+        let mut all_warnings = self.plan()?.warnings.clone();
+        all_warnings.extend(warnings);
+        *self.warnings.lock() = all_warnings;
+        Ok(())
     }
 
-    fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.start())
+    async fn start(&self) -> Result<(), TaskError> {
+        self.check_not_closed()?;
+        let started_here = match self.workspace.phase()? {
+            Phase::NotStarted => {
+                wait_for_in_flight(&self.preparation).await;
+                if !is_prepared(&self.workspace, self.plan()?) {
+                    self.prepare().await?;
+                }
+                self.launch().await?
+            }
+            Phase::Running(..) => false,
+            Phase::Exited(_) | Phase::Lost(_) => return Err(TaskError::AlreadyStarted),
+        };
+        self.started_at.lock().get_or_insert_with(Instant::now);
+        if let Some(health) = self.plan()?.health.clone() {
+            tokio::select! {
+                biased;
+                exit_state = self.workspace.exited() => return self.exit_result(exit_state?),
+                result = self.wait_until_healthy(&health) => result?,
+            }
+        }
+        if started_here {
+            Ok(())
+        } else {
+            Err(TaskError::AlreadyStarted)
+        }
     }
 
-    fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.wait())
+    async fn wait(&self) -> Result<(), TaskError> {
+        self.check_not_closed()?;
+        let health = self.plan.as_ref().ok().and_then(|plan| plan.health.clone());
+        let exit_state = match health {
+            None => self.workspace.exited().await?,
+            Some(health) => tokio::select! {
+                biased;
+                exit_state = self.workspace.exited() => exit_state?,
+                result = self.monitor_health(&health) => return result,
+            },
+        };
+        self.exit_result(exit_state)
     }
 
-    fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.stop(Signal::TERM))
+    async fn shutdown(&self) -> Result<(), TaskError> {
+        self.stop(Signal::TERM).await
     }
 
-    fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.stop(Signal::USR1))
+    async fn terminate(&self) -> Result<(), TaskError> {
+        self.stop(Signal::USR1).await
     }
 
-    fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(self.remove())
+    async fn remove(&self) -> Result<(), TaskError> {
+        self.stop(Signal::TERM).await?;
+        let workspace = self.workspace.clone();
+        blocking(move || workspace.delete()).await
     }
 
-    fn close(&self) -> BoxFuture<'_, ()> {
+    async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        Box::pin(std::future::ready(()))
     }
 
-    fn container_status(&self) -> BoxFuture<'_, Option<ContainerStatus>> {
-        Box::pin(std::future::ready(self.container_status()))
+    async fn container_status(&self) -> Option<ContainerStatus> {
+        let shim = self.workspace.control.read_shim().ok()??;
+        let exit = self.workspace.control.read_exit().ok().flatten();
+        Some(ContainerStatus {
+            container_id: self.workspace.id.clone(),
+            pid: match &exit {
+                Some(_) => 0,
+                None => shim.program.map_or(0, |program| program.pid),
+            },
+            exit_code: exit.map_or(0, |exit| exit.code),
+        })
     }
 
-    fn port_status(&self) -> BoxFuture<'_, Option<PortStatus>> {
-        Box::pin(std::future::ready(self.port_status()))
+    async fn port_status(&self) -> Option<PortStatus> {
+        let ports = self.ports();
+        (!ports.is_empty()).then(|| PortStatus {
+            ports: ports
+                .iter()
+                .map(|port| PortConfig {
+                    name: String::new(),
+                    protocol: port.protocol,
+                    target_port: port.target,
+                    published_port: port.published,
+                    publish_mode: PublishMode::Host as i32,
+                })
+                .collect(),
+        })
     }
 
     fn warning(&self) -> Option<String> {

@@ -8,8 +8,6 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags};
-
 use super::plan::{Plan, PortPlan};
 use super::record::{BoundPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
@@ -89,10 +87,10 @@ fn spawn_shim(executor: &ExecutorState, request: &[u8]) -> io::Result<LaunchResp
 
 /// Reaps the shim in the background when it exits, so that it does not remain a zombie.
 fn reap_later(mut child: Child) {
-    let handle = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
+    let handle = ProcessHandle::of_child(&child);
     tokio::spawn(async move {
         if let Ok(handle) = handle
-            && ProcessHandle(handle).exited().await.is_ok()
+            && handle.exited().await.is_ok()
         {
             // The child has exited, so this does not block.
             let _ = child.wait();

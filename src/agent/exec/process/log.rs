@@ -245,13 +245,13 @@ impl LogCursor for FileCursor {
     fn read(&mut self) -> io::Result<Vec<LogEntry>> {
         // List the files before reading. A file with a listed successor is complete, so moving on
         // to that successor skips no entries.
-        let mut numbers = empty_if_missing(file_numbers(&self.dir))?;
+        let mut numbers = files::if_exists(file_numbers(&self.dir))?.unwrap_or_default();
         numbers.retain(|file_number| *file_number >= self.file_number);
         for file_number in numbers {
             if file_number > self.file_number {
                 (self.file_number, self.frame_index, self.offset) = (file_number, 0, 0);
             }
-            let entries = empty_if_missing(self.read_batch())?;
+            let entries = files::if_exists(self.read_batch())?.unwrap_or_default();
             if !entries.is_empty() {
                 return Ok(entries);
             }
@@ -260,36 +260,24 @@ impl LogCursor for FileCursor {
     }
 }
 
-fn empty_if_missing<T>(result: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        result => result,
+/// Reads the next complete frame, or returns `None` at the end of the data.
+fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
+    match read_frame(file) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        frame => frame.map(Some),
     }
 }
 
-/// Reads the next complete frame, or returns `None` at the end of the data.
-fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
+fn read_frame(file: &mut File) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
-    if let Err(error) = file.read_exact(&mut length) {
-        return none_if_eof(error);
-    }
+    file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
     if length > FRAME_BYTES_MAX {
         return Err(corrupt("frame too long"));
     }
     let mut sealed = vec![0; length as usize];
-    match file.read_exact(&mut sealed) {
-        Ok(()) => Ok(Some(sealed)),
-        Err(error) => none_if_eof(error),
-    }
-}
-
-fn none_if_eof(error: io::Error) -> io::Result<Option<Vec<u8>>> {
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        Ok(None)
-    } else {
-        Err(error)
-    }
+    file.read_exact(&mut sealed)?;
+    Ok(sealed)
 }
 
 fn parse_entries(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {

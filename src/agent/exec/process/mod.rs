@@ -36,8 +36,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-
 use super::{Controller, Executor, ExecutorError, LogCursor, TaskError};
 use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::host;
@@ -242,30 +240,28 @@ fn describe(config: &ProcessConfig) -> Result<NodeDescription, ExecutorError> {
     Ok(description)
 }
 
+#[tonic::async_trait]
 impl Executor for ProcessExecutor {
-    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        Box::pin(std::future::ready(describe(&self.shared.config)))
+    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+        describe(&self.shared.config)
     }
 
-    fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        let create = || {
-            let workspace = self.shared.roots.workspace(&task.id).ok_or_else(|| {
-                TaskError::Fatal(format!("process executor: invalid task ID {:?}", task.id))
-            })?;
-            let node = describe(&self.shared.config)
-                .map_err(|error| TaskError::Temporary(error.to_string()))?;
-            let plan = plan::plan(&task, &node, self.shared.config.strictness);
-            // A rejected task still gets a controller if it has a control directory: an agent with
-            // another configuration may have started it, and it must be stopped and removed.
-            if let Err(error) = &plan
-                && !workspace.control.0.exists()
-            {
-                return Err(error.clone());
-            }
-            let controller = ProcessController::new(self.shared.clone(), task, workspace, plan);
-            Ok(Arc::new(controller) as Arc<dyn Controller>)
-        };
-        Box::pin(std::future::ready(create()))
+    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
+        let workspace = self.shared.roots.workspace(&task.id).ok_or_else(|| {
+            TaskError::Fatal(format!("process executor: invalid task ID {:?}", task.id))
+        })?;
+        let node = describe(&self.shared.config)
+            .map_err(|error| TaskError::Temporary(error.to_string()))?;
+        let plan = plan::plan(&task, &node, self.shared.config.strictness);
+        // A rejected task still gets a controller if it has a control directory: an agent with
+        // another configuration may have started it, and it must be stopped and removed.
+        if let Err(error) = &plan
+            && !workspace.control.0.exists()
+        {
+            return Err(error.clone());
+        }
+        let controller = ProcessController::new(self.shared.clone(), task, workspace, plan);
+        Ok(Arc::new(controller))
     }
 
     fn log(&self, task_id: &str) -> Option<Box<dyn LogCursor>> {
@@ -274,18 +270,15 @@ impl Executor for ProcessExecutor {
         Some(Box::new(log::FileCursor::new(dir, task_id, key).ok()?))
     }
 
-    fn retain(&self, task_ids: BTreeSet<String>) -> BoxFuture<'_, ()> {
-        let shared = self.shared.clone();
-        Box::pin(async move {
-            for workspace in shared.roots.all() {
-                if task_ids.contains(&workspace.id) {
-                    continue;
-                }
-                tracing::warn!(task = %workspace.id, "removing unassigned task");
-                // In the background, so that other tasks are not delayed.
-                tokio::spawn(remove_unassigned(workspace));
+    async fn retain(&self, task_ids: BTreeSet<String>) {
+        for workspace in self.shared.roots.all() {
+            if task_ids.contains(&workspace.id) {
+                continue;
             }
-        })
+            tracing::warn!(task = %workspace.id, "removing unassigned task");
+            // In the background, so that other tasks are not delayed.
+            tokio::spawn(remove_unassigned(workspace));
+        }
     }
 }
 

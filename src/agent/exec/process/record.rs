@@ -16,6 +16,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::process::Child;
 
 use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
@@ -82,9 +83,14 @@ pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
 
 /// A pidfd. It becomes readable when the process exits.
 #[derive(Debug)]
-pub(crate) struct ProcessHandle(pub(crate) OwnedFd);
+pub(crate) struct ProcessHandle(OwnedFd);
 
 impl ProcessHandle {
+    pub(crate) fn of_child(child: &Child) -> io::Result<ProcessHandle> {
+        let pidfd = rustix::process::pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
+        Ok(ProcessHandle(pidfd))
+    }
+
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
         rustix::process::pidfd_send_signal(&self.0, signal)?;
         Ok(())
@@ -284,10 +290,8 @@ impl ControlDir {
 
 fn read<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     use std::io::Read as _;
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
+    let Some(file) = files::if_exists(File::open(path))? else {
+        return Ok(None);
     };
     let mut bytes = Vec::new();
     file.take(RECORD_BYTES_MAX).read_to_end(&mut bytes)?;

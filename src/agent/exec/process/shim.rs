@@ -31,7 +31,9 @@ use tokio::time::Instant;
 
 use super::cgroup;
 use super::log::{LogConfig, LogWriter};
-use super::record::{BoundPort, ControlDir, ExitRecord, FailedStep, ProcessId, ShimRecord};
+use super::record::{
+    BoundPort, ControlDir, ExitRecord, FailedStep, ProcessHandle, ProcessId, ShimRecord,
+};
 use super::spawn::{Detach, ResourceLimit, Spawn, UserIds};
 use crate::api::time;
 use crate::api::types::LogStream;
@@ -208,10 +210,8 @@ impl Shim {
     fn start(request: LaunchRequest) -> Result<Shim, LaunchResponse> {
         let signals = Signals::listen().map_err(setup_error("listen for signals"))?;
         let control = ControlDir(request.control.clone());
-        let lock = match control.lock().map_err(setup_error("lock the task"))? {
-            Some(lock) => lock,
-            None => return Err(LaunchResponse::AlreadyClaimed),
-        };
+        let lock = control.lock().map_err(setup_error("lock the task"))?;
+        let lock = lock.ok_or(LaunchResponse::AlreadyClaimed)?;
         if control.is_cancelled() {
             return Err(LaunchResponse::Cancelled);
         }
@@ -247,8 +247,7 @@ impl Shim {
         record.program = ProcessId::of(pid).ok();
         // A failure is not fatal: the agent only lacks the PID.
         let _ = control.write_shim(&record);
-        let program = Pid::from_raw(pid)
-            .ok_or_else(|| LaunchResponse::SetupFailed("no process".to_owned()))?;
+        let program = Pid::from_child(&child);
         Ok(Shim {
             control,
             _lock: lock,
@@ -264,11 +263,7 @@ impl Shim {
 
     /// Handles signals until the process exits, then records its status.
     async fn supervise(mut self) -> io::Result<()> {
-        let exited = super::record::ProcessHandle(rustix::process::pidfd_open(
-            self.program,
-            rustix::process::PidfdFlags::empty(),
-        )?)
-        .exited();
+        let exited = ProcessHandle::of_child(&self.child)?.exited();
         tokio::pin!(exited);
         let mut kill_at: Option<Instant> = None;
         loop {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -44,60 +43,50 @@ pub(crate) fn exit_result(code: i32) -> Result<(), TaskError> {
     }
 }
 
+#[tonic::async_trait]
 impl Controller for SimController {
-    fn update(&self, _task: Arc<Task>) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn update(&self, _task: Arc<Task>) -> Result<(), TaskError> {
+        Ok(())
     }
 
-    fn prepare(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            tokio::time::sleep(self.timeline.prepare.duration).await;
-            stage_result(self.timeline.prepare, "prepare")
-        })
+    async fn prepare(&self) -> Result<(), TaskError> {
+        tokio::time::sleep(self.timeline.prepare.duration).await;
+        stage_result(self.timeline.prepare, "prepare")
     }
 
-    fn start(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            tokio::time::sleep(self.timeline.start.duration).await;
-            stage_result(self.timeline.start, "start")
-        })
+    async fn start(&self) -> Result<(), TaskError> {
+        tokio::time::sleep(self.timeline.start.duration).await;
+        stage_result(self.timeline.start, "start")
     }
 
-    fn wait(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            let started = *self.started.lock().get_or_insert_with(Instant::now);
-            match self.timeline.run {
-                Some(run) => tokio::time::sleep_until(started + run).await,
-                None => std::future::pending().await,
-            }
-            exit_result(self.timeline.exit)
-        })
+    async fn wait(&self) -> Result<(), TaskError> {
+        let started = *self.started.lock().get_or_insert_with(Instant::now);
+        match self.timeline.run {
+            Some(run) => tokio::time::sleep_until(started + run).await,
+            None => std::future::pending().await,
+        }
+        exit_result(self.timeline.exit)
     }
 
-    fn shutdown(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(async {
-            tokio::time::sleep(self.timeline.stop).await;
-            Ok(())
-        })
+    async fn shutdown(&self) -> Result<(), TaskError> {
+        tokio::time::sleep(self.timeline.stop).await;
+        Ok(())
     }
 
-    fn terminate(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn terminate(&self) -> Result<(), TaskError> {
+        Ok(())
     }
 
-    fn remove(&self) -> BoxFuture<'_, Result<(), TaskError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn remove(&self) -> Result<(), TaskError> {
+        Ok(())
     }
 
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
+    async fn close(&self) {}
 
-    fn container_status(&self) -> BoxFuture<'_, Option<ContainerStatus>> {
-        let status = ContainerStatus {
+    async fn container_status(&self) -> Option<ContainerStatus> {
+        Some(ContainerStatus {
             container_id: container_id(&self.task_id),
             ..Default::default()
-        };
-        Box::pin(std::future::ready(Some(status)))
+        })
     }
 }

@@ -12,15 +12,11 @@ pub(crate) mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures::future::BoxFuture;
-
 use super::{Controller, Executor, ExecutorError, TaskError};
 use crate::agent::host;
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     EngineDescription, NodeDescription, Platform, PluginDescription, Resources, Task,
 };
@@ -112,13 +108,8 @@ impl SimExecutor {
 
 /// Applies a task's `sim.*` labels to the node's plan.
 pub(crate) fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
-    let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
-        return Ok(base.clone());
-    };
     let mut plan = base.clone();
-    // Sorted, so that the reported error is deterministic.
-    let labels: BTreeMap<_, _> = container.labels.iter().collect();
-    for (label, value) in labels {
+    for (label, value) in &task.spec().container().labels {
         if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
             plan.set(key, value)?;
         }
@@ -130,15 +121,15 @@ pub(crate) fn container_id(task_id: &str) -> String {
     format!("sim-{task_id}")
 }
 
+#[tonic::async_trait]
 impl Executor for SimExecutor {
-    fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ExecutorError>> {
-        Box::pin(std::future::ready(Ok(self.description())))
+    async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
+        Ok(self.description())
     }
 
-    fn controller(&self, task: Arc<Task>) -> BoxFuture<'_, Result<Arc<dyn Controller>, TaskError>> {
-        let controller = plan_of(&task, &self.plan)
-            .map(|plan| Arc::new(SimController::new(&plan, &task.id)) as Arc<dyn Controller>)
-            .map_err(|error| TaskError::fatal(error.to_string()));
-        Box::pin(std::future::ready(controller))
+    async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
+        let plan =
+            plan_of(&task, &self.plan).map_err(|error| TaskError::fatal(error.to_string()))?;
+        Ok(Arc::new(SimController::new(&plan, &task.id)))
     }
 }

@@ -5,9 +5,10 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use super::Outcome;
-use crate::keys::Unlock;
+use crate::keys::node_keys;
 use swarm_manager::cli::passphrase::PassphraseArgs;
 use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::services::admin::backups::{OfflineBackupOptions, back_up_stopped};
 use swarm_manager::storage::state_dir::StateDir;
 
@@ -23,7 +24,7 @@ pub struct Arguments {
     #[command(flatten)]
     passphrase: PassphraseArgs,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
     /// Skip an unreadable raft log. Writes that exist only in the log are lost
     #[arg(long)]
     without_log: bool,
@@ -35,7 +36,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     // Make backup files accessible to the owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let dir = StateDir::open_shared(&arguments.dir)?;
-    let keys = arguments.unlock.keys(&dir)?;
+    let keys = node_keys(&dir, &arguments.unlock.read()?)?;
     let passphrase = arguments.passphrase.read()?;
     let options = OfflineBackupOptions {
         directory: &arguments.to,

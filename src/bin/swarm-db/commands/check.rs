@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 
 use super::Outcome;
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::check::Report;
 
@@ -20,7 +20,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// Prints the report. Succeeds if the indexes are consistent.

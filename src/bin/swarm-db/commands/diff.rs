@@ -1,5 +1,6 @@
 //! `swarm-db diff`: compares the objects in two state directories.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -8,11 +9,11 @@ use serde_json::Value;
 
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
 use crate::redact::object_json;
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::inspect::{DiffSummary, Difference, Inspection, diff, line};
 use swarm_manager::storage::{AnyObject, Table};
 
@@ -40,7 +41,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
     /// File containing the second node's unlock key, if it differs
     #[arg(long, value_name = "FILE")]
     second_unlock_key_file: Option<PathBuf>,
@@ -216,18 +217,10 @@ fn changed_fields(
     new: &AnyObject,
     show_secrets: bool,
 ) -> anyhow::Result<Vec<Field>> {
-    let unredacted = (object_json(old, true)?, object_json(new, true)?);
-    let shown = (
-        object_json(old, show_secrets)?,
-        object_json(new, show_secrets)?,
-    );
+    let both = |show| anyhow::Ok([object_json(old, show)?, object_json(new, show)?]);
+    let (full, shown) = (both(true)?, both(show_secrets)?);
     let mut differences = Vec::new();
-    compare(
-        "",
-        [&unredacted.0, &unredacted.1],
-        [&shown.0, &shown.1],
-        &mut differences,
-    );
+    compare("", full.each_ref(), shown.each_ref(), &mut differences);
     Ok(differences)
 }
 
@@ -236,12 +229,8 @@ fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences:
     if unredacted[0] == unredacted[1] {
         return;
     }
-    let (
-        Value::Object(old),
-        Value::Object(new),
-        Value::Object(old_shown),
-        Value::Object(new_shown),
-    ) = (unredacted[0], unredacted[1], shown[0], shown[1])
+    let ([Value::Object(old), Value::Object(new)], [Value::Object(_), Value::Object(_)]) =
+        (unredacted, shown)
     else {
         differences.push(Field {
             path: path.to_owned(),
@@ -250,27 +239,14 @@ fn compare(path: &str, unredacted: [&Value; 2], shown: [&Value; 2], differences:
         });
         return;
     };
-    let mut names: Vec<&String> = old.keys().chain(new.keys()).collect();
-    names.sort_unstable();
-    names.dedup();
-    for name in names {
-        let field_value = |fields: &'_ serde_json::Map<String, Value>| {
-            fields.get(name).cloned().unwrap_or_default()
-        };
+    for name in BTreeSet::from_iter(old.keys().chain(new.keys())) {
         let path = match path {
             "" => name.clone(),
             path => format!("{path}.{name}"),
         };
-        let (unredacted, shown) = (
-            [field_value(old), field_value(new)],
-            [field_value(old_shown), field_value(new_shown)],
-        );
-        compare(
-            &path,
-            [&unredacted[0], &unredacted[1]],
-            [&shown[0], &shown[1]],
-            differences,
-        );
+        let unredacted = unredacted.map(|object| &object[name]);
+        let shown = shown.map(|object| &object[name]);
+        compare(&path, unredacted, shown, differences);
     }
 }
 

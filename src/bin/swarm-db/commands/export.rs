@@ -14,8 +14,8 @@ use serde::Serialize;
 
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::raft::convert::entry_to_wire;
 use swarm_manager::storage::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
@@ -58,7 +58,7 @@ pub struct Export {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 #[derive(clap::Args)]
@@ -71,7 +71,7 @@ pub struct Decrypt {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 #[derive(Serialize)]

@@ -10,12 +10,12 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
 use crate::docker::{self, Mode, OnCorruption, Scratch, Source, Summary};
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use crate::staging::Staging;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
 use swarm_manager::cli::output::table;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{KeyFile, RootCa, tls};
 use swarm_manager::raft::quorum;
@@ -57,7 +57,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// The contents of `docker-state.json`.

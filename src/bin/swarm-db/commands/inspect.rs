@@ -7,9 +7,9 @@ use super::objects::{COLUMNS, cells};
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
 use crate::docker::Summary;
-use crate::keys::Unlock;
 use crate::print::{self, Document, Format, FormatArgument, List};
 use swarm_manager::cli::output::{error_chain, table};
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::Table;
 use swarm_manager::storage::inspect::{DbReport, Inspection, LogReport, Part, Report, line};
 
@@ -23,7 +23,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 100)]
     limit: usize,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// Prints the report. Succeeds if a manager can start from the directory.

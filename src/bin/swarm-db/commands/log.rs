@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::inspect::{EntryLine, MemberChange};
 
 const COLUMNS: [&str; 6] = ["INDEX", "TERM", "KIND", "BYTES", "COMMITTED", "CHANGES"];
@@ -48,7 +48,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// An entry with its objects.

@@ -8,9 +8,9 @@ use anyhow::{Context as _, bail};
 
 use super::{Outcome, continue_if};
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_of_name, line};
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
@@ -27,7 +27,7 @@ pub struct Common {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 const LIST_EXAMPLES: &str = "\

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use super::Outcome;
 use crate::directory::Directory;
 use crate::docker::is_swarm_directory;
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::raft::RecoveryPlan;
 
 const COLUMNS: [&str; 6] = [
@@ -39,7 +39,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {

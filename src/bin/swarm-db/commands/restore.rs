@@ -6,10 +6,11 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use super::Outcome;
-use crate::keys::Unlock;
+use crate::keys::parse_node_keys;
 use swarm_manager::api::time;
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::backup::{self, Backup};
 
 /// The node key in a backup.
@@ -32,7 +33,7 @@ pub struct Arguments {
     #[command(flatten)]
     passphrase: PassphraseArgs,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// Restores the backup and prints the command that starts the manager.
@@ -49,10 +50,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
             " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
         );
     }
-    let ring = arguments
-        .unlock
-        .parse_node_keys(&key, &name, &valid_when)?
-        .ring;
+    let ring = parse_node_keys(&key, &name, &valid_when, &arguments.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     let progress = ByteProgress::start();
     let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |update| {

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use super::Outcome;
 use crate::directory::Directory;
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::inspect::Stats;
 
 #[derive(clap::Args)]
@@ -20,7 +20,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 /// Prints the statistics. Succeeds if all rows were readable.

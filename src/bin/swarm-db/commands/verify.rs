@@ -11,11 +11,11 @@ use super::Outcome;
 use super::check;
 use crate::directory::Directory;
 use crate::docker::{Corruption, Summary};
-use crate::keys::Unlock;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::{error_chain, table};
+use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::OpenError;
-use swarm_manager::storage::inspect::verify::{Fault, Part, PartSummary, Progress, Verification};
+use swarm_manager::storage::inspect::verify::{Part, PartSummary, Verification};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,7 +41,7 @@ pub struct Arguments {
     #[command(flatten)]
     format: FormatArgument,
     #[command(flatten)]
-    unlock: Unlock,
+    unlock: UnlockArgs,
 }
 
 #[derive(Serialize)]
@@ -70,13 +70,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
                 reason,
             } = error.downcast()?;
             let mut verification = Verification::default();
-            verification.faults.push(Fault {
-                part: Part::LogFiles,
-                file: file.display().to_string(),
-                offset,
-                reason,
-            });
-            verification.fault_count = 1;
+            verification.add_fault(Part::LogFiles, &file, offset, reason);
             let output = Output {
                 clean: false,
                 verification: &verification,
@@ -86,22 +80,21 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
             return Ok(Outcome::Corrupt);
         }
     };
-    let bar = Bar::new();
+    let style = ProgressStyle::with_template("{msg:20} {bytes} of {total_bytes}")?;
+    let bar = ProgressBar::new(0).with_style(style);
     let mut verification = match &inspection.docker {
         Some(docker) => docker_verification(&docker.summary),
-        None => inspection.verify(&mut |progress| bar.show(progress))?,
+        None => inspection.verify(&mut |progress| {
+            bar.set_message(progress.part.names().0);
+            bar.set_length(progress.total_bytes);
+            bar.set_position(progress.done_bytes);
+        })?,
     };
-    bar.0.finish_and_clear();
+    bar.finish_and_clear();
     if inspection.docker.is_none()
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
-        verification.fault_count += 1;
-        verification.faults.push(Fault {
-            part: Part::NodeFiles,
-            file: arguments.dir.display().to_string(),
-            offset: None,
-            reason: error_chain(&error),
-        });
+        verification.add_fault(Part::NodeFiles, &arguments.dir, None, error_chain(&error));
     }
     let index = if arguments.index {
         Some(inspection.check()?)
@@ -147,25 +140,6 @@ fn docker_verification(summary: &Summary) -> Verification {
     ]);
     verification.notes.clone_from(&summary.warnings);
     verification
-}
-
-/// A progress bar, shown only on a terminal.
-struct Bar(ProgressBar);
-
-impl Bar {
-    fn new() -> Bar {
-        let bar = ProgressBar::new(0);
-        if let Ok(style) = ProgressStyle::with_template("{msg:20} {bytes} of {total_bytes}") {
-            bar.set_style(style);
-        }
-        Bar(bar)
-    }
-
-    fn show(&self, progress: Progress) {
-        self.0.set_message(progress.part.names().0);
-        self.0.set_length(progress.total_bytes);
-        self.0.set_position(progress.done_bytes);
-    }
 }
 
 fn print_text(out: &mut impl Write, report: &Verification) -> anyhow::Result<()> {

@@ -454,12 +454,7 @@ fn no_leader_text(status: &StatusResponse) -> String {
 }
 
 async fn list(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
-    let clusters = context
-        .control
-        .list_clusters(ListClustersRequest::default())
-        .await?
-        .into_inner()
-        .clusters;
+    let clusters = resolve::clusters(context).await?;
     if quiet {
         let ids: String = clusters
             .iter()
@@ -474,19 +469,13 @@ async fn list(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
 }
 
 fn row(cluster: &Cluster) -> ClusterRow {
-    let spec = cluster.spec.clone().unwrap_or_default();
+    let spec = cluster.spec();
     ClusterRow {
         id: cluster.id.clone(),
         name: cluster_name(cluster).to_string(),
-        task_history: spec.orchestration.map_or(0, |orchestration| {
-            orchestration.task_history_retention_limit
-        }),
-        heartbeat_period: format_duration(
-            spec.dispatcher.and_then(|d| d.heartbeat_period).as_ref(),
-        ),
-        certificate_expiry: format_duration(
-            spec.ca_config.and_then(|ca| ca.node_cert_expiry).as_ref(),
-        ),
+        task_history: spec.orchestration().task_history_retention_limit,
+        heartbeat_period: format_duration(spec.dispatcher().heartbeat_period.as_ref()),
+        certificate_expiry: format_duration(spec.ca_config().node_cert_expiry.as_ref()),
     }
 }
 
@@ -497,10 +486,7 @@ async fn inspect(context: &mut Context, reference: &str) -> anyhow::Result<()> {
 
 async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, "default").await?;
-    let tokens = cluster
-        .root_ca
-        .and_then(|root| root.join_tokens)
-        .unwrap_or_default();
+    let tokens = cluster.root_ca().join_tokens();
     if context.format == Format::Json {
         let json = serde_json::json!({ "worker": tokens.worker, "manager": tokens.manager });
         print_json(&json)?;

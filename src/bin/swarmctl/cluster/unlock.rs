@@ -70,7 +70,7 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
     if args.rotate {
         let cluster = resolve::cluster(context, "default").await?;
         let spec = cluster.spec.clone().unwrap_or_default();
-        if !has_autolock(&spec) {
+        if !spec.encryption_config().auto_lock_managers {
             bail!(
                 "the managers are not locked; `swarmctl cluster update --autolock=true` locks them"
             );
@@ -87,10 +87,6 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
         context.control.update_cluster(request).await?;
     }
     print_key(context, args.quiet).await
-}
-
-fn has_autolock(spec: &ClusterSpec) -> bool {
-    spec.encryption_config().auto_lock_managers
 }
 
 /// Prints the unlock key, or that there is none.

@@ -485,11 +485,9 @@ fn is_live_manager(node: &Node) -> bool {
 
 /// Returns true if the node's latest certificate was issued for `role`.
 fn has_certificate_for(node: &Node, role: NodeRole) -> bool {
-    let certificate = node.certificate.as_ref();
-    certificate.is_some_and(|certificate| {
-        let state = certificate.status().state;
-        certificate.role == role as i32 && state == issuance_status::State::Issued as i32
-    })
+    let certificate = node.certificate();
+    certificate.role == role as i32
+        && certificate.status().state() == issuance_status::State::Issued
 }
 
 /// Calls [`update_spec`] without force and prints the node's ID.

@@ -373,12 +373,7 @@ impl Shared {
         observe: backup::Observer<'_>,
     ) -> Result<CompletedBackup, BackupError> {
         let parts = &self.parts;
-        let io_error = |error| BackupError::Io {
-            operation: "remove",
-            path: staging.to_owned(),
-            error,
-        };
-        files::remove_directory(staging).map_err(io_error)?;
+        files::remove_directory(staging).map_err(BackupError::io("remove", staging))?;
         backup::prepare_directory(directory)?;
         backup::remove_partials(directory, &parts.node_id)?;
         backup::require_reserve(parts.state_dir.path(), 0)?;

@@ -67,11 +67,7 @@ pub fn back_up_stopped(
     let result = stage_and_write(&staging, dir, &stores, ring, &info, options, observe);
     let removed = files::remove_directory(&staging);
     let completed = result?;
-    removed.map_err(|error| BackupError::Io {
-        operation: "remove",
-        path: staging,
-        error,
-    })?;
+    removed.map_err(BackupError::io("remove", &staging))?;
     Ok(completed)
 }
 
@@ -165,19 +161,11 @@ fn source_info(
 
 /// Copies the files of a database into a new directory.
 fn copy_files(source: &Path, target: &Path) -> Result<(), BackupError> {
-    let failed = |operation, path: &Path| {
-        let path = path.to_owned();
-        move |error| BackupError::Io {
-            operation,
-            path,
-            error,
-        }
-    };
     create_dir(target)?;
-    for entry in fs::read_dir(source).map_err(failed("list", source))? {
-        let from = entry.map_err(failed("list", source))?.path();
+    for entry in fs::read_dir(source).map_err(BackupError::io("list", source))? {
+        let from = entry.map_err(BackupError::io("list", source))?.path();
         if let (true, Some(name)) = (from.is_file(), from.file_name()) {
-            fs::copy(&from, target.join(name)).map_err(failed("copy", &from))?;
+            fs::copy(&from, target.join(name)).map_err(BackupError::io("copy", &from))?;
         }
     }
     Ok(())

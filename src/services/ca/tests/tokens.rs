@@ -8,10 +8,11 @@ use crate::api::admin::join_tokens_server::JoinTokens as _;
 use crate::api::admin::*;
 use crate::api::types::control_server::Control;
 use crate::api::types::{KeyRotation, Resource, RootRotation, UpdateClusterRequest};
-use crate::services::ca::tokens::{KIND, payload, read, resource};
+use crate::services::ca::tokens::{KIND, read, resource};
 use crate::services::control::{
     ControlOptions, ControlService, Member as RaftMember, MembershipView, ReadFrom,
 };
+use crate::services::records::payload;
 use crate::storage::{By, ProposeError};
 
 /// A membership view in which the local manager is the leader.

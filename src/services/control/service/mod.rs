@@ -181,10 +181,7 @@ pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
 
 /// Checks that all referenced secrets and configs exist under the given names.
 pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
-    let runtime = spec.task.as_ref().and_then(|task| task.runtime.as_ref());
-    let Some(task_spec::Runtime::Container(container)) = runtime else {
-        return Ok(());
-    };
+    let container = spec.task().container();
     let mut missing = Vec::new();
     for reference in &container.secrets {
         let secret = tx.get::<Secret>(&reference.secret_id)?;

@@ -3,6 +3,7 @@
 //! A task on a down node keeps its last reported state, but does not count as running.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 
 use tonic::Response;
 
@@ -24,15 +25,11 @@ impl ControlService {
             let mut cache: HashMap<&str, ServiceStatus> = HashMap::new();
             let mut statuses = Vec::with_capacity(request.services.len());
             for id in &request.services {
-                let status = match cache.get(id.as_str()) {
-                    Some(status) => status.clone(),
-                    None => {
-                        let status = status_of(tx, id)?;
-                        cache.insert(id, status.clone());
-                        status
-                    }
+                let status = match cache.entry(id) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => entry.insert(status_of(tx, id)?),
                 };
-                statuses.push(status);
+                statuses.push(status.clone());
             }
             Ok(ListServiceStatusesResponse { statuses })
         })

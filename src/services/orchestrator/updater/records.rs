@@ -9,7 +9,6 @@ use super::policy;
 use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Node, Resource, Service, ServiceSpec, Task};
 use crate::services::orchestrator::history::has_exited;
@@ -107,8 +106,5 @@ fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord
 }
 
 fn image(spec: Option<&ServiceSpec>) -> String {
-    match spec.and_then(|spec| spec.task.as_ref()?.runtime.as_ref()) {
-        Some(Runtime::Container(container)) => container.image.clone(),
-        _ => String::new(),
-    }
+    spec.map_or_else(String::new, |spec| spec.task().container().image.clone())
 }

@@ -18,10 +18,7 @@ use crate::api::types::generic_resource::Resource;
 use crate::api::types::mount::Type as MountType;
 use crate::api::types::node_spec::Availability;
 use crate::api::types::placement_preference::Preference;
-use crate::api::types::task_spec::Runtime;
-use crate::api::types::{
-    ContainerSpec, GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status,
-};
+use crate::api::types::{GenericResource, Node, Placement, Platform, Task, TaskSpec, node_status};
 use crate::services::orchestrator::eligibility::{has_executor, is_process};
 use crate::services::orchestrator::task::reservations;
 
@@ -157,10 +154,6 @@ impl Requirements {
     pub fn of(task: &Task) -> Requirements {
         let spec = task.spec();
         let placement = spec.placement();
-        let container = match &spec.runtime {
-            Some(Runtime::Container(container)) => Some(container),
-            _ => None,
-        };
         let reserved = reservations(task);
         Requirements {
             nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
@@ -169,7 +162,7 @@ impl Requirements {
             host_ports: host_ports(task),
             spread: spread_labels(placement),
             is_process: is_process(spec),
-            plugins: required_plugins(task, spec, container),
+            plugins: required_plugins(task, spec),
             constraints: parse_all(&placement.constraints).unwrap_or_default(),
             platforms: placement.platforms.iter().map(normalized).collect(),
             max_replicas: placement.max_replicas,
@@ -316,13 +309,9 @@ fn spread_labels(placement: &Placement) -> Vec<SpreadLabel> {
     labels
 }
 
-fn required_plugins(
-    task: &Task,
-    spec: &TaskSpec,
-    container: Option<&ContainerSpec>,
-) -> Vec<Plugin> {
+fn required_plugins(task: &Task, spec: &TaskSpec) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
-    for mount in container.iter().flat_map(|container| &container.mounts) {
+    for mount in &spec.container().mounts {
         let driver = mount.volume_options().driver_config.as_ref();
         if let Some(driver) = driver
             && mount.r#type == MountType::Volume as i32

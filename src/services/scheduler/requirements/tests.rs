@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::api::types::port_config::PublishMode;
+use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
-    Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig, SpreadOver, mount,
+    ContainerSpec, Driver, Endpoint, Mount, PlacementPreference, PluginDescription, PortConfig,
+    SpreadOver, mount,
 };
 use crate::services::testutil::objects;
 

@@ -1,6 +1,6 @@
 //! Forwarding of leader-only RPCs from followers to the leader.
 //!
-//! [`ProxyLayer`] runs before authorization on both listeners and forwards the methods marked in
+//! [`Proxied`] runs before authorization on both listeners and forwards the methods marked in
 //! [`crate::api::roles`]. It never decodes messages, so all methods and stream types share one
 //! path. Network calls carry the caller's identity in metadata, which the leader authorizes.
 //! Control socket calls use this manager's identity.
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::{Code, Status};
-use tower::{Layer, Service};
+use tower::Service;
 
 use super::quota::{Holder, Permit, Quota};
 use crate::api::roles::{self, MethodAuth, Role};
@@ -266,10 +266,9 @@ impl Proxy {
         request: Request<Body>,
     ) -> Result<Outcome, Status> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
-        let route = self.leader.route(method.path, deadline).await?;
-        if let Route::Local = route {
+        let Route::Leader(peer) = self.leader.route(method.path, deadline).await? else {
             return Ok(Outcome::Local(request));
-        }
+        };
         let connection = request.extensions().get::<Connection>().cloned();
         let connection =
             connection.ok_or_else(|| Status::internal("request has no connection information"))?;
@@ -277,12 +276,12 @@ impl Proxy {
         let (parts, incoming) = request.into_parts();
         let call = Call::new(method, parts, &connection)?;
         if method.client_stream {
-            return self.forward_stream(call, incoming, route, permits).await;
+            return self.forward_stream(call, incoming, peer, permits).await;
         }
         let quota = self.buffer_quota(Some(&connection));
         let (message, buffered) = body::buffer(&call.parts, incoming, quota).await?;
         let result = self
-            .forward_with_retries(call, message, route, deadline, permits)
+            .forward_with_retries(call, message, Route::Leader(peer), deadline, permits)
             .await;
         drop(buffered);
         result
@@ -293,12 +292,9 @@ impl Proxy {
         &self,
         call: Call,
         incoming: Body,
-        route: Route,
+        peer: lookup::Peer,
         permits: CallPermits,
     ) -> Result<Outcome, Status> {
-        let Route::Leader(peer) = route else {
-            return Err(Status::internal("no leader to forward the stream to"));
-        };
         match self
             .link_for(call.method)
             .send(&peer, call.outgoing(incoming))
@@ -402,32 +398,11 @@ fn is_local_read_response(response: &Response<Body>) -> bool {
     from.is_some_and(|from| from == READ_LOCAL)
 }
 
-/// A layer that applies a [`Proxy`] to every service. With `None`, all calls are local.
-#[derive(Clone)]
-pub struct ProxyLayer(Option<Arc<Proxy>>);
-
-impl ProxyLayer {
-    pub fn new(proxy: Option<Arc<Proxy>>) -> ProxyLayer {
-        ProxyLayer(proxy)
-    }
-}
-
-impl<S> Layer<S> for ProxyLayer {
-    type Service = Proxied<S>;
-
-    fn layer(&self, inner: S) -> Proxied<S> {
-        Proxied {
-            proxy: self.0.clone(),
-            inner,
-        }
-    }
-}
-
-/// See [`ProxyLayer`].
+/// A service that applies a [`Proxy`] before it calls `inner`. With `None`, all calls are local.
 #[derive(Clone)]
 pub struct Proxied<S> {
-    proxy: Option<Arc<Proxy>>,
-    inner: S,
+    pub(super) proxy: Option<Arc<Proxy>>,
+    pub(super) inner: S,
 }
 
 impl<S> Service<Request<Body>> for Proxied<S>

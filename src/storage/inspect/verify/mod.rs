@@ -119,7 +119,14 @@ impl Verification {
         self.fault_count == 0
     }
 
-    fn add_fault(&mut self, part: Part, file: &Path, offset: Option<u64>, reason: impl ToString) {
+    /// Counts a fault and lists it, unless the list is full.
+    pub fn add_fault(
+        &mut self,
+        part: Part,
+        file: &Path,
+        offset: Option<u64>,
+        reason: impl ToString,
+    ) {
         self.fault_count += 1;
         if self.faults.len() < LISTED_FAULTS_MAX {
             self.faults.push(Fault {

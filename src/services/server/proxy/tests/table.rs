@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue};
 use tower::{ServiceExt as _, service_fn};
 
 use super::*;
-use crate::identity::auth::authorize::AuthorizeLayer;
+use crate::identity::auth::authorize::Authorized;
 use crate::identity::pki::cert::Subject;
 use crate::identity::pki::issue::NodeNames;
 use crate::identity::{CertAndKey, Clock, PrivateKey};
@@ -129,8 +129,11 @@ fn layered_service(
     let proxy = Proxy::new(lookup, security.clone());
     let removed = |node_id: &str| Ok(node_id == "removed");
     let authorizer = Arc::new(Authorizer::new(security, removed));
-    let services = AuthorizeLayer::new(authorizer).layer(service_fn(accept));
-    ProxyLayer::new(Some(proxy)).layer(services)
+    let inner = service_fn(accept);
+    Proxied {
+        proxy: Some(proxy),
+        inner: Authorized { authorizer, inner },
+    }
 }
 
 async fn status_code(
