@@ -41,7 +41,7 @@ fn accept_unvalidated(text: &str) -> Result<Zeroizing<String>, Infallible> {
 }
 
 impl UnlockArgs {
-    /// Reads the keys, if any were provided.
+    /// Reads the keys, if any were provided. Call only once: they may come from standard input.
     pub fn read(&self) -> anyhow::Result<Vec<UnlockKey>> {
         match (&self.unlock_key, &self.unlock_key_file) {
             (Some(text), _) => Ok(UnlockKey::parse_all(text)?),

@@ -145,7 +145,8 @@ impl JoinContext<'_> {
             self.config.plan.clone(),
             self.config.capacity,
         ));
-        // Like real nodes, each has its own list and must find out for itself that a manager is down.
+        // Like real nodes, each has its own list and must find out for itself that a manager is
+        // down.
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
         } else {

@@ -49,7 +49,8 @@ pub struct ChurnArgs {
 
 /// The manager's resource use after one cycle.
 struct Sample {
-    /// Resident memory without the block cache, which is bounded but can take the whole run to fill.
+    /// Resident memory without the block cache, which is bounded but can take the whole run to
+    /// fill.
     memory_mb: u64,
     block_cache_mb: u64,
     disk_mb: u64,

@@ -23,7 +23,7 @@ pub trait ListRow: Row {
 #[derive(clap::Args)]
 pub struct ListArgs {
     /// Show only matching entries, such as name=web or label=tier=front
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = crate::service::flags::pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     pub filter: Vec<(String, String)>,
     /// Print only IDs
     #[arg(short, long)]
@@ -170,6 +170,13 @@ impl InspectArgs {
         }
         Ok(())
     }
+}
+
+/// Parses `KEY[=VALUE]`.
+pub fn pair(text: &str) -> anyhow::Result<(String, String)> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    anyhow::ensure!(!key.is_empty(), "{text:?} has no key: write KEY=VALUE");
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Converts `READY` to `Ready`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::*;
+use crate::api::types::task_spec::Runtime;
 use crate::api::types::{ContainerSpec, TaskSpec};
 
 fn task(labels: &[(&str, &str)]) -> Arc<Task> {

@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::Subcommand;
 
-use crate::service::flags::pair;
-use crate::view::{InspectArgs, ListArgs};
+use crate::view::{InspectArgs, ListArgs, pair};
 use crate::{Context, resolve};
 use kind::{Entry, read};
 use swarm_manager::cli::output::print_text;

@@ -1,7 +1,7 @@
 //! `swarmctl migrate`: moves a running swarm from Docker Engine managers to `swarmd`, and back.
 //!
-//! No progress is stored. Each iteration reads the cluster, derives the remaining steps and works on
-//! the first, so the command can be interrupted and repeated on any manager.
+//! No progress is stored. Each iteration reads the cluster, derives the remaining steps and works
+//! on the first, so the command can be interrupted and repeated on any manager.
 
 mod checks;
 mod client;

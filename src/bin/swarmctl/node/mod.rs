@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
 use crate::resolve::{self, node_name, version};
-use crate::service::flags::{merge_map, pair};
-use crate::view::{InspectArgs, ListArgs, ListRow, capitalize};
+use crate::service::flags::merge_map;
+use crate::view::{InspectArgs, ListArgs, ListRow, capitalize, pair};
 use crate::{ConflictBackoff, Context, task};
 use swarm_manager::api::time::rfc3339_secs;
 use swarm_manager::api::types::node_spec::Availability;

@@ -6,7 +6,8 @@ use std::slice;
 use clap::{Arg, Args};
 
 use super::network::{self, Ports};
-use super::parse::{self, edit, pair};
+use super::parse::{self, edit};
+use crate::view::pair;
 use crate::{Context, resolve};
 use swarm_manager::api::generic;
 use swarm_manager::api::types::*;

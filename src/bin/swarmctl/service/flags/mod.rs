@@ -17,6 +17,7 @@ use clap::{Arg, ArgAction, Args, ValueEnum};
 use prost_types::Duration;
 
 use crate::Context;
+use crate::view::pair;
 use lists::{Additions, Removals};
 use parse::{Words, edit, set};
 use swarm_manager::api::types::endpoint_spec::ResolutionMode;
@@ -28,7 +29,7 @@ use swarm_manager::api::{defaults, ids};
 use swarm_manager::cli::units::{parse_bytes, parse_cpus, parse_duration};
 
 pub use lists::merge_map;
-pub use parse::{pair, pairs};
+pub use parse::pairs;
 
 /// Docker's boolean flags, which are written `--flag` or `--flag=false`.
 pub trait Switch {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use crate::view::pair;
 use swarm_manager::api::generic;
 use swarm_manager::api::image_ref::ImageRef;
 use swarm_manager::api::types::mount::bind_options::Propagation;
@@ -27,13 +28,6 @@ pub fn edit<T: Default + PartialEq>(field: &mut Option<T>, change: impl FnOnce(&
     let was_unset = field.is_none();
     change(field.get_or_insert_default());
     field.take_if(|message| was_unset && *message == T::default());
-}
-
-/// Parses `KEY[=VALUE]`.
-pub fn pair(text: &str) -> Result<(String, String)> {
-    let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    ensure!(!key.is_empty(), "{text:?} has no key: write KEY=VALUE");
-    Ok((key.to_owned(), value.to_owned()))
 }
 
 pub fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>> {
