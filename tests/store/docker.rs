@@ -286,7 +286,7 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
         &writer.dir,
         TAKEOVER,
         2,
-        &["0.wal", "truncated", "another manager"],
+        &["0.wal", "truncated", "another manager", "--accept-log-loss"],
     );
     writer.segment[in_last_entry] ^= 1;
     writer.flush();
@@ -307,6 +307,51 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     assert_rejected(&writer.dir, TAKEOVER, 2, &["8.wal", "segment is missing"]);
     fs::write(writer.snapshot(5, 2, &[]), "").unwrap();
     assert_rejected(&writer.dir, TAKEOVER, 2, &["5.snap"]);
+    assert_eq!(
+        json(&writer.dir, "verify swarm")["faults"][0]["part"],
+        "snapshots"
+    );
+}
+
+#[test]
+fn missing_snapshot_is_named_if_the_log_cannot_replace_it() {
+    let mut writer = Writer::new(Cipher::Secretbox);
+    writer.key = Dek::generate().unwrap();
+    writer.create_config(1, 2, "a");
+    writer.commit(1, 2);
+    fs::remove_file(writer.snapshot(1, 2, &["a"])).unwrap();
+    writer.flush();
+    assert_rejected(&writer.dir, TAKEOVER, 2, &["1.snap", "is missing"]);
+    assert_rejected(
+        &writer.dir,
+        "inspect .",
+        1,
+        &["not a state or swarm directory"],
+    );
+}
+
+#[test]
+fn diff_ignores_the_order_of_encoded_labels() {
+    let [first, second] = [["x", "y"], ["y", "x"]].map(|keys| {
+        // Concatenated messages are merged when they are decoded.
+        let parts = keys.map(|key| {
+            let mut config = config("d");
+            let spec = config.spec.get_or_insert_default();
+            spec.annotations.get_or_insert_default().labels = [(key.into(), "1".into())].into();
+            config.encode_to_vec()
+        });
+        let action = (Action::Create, Table::Config, &parts.concat().into());
+        let mut writer = sample(Cipher::Plain);
+        writer.entry(8, 2, &proposal::encode(1, 0, [action].into_iter()));
+        writer.commit(8, 2);
+        writer.flush();
+        writer
+    });
+    assert_eq!(config_ids(&first.dir, "swarm"), "abcd");
+    run(
+        &first.dir,
+        &format!("diff swarm {}", second.source().display()),
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Read-only access to the data keys in a stopped node's key file.
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use zeroize::Zeroizing;
 
 use swarm_manager::identity::{DekHeaders, Kek, KeyFile, ParsedKeyFile, UnlockKey};
@@ -17,6 +17,12 @@ pub struct NodeKeys {
 /// Loads the data keys from the PEM headers of the node key.
 pub fn node_keys(dir: &StateDir, keys: &[UnlockKey]) -> anyhow::Result<NodeKeys> {
     let path = KeyFile::new(&dir.certificates(), Kek::default()).key_path();
+    ensure!(
+        dir.certificates().try_exists().unwrap_or(true),
+        "{} is not a state or swarm directory: there is no node key {}",
+        dir.path().display(),
+        path.display()
+    );
     let content = std::fs::read(&path)
         .map(Zeroizing::new)
         .with_context(|| format!("cannot read the node key {}", path.display()))?;
@@ -56,13 +62,13 @@ pub fn find_kek(
     let Some(key_file) = ParsedKeyFile::parse(content) else {
         bail!("{name} is not a node key; if this is a sealed backup, restore it first");
     };
-    let kek = key_file.find_kek(keys).with_context(|| {
+    let kek = key_file.find_kek(keys).ok().with_context(|| {
         let hint = match keys {
-            [] => "the node is locked; give the unlock key with --unlock-key-file",
+            [] => "the node is locked, and --unlock-key-file is missing",
             _ => "the unlock key is wrong",
         };
         format!(
-            "cannot open the data keys in {name}; {hint}; use the key that was valid {valid_when}"
+            "cannot open the data keys in {name}: {hint}; use the key that was valid {valid_when}"
         )
     })?;
     let deks = key_file

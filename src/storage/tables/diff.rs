@@ -1,5 +1,5 @@
 //! Comparison of the objects in two databases, as a constant-memory merge in ID order. Objects are
-//! equal if their decrypted bytes are. Logs are not compared.
+//! equal if their known fields are. Logs are not compared.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -148,6 +148,11 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Differe
         }))
     };
     match (decoded(old, Side::First), decoded(new, Side::Second)) {
+        // Docker Engines encode maps in random order.
+        (Some(Ok(old)), Some(Ok(new))) if old == new => {
+            summary.same += 1;
+            Vec::new()
+        }
         (Some(Ok(old)), Some(Ok(new))) => {
             summary.changed += 1;
             vec![Difference::Changed { old, new }]

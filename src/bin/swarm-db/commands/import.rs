@@ -119,12 +119,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
     check_arguments(arguments)?;
     let engine = EngineState::load(&arguments.source)?;
-    let on_corruption = if arguments.accept_log_loss {
-        OnCorruption::Truncate
-    } else {
-        OnCorruption::Fail
-    };
-    let mut source = Source::open(&arguments.source, &arguments.unlock.read()?, on_corruption)?;
+    let mut source = open_source(arguments)?;
     ensure!(
         !source.identity.cluster_id.starts_with("FIPS."),
         "cannot import {}: the cluster requires FIPS mode, which swarmd does not support",
@@ -187,6 +182,22 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
             .push("swarmd keeps CSI volumes, but cannot attach them to tasks".into());
     }
     Ok(summary)
+}
+
+/// Opens the source. An error suggests `--accept-log-loss` only if that would help.
+fn open_source(arguments: &Arguments) -> anyhow::Result<Source> {
+    let keys = arguments.unlock.read()?;
+    let open = |on_corruption| Source::open(&arguments.source, &keys, on_corruption);
+    if arguments.accept_log_loss {
+        return open(OnCorruption::Truncate);
+    }
+    match open(OnCorruption::Fail) {
+        Err(error) if arguments.takeover && open(OnCorruption::Truncate).is_ok() => {
+            Err(error
+                .context("cannot import all writes (--accept-log-loss imports the older ones)"))
+        }
+        result => result,
+    }
 }
 
 fn check_certificate(roots: &[u8], certificate: &[u8]) -> anyhow::Result<()> {

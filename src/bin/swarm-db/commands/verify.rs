@@ -70,7 +70,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
                 reason,
             } = error.downcast()?;
             let mut verification = Verification::default();
-            verification.add_fault(Part::LogFiles, &file, offset, reason);
+            let part = if file.extension() == Some("snap".as_ref()) {
+                Part::Snapshots
+            } else {
+                Part::LogFiles
+            };
+            verification.add_fault(part, &file, offset, reason);
             let output = Output {
                 clean: false,
                 verification: &verification,

@@ -64,23 +64,26 @@ impl Source {
         let log_dir = segments.dir.clone();
         let wal = Wal::open(segments)?;
         let mut skipped = Vec::new();
-        let snapshot = snapshot::load(&RaftFiles::list(path, "snap", &deks)?, &mut skipped)?;
+        let snapshots = RaftFiles::list(path, "snap", &deks)?;
+        let snapshot = snapshot::load(&snapshots, &mut skipped)?;
         let start = snapshot.as_ref().map(|snapshot| LogPosition {
             index: snapshot.metadata.index(),
             term: snapshot.metadata.term(),
         });
         let mut scan = wal.scan(start.unwrap_or_default())?;
 
-        // A corrupt snapshot can be skipped if the log still has the entries that it covered. They
-        // may have been compacted, or be encrypted with a key that has since been rotated.
-        let can_replay_log = || {
-            scan.entries
-                .first()
-                .is_some_and(|entry| wal.entry(entry).is_ok())
-                && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate)
-        };
-        if !skipped.is_empty() && !can_replay_log() {
+        // A corrupt or missing snapshot can be skipped if the log still has the entries that it
+        // covered. They may have been compacted, or be encrypted with a key that was since rotated.
+        let first_entry = scan.entries.first().map(|entry| wal.entry(entry));
+        let can_replay_log = matches!(first_entry, Some(Ok(_)))
+            && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate);
+        if !skipped.is_empty() && !can_replay_log {
             bail!(skipped.remove(0));
+        }
+        let LogPosition { index, term } = scan.last_snapshot;
+        if index > scan.start.index && matches!(first_entry, Some(Err(_))) {
+            let file = snapshots.dir.join(format!("{term:016x}-{index:016x}.snap"));
+            bail!(Corruption::new(&file, "the file is missing"));
         }
         let skipped = skipped.iter().map(|Corruption { file, reason, .. }| {
             format!("skipped the corrupt snapshot {}: {reason}", file.display())

@@ -61,6 +61,8 @@ pub(super) struct EntryLocation {
 pub(super) struct Scan {
     /// The snapshot's position, or zero without a snapshot.
     pub start: LogPosition,
+    /// The position of the last snapshot that the log mentions.
+    pub last_snapshot: LogPosition,
     /// The member that wrote the log.
     pub owner: Option<RaftMember>,
     pub entries: Vec<EntryLocation>,
@@ -316,6 +318,10 @@ impl Scan {
                     marker.index() != self.start.index || marker.term() == self.start.term,
                     "the snapshot belongs to another log"
                 );
+                self.last_snapshot = LogPosition {
+                    index: marker.index(),
+                    term: marker.term(),
+                };
             }
             other => bail!("invalid record of type {other}"),
         }

@@ -70,6 +70,8 @@ pub enum Part {
     LocalRecords,
     /// Certificates, keys and the manager list, which the caller checks.
     NodeFiles,
+    /// The snapshot files of a Docker Engine, which the caller checks.
+    Snapshots,
 }
 
 impl Part {
@@ -84,6 +86,7 @@ impl Part {
             Part::Database => ("database", "opened"),
             Part::Rows => ("objects", "rows"),
             Part::IndexEntries => ("indexes", "entries"),
+            Part::Snapshots => ("snapshots", "files"),
             Part::NodeFiles => ("node files", "files"),
             Part::LocalRecords => ("local records", "records"),
         }
