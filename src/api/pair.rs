@@ -20,6 +20,9 @@ pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 /// The port on which a promoted Engine listens by default.
 pub const ENGINE_PORT: u16 = 2377;
 
+/// The [`join_addr`] of an Engine whose data directory cannot be read. It resolves to no address.
+pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
+
 const KEY_PREFIX: &str = "swarmmanager.pair.";
 const ENGINE_KEY: &str = "swarmmanager.pair.engine";
 const SWARMD_KEY: &str = "swarmmanager.pair.swarmd";

@@ -99,13 +99,11 @@ impl UnknownFields {
     }
 
     fn record(&mut self, message: &MessageDescriptor, number: u32, object: Option<Object<'_>>) {
-        if self.fields.len() == FIELDS_MAX {
+        let key = (message.name().to_owned(), number);
+        if self.fields.len() == FIELDS_MAX && !self.fields.contains_key(&key) {
             return;
         }
-        let objects = self
-            .fields
-            .entry((message.name().to_owned(), number))
-            .or_default();
+        let objects = self.fields.entry(key).or_default();
         let Some(Object { kind, id }) = object else {
             return;
         };

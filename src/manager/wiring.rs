@@ -153,6 +153,7 @@ impl Services {
                 store: store.clone(),
                 security: config.security.clone(),
                 allow_engine_managers: config.allow_engine_managers,
+                role_change: Arc::default(),
             },
             raft: RaftRpc::new(
                 member.clone(),

@@ -36,7 +36,7 @@ fn pair_appears_as_one_manager() {
     spawn(&mut pair.swarmd);
     pair.engine
         .docker(&["swarm", "init", "--advertise-addr", "eth0"]);
-    assert_fails(&pair, "docker swarm init", "part of another swarm");
+    assert_fails(&pair, "docker swarm init", "manages a swarm");
     pair.engine.docker(&["swarm", "leave", "--force"]);
 
     let output = pair.sh("docker swarm init");

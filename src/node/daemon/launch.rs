@@ -136,7 +136,7 @@ impl Launch {
         Ok(())
     }
 
-    fn listen_addr(&self) -> SocketAddr {
+    pub fn listen_addr(&self) -> SocketAddr {
         self.settings
             .listen_addr
             .unwrap_or(self.config.listen_remote)
@@ -149,10 +149,11 @@ impl Launch {
             .or(self.config.advertise_remote.as_deref())
     }
 
-    fn check_advertise_addr(&self) -> Result<()> {
+    /// Returns the address that the node would advertise, if it is valid.
+    pub fn check_advertise_addr(&self) -> Result<SocketAddr> {
         let usable = addresses::usable_addresses().map_err(|e| Error::internal(e.to_string()))?;
         match addresses::advertise(self.advertise_addr(), self.listen_addr(), &usable) {
-            Ok(_) => Ok(()),
+            Ok(addr) => Ok(addr),
             Err(AddressError::Invalid { .. }) => Err(Error::invalid(
                 "advertise address must be a non-zero IP address or network interface (with \
                  optional port number)",

@@ -280,7 +280,18 @@ impl Daemon {
                 node,
                 managers,
                 token,
-            } => launch.join(node, &managers, token).await,
+            } => {
+                let launch = launch.join(node, &managers, token).await?;
+                if let Some(pairing) = &self.pairing
+                    && pairing.is_manager().await
+                {
+                    pairing
+                        .check_migration_join(&launch)
+                        .await
+                        .map_err(unavailable)?;
+                }
+                Ok(launch)
+            }
             command => Err(self.rejection(&command)),
         }
     }

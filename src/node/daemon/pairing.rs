@@ -21,11 +21,11 @@ use time::format_description::well_known::Rfc3339;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::launch::first_reachable;
+use super::launch::{Launch, first_reachable};
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
-use crate::api::pair::METADATA_ENGINE_TOKEN;
+use crate::api::pair::{JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
@@ -35,6 +35,7 @@ use crate::identity::UnlockKey;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
 use crate::node::NodeConfig;
+use crate::services::server::bind_remote;
 use crate::storage::state_dir::StateDir;
 
 /// Selects only the Engine's rare `daemon` events.
@@ -55,6 +56,11 @@ struct SwarmInfo {
 impl SwarmInfo {
     fn is_inactive(&self) -> bool {
         self.local_node_state == "inactive"
+    }
+
+    fn manager_addrs(&self) -> Vec<String> {
+        let managers = self.remote_managers.iter().flatten();
+        managers.map(|peer| text(&peer["Addr"]).into()).collect()
     }
 }
 
@@ -113,9 +119,39 @@ impl Pairing {
 
     /// Fails unless the Engine can join a new cluster.
     pub async fn check_inactive(&self) -> anyhow::Result<()> {
+        let swarm = self.swarm_info().await?;
         ensure!(
-            self.swarm_info().await?.is_inactive(),
-            self.other_swarm_message()
+            !swarm.control_available,
+            "the Docker Engine on this host manages a swarm; join that swarm to migrate it (see \
+             docs/migration.md)"
+        );
+        ensure!(swarm.is_inactive(), self.other_swarm_message());
+        Ok(())
+    }
+
+    /// Checks a join beside an Engine manager. A join that fails later leaves a node in the swarm.
+    pub async fn check_migration_join(&self, launch: &Launch) -> anyhow::Result<()> {
+        ensure!(
+            launch.config.allow_engine_managers,
+            "cannot join beside a Docker Engine manager; restart swarmd with --allow-engine-managers"
+        );
+        if let Err(error) = bind_remote(launch.listen_addr()).await {
+            bail!("{error}; choose a free port, such as --listen-addr 0.0.0.0:2378");
+        }
+        let advertise = launch.check_advertise_addr()?;
+        ensure!(
+            advertise.port() == launch.listen_addr().port()
+                || !self
+                    .swarm_info()
+                    .await?
+                    .manager_addrs()
+                    .contains(&advertise.to_string()),
+            "cannot advertise {advertise}: another manager has that address; omit the port"
+        );
+        let swarm = self.engine.get("/swarm").await?;
+        ensure!(
+            launch.config.join_token.as_deref() != swarm["JoinTokens"]["Worker"].as_str(),
+            "cannot join as a worker beside a Docker Engine manager; use the manager token"
         );
         Ok(())
     }
@@ -144,7 +180,7 @@ impl Pairing {
         );
         let join_addr = self.join_addr().await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
-            None
+            Some(JOIN_ADDR_UNKNOWN.to_owned())
         });
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
@@ -303,8 +339,7 @@ impl Pairing {
         engine: &SwarmInfo,
         advertise: SocketAddr,
     ) -> anyhow::Result<()> {
-        let addrs = engine.remote_managers.iter().flatten();
-        let addrs: Vec<String> = addrs.map(|peer| text(&peer["Addr"]).into()).collect();
+        let addrs = engine.manager_addrs();
         ensure!(
             addrs.is_empty()
                 || addrs.contains(&advertise.to_string())

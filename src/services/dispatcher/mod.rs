@@ -137,9 +137,14 @@ impl Dispatcher {
         }
     }
 
-    /// Ends a node's session if it passes through one of `managers`, so that the agent chooses a
-    /// manager again. Returns true once the node has an open session that avoids all of them.
-    pub(crate) fn move_session_off(&self, node_id: &str, managers: &[String]) -> bool {
+    /// Ends a node's session if it passes through one of `managers`, and gives the agent `grace` to
+    /// choose a manager again. Returns true once the node has an open session that avoids them all.
+    pub(crate) fn move_session_off(
+        &self,
+        node_id: &str,
+        managers: &[String],
+        grace: Duration,
+    ) -> bool {
         let Ok(active) = self.active() else {
             return false;
         };
@@ -151,7 +156,7 @@ impl Dispatcher {
             .forwarder(node_id)
             .is_some_and(|id| managers.contains(id));
         if must_move {
-            registry.disconnect(node_id);
+            registry.disconnect(node_id, Instant::now() + grace);
         }
         !must_move
     }

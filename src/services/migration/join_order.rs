@@ -5,12 +5,15 @@
 //! there yet, the joining Engine restarts its swarm node. Under autolock that Engine then has to be
 //! unlocked, which interrupts its overlay networks. The leader therefore delays the certificate.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::{self, Next};
-use tonic::Status;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::service::Routes;
 
 use crate::api::pair::{self, ENGINE_PORT};
@@ -23,24 +26,44 @@ use crate::storage::Store;
 
 /// The call that delivers a certificate. Engines repeat it until it succeeds.
 const CERTIFICATE_PATH: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus";
-const DELAY_MAX: Duration = Duration::from_secs(30);
+/// Bounds the wait for an Engine that never joins, as when two Engines wait for each other.
+const DELAY_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The start of each node's delay. It outlives a call, because Engines cancel and repeat theirs.
+#[derive(Default)]
+struct Delays(Mutex<HashMap<String, Instant>>);
+
+impl Delays {
+    /// Returns whether the node is blocked, and has been for less than [`DELAY_MAX`].
+    fn must_wait(&self, node_id: &str, is_blocked: bool) -> bool {
+        let mut starts = self.0.lock();
+        if !is_blocked {
+            starts.remove(node_id);
+            return false;
+        }
+        starts
+            .entry(node_id.to_owned())
+            .or_insert_with(Instant::now)
+            .elapsed()
+            < DELAY_MAX
+    }
+}
 
 /// Makes the CA in `routes` withhold an Engine's manager certificate until the Engine can join.
 pub(super) fn delay_certificates(routes: Routes, store: Store, member: Handle) -> Routes {
+    let delays = Arc::new(Delays::default());
     let layer = middleware::from_fn(move |request: Request, next: Next| {
-        let (store, member) = (store.clone(), member.clone());
+        let (store, member, delays) = (store.clone(), member.clone(), delays.clone());
         let caller = request.extensions().get::<Caller>();
-        let caller = caller
+        let node_id = caller
             .filter(|_| request.uri().path() == CERTIFICATE_PATH)
-            .cloned();
+            .map(|caller| caller.node_id.clone());
         async move {
-            if let Some(caller) = caller {
-                let wait = wait_until_joinable(&store, &member, &caller.node_id);
-                if tokio::time::timeout(DELAY_MAX, wait).await.is_err() {
-                    return Status::unavailable("no manager runs at this node's join address yet")
-                        .into_http();
-                }
+            while let Some(id) = &node_id
+                && delays.must_wait(id, is_blocked(&store, &member, id).await)
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             next.run(request).await
         }
@@ -48,30 +71,49 @@ pub(super) fn delay_certificates(routes: Routes, store: Store, member: Handle) -
     routes.into_axum_router().layer(layer).into()
 }
 
-async fn wait_until_joinable(store: &Store, member: &Handle, node_id: &str) {
-    while let Ok(Some(node)) = store.view(|tx| tx.get::<Node>(node_id))
+/// Returns whether a promoted Engine would dial another paired Engine that has yet to join.
+async fn is_blocked(store: &Store, member: &Handle, node_id: &str) -> bool {
+    let get_node = |id: &str| store.view(|tx| tx.get::<Node>(id)).ok().flatten();
+    let has_other_engine = |member: &Member| {
+        get_node(&member.node_id)
+            .is_some_and(|swarmd| pair::engine_id(&swarmd).is_some_and(|id| id != node_id))
+    };
+    if let Some(node) = get_node(node_id)
         && node.role() == NodeRole::Manager
         && let Some(members) = Group::members(member)
         && members.iter().all(|member| member.node_id != node_id)
         && let Some(join_addr) = pair::join_addr(&node)
-        && let Ok(resolved) = tokio::net::lookup_host(join_addr).await.map(Vec::from_iter)
-        && resolved
-            .iter()
-            .any(|addr| is_pending_engine(*addr, &members))
+        && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
     {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        return resolved.any(|addr| pending_hosts(addr, &members).any(has_other_engine));
     }
+    false
 }
 
-/// Returns whether `addr` is the Engine port of a manager's host, and no member responds there yet.
-fn is_pending_engine(addr: SocketAddr, members: &[Member]) -> bool {
+/// Returns the members on the host of `addr`, if that is an Engine port where none responds yet.
+fn pending_hosts(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
     let addr_of = |member: &Member| member.addr.parse::<SocketAddr>().ok();
-    addr.port() == ENGINE_PORT
-        && members
-            .iter()
-            .filter_map(addr_of)
-            .any(|other| other.ip() == addr.ip())
-        && !members
-            .iter()
-            .any(|member| member.reachable && addr_of(member) == Some(addr))
+    let responds = |member: &Member| member.reachable && addr_of(member) == Some(addr);
+    let is_pending = addr.port() == ENGINE_PORT && !members.iter().any(responds);
+    members.iter().filter(move |member| {
+        is_pending && addr_of(member).is_some_and(|other| other.ip() == addr.ip())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_is_bounded_per_node_and_promotion() {
+        let delays = Delays::default();
+        for _ in 0..2 {
+            assert!(delays.must_wait("a", true));
+            tokio::time::advance(DELAY_MAX / 2).await;
+        }
+        assert!(!delays.must_wait("a", true));
+        assert!(delays.must_wait("b", true));
+        assert!(!delays.must_wait("a", false));
+        assert!(delays.must_wait("a", true));
+    }
 }

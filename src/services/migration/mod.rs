@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::sync::{Mutex, MutexGuard};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -54,6 +55,8 @@ pub(crate) struct MigrationService {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
     pub allow_engine_managers: bool,
+    /// Held while Engines are demoted or promoted.
+    pub role_change: Arc<Mutex<()>>,
 }
 
 impl MigrationService {
@@ -83,10 +86,15 @@ impl MigrationService {
         .await
     }
 
+    fn begin_role_change(&self) -> Result<MutexGuard<'_, ()>, Status> {
+        self.role_change.try_lock().map_err(|_| {
+            Status::unavailable("an earlier request is still changing the Engines' roles")
+        })
+    }
+
     /// Moves the workers' sessions off the Engine managers, and fails until all have moved. A worker
     /// that cannot reach any `swarmd` returns to an Engine, and would be cut off by the demotion.
     fn move_workers(&self, engine_ids: &[String]) -> Result<(), Status> {
-        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         let workers = self
             .store
             .view(|tx| tx.find::<Node>(By::Role(NodeRole::Worker)));
@@ -94,7 +102,9 @@ impl MigrationService {
         remaining.retain(|node| {
             node.description.is_some()
                 && node.status().state() != node_status::State::Down
-                && !self.dispatcher.move_session_off(&node.id, engine_ids)
+                && !self
+                    .dispatcher
+                    .move_session_off(&node.id, engine_ids, RECONNECT_GRACE)
         });
         if remaining.is_empty() {
             return Ok(());
@@ -112,6 +122,7 @@ impl MigrationService {
 
     /// Removes the Engine managers from the raft group one at a time, then makes them all workers.
     async fn demote(self) -> Result<(), Status> {
+        let _guard = self.begin_role_change()?;
         let managers = self
             .store
             .view(|tx| tx.find::<Node>(By::Role(NodeRole::Manager)))
@@ -161,6 +172,7 @@ impl MigrationService {
                 .try_for_each(|id| set_role(tx, id, NodeRole::Worker))
         };
         self.store.update(demote).await.map_err(store_status)?;
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         tracing::info!(
             count = engine_ids.len(),
             "demoted the Docker Engine managers"
@@ -187,6 +199,7 @@ impl MigrationService {
                 .set_availability(Availability::Drain);
             tx.update(node)?;
         }
+        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         Ok(())
     }
 }
@@ -239,7 +252,7 @@ impl Migration for MigrationService {
         &self,
         _request: Request<PromoteEnginesRequest>,
     ) -> Result<Response<PromoteEnginesResponse>, Status> {
-        self.dispatcher.expect_reconnects(RECONNECT_GRACE);
+        let _guard = self.begin_role_change()?;
         self.store.update(|tx: &mut Tx| self.promote(tx)).await?;
         tracing::info!("promoted the paired Docker Engines");
         Ok(Response::new(PromoteEnginesResponse {}))

@@ -10,10 +10,7 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use crate::api::unknown::UnknownFields;
-use crate::services::server::MESSAGE_BYTES_MAX;
-
-/// Size of the gRPC frame prefix: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
+use crate::services::server::{MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
 /// Makes the Control service in `routes` reject creates and updates that have unknown fields.
 pub(super) fn reject_unknown_fields(routes: Routes) -> Routes {

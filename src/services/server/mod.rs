@@ -55,7 +55,7 @@ pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Time that shutdown waits for in-flight calls before closing connections.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Size of the prefix of a gRPC message: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Maximum connections waiting to be accepted. All nodes reconnect at once after a restart.
 const BACKLOG: u32 = 4096;

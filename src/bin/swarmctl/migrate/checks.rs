@@ -15,6 +15,8 @@ use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_stat
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
+/// The port that the guide gives to `swarmd`. It is assumed until the first one has joined.
+const GUIDE_PORT: u16 = 2378;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -62,6 +64,8 @@ pub struct Inventory {
     pub volumes: Vec<String>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
+    /// The IDs of all nodes whose certificates `swarmd` rejects.
+    pub removed_nodes: Vec<String>,
 }
 
 impl Inventory {
@@ -171,14 +175,25 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         inventory.unknown_fields.clone(),
         "Upgrade swarmd, or stop using these settings.",
     );
+    let managers = node_names(state, is_manager);
+    findings.add(
+        Severity::Note,
+        "there is no quorum margin, because the only managers are",
+        if managers.len() < 3 {
+            managers
+        } else {
+            Vec::new()
+        },
+        "Writes stop while any manager is down, including a swarmd that has just joined.",
+    );
     let addrs: BTreeSet<_> = state.swarmd_managers().filter_map(raft_addr).collect();
     findings.add(
         Severity::Blocker,
         "services publish the port of a swarmd",
         inventory.service_names(|service| {
-            addrs
-                .iter()
-                .any(|addr| publishes_port(service, addr.port()))
+            let assumed = addrs.is_empty().then_some(GUIDE_PORT);
+            let mut ports = addrs.iter().map(SocketAddr::port).chain(assumed);
+            ports.any(|port| publishes_port(service, port))
         }),
         "Move swarmd or the services to another port.",
     );
@@ -218,7 +233,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
     );
     findings.add(
         Severity::Risk,
-        "Engines would be cut off, because no manager has the address that they joined through",
+        "Engines may be cut off, because no manager is known at their join address",
         stranded_engines(state),
         "Restart dockerd on these hosts, or redirect the address (see docs/migration.md).",
     );
@@ -227,6 +242,17 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         "services publish port 2377",
         inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
+    );
+    let listed = &inventory.cluster.blacklisted_certificates;
+    findings.add(
+        Severity::Risk,
+        "Engines would accept the certificates of removed nodes",
+        inventory
+            .removed_nodes
+            .iter()
+            .filter(|id| !listed.contains_key(*id))
+            .cloned(),
+        "Rotate the root CA, then pass --force.",
     );
     let root_key = state
         .local
@@ -265,31 +291,25 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
 /// manager or to another Engine that can join first.
 fn stranded_engines(state: &State) -> Vec<String> {
     let mut manager_addrs: Vec<_> = state.nodes.iter().filter_map(raft_addr).collect();
-    let mut engines: Vec<_> = state.paired_worker_engines().collect();
-    while let Some(position) = engines
-        .iter()
-        .position(|engine| can_join(engine, &manager_addrs))
-    {
-        let host = state
-            .paired_swarmd(engines.remove(position))
-            .and_then(raft_addr);
+    let resolve = |addr: &str| Vec::from_iter(addr.to_socket_addrs().into_iter().flatten());
+    let mut engines: Vec<_> = state
+        .paired_worker_engines()
+        .map(|engine| (engine, pair::join_addr(engine).map(resolve)))
+        .collect();
+    while let Some(position) = engines.iter().position(|(_, join_addrs)| {
+        join_addrs
+            .as_ref()
+            .is_none_or(|addrs| addrs.iter().any(|addr| manager_addrs.contains(addr)))
+    }) {
+        let (engine, _) = engines.remove(position);
+        let host = state.paired_swarmd(engine).and_then(raft_addr);
         manager_addrs.extend(host.map(|host| SocketAddr::new(host.ip(), ENGINE_PORT)));
     }
-    let describe = |engine| {
-        Some(format!(
-            "{} ({})",
-            node_name(engine),
-            pair::join_addr(engine)?
-        ))
+    let describe = |(engine, _)| {
+        let addr = pair::join_addr(engine)?;
+        Some(format!("{} ({addr})", node_name(engine)))
     };
     engines.into_iter().filter_map(describe).collect()
-}
-
-fn can_join(engine: &Node, manager_addrs: &[SocketAddr]) -> bool {
-    pair::join_addr(engine).is_none_or(|join_addr| {
-        let mut resolved = join_addr.to_socket_addrs().into_iter().flatten();
-        resolved.any(|addr| manager_addrs.contains(&addr))
-    })
 }
 
 fn node_names(state: &State, matches: impl Fn(&Node) -> bool) -> Vec<String> {

@@ -5,8 +5,9 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use swarm_manager::api::admin::admin_client::AdminClient;
 use swarm_manager::api::admin::migration_client::MigrationClient;
+use swarm_manager::api::admin::nodes_client::NodesClient;
 use swarm_manager::api::admin::{
-    DemoteEnginesRequest, FindUnknownFieldsRequest, PromoteEnginesRequest,
+    DemoteEnginesRequest, FindUnknownFieldsRequest, ListRemovedNodesRequest, PromoteEnginesRequest,
     RequestLeadershipRequest, StatusRequest,
 };
 use swarm_manager::api::naming::{is_desired_manager, node_name};
@@ -111,7 +112,19 @@ impl Client {
                 Direction::ToSwarmd => self.unknown_fields().await?,
                 Direction::ToEngines => Vec::new(),
             },
+            removed_nodes: self.removed_nodes().await?,
         })
+    }
+
+    /// Lists the IDs of removed nodes, or none if an Engine serves the request or leads.
+    async fn removed_nodes(&self) -> anyhow::Result<Vec<String>> {
+        let mut client =
+            NodesClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let nodes = match client.list_removed_nodes(ListRemovedNodesRequest {}).await {
+            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            response => response?.into_inner().nodes,
+        };
+        Ok(nodes.into_iter().map(|node| node.node_id).collect())
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

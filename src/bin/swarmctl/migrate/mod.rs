@@ -26,6 +26,8 @@ use steps::{Direction, Risks, State, Step};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a step reports what it is waiting for.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// The most times that one command takes leadership, so that two cannot alternate forever.
+const TRANSFERS_MAX: u32 = 2;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -189,11 +191,16 @@ impl Migration<'_> {
 
     /// Performs the remaining steps, or only the first with `--step`.
     async fn run_steps(&self, args: &RunArgs) -> anyhow::Result<()> {
-        let mut current = None;
+        let (mut current, mut transfers) = (None, 0);
         while let Some(next) = self.complete_step(current.as_ref(), args).await? {
             if args.step && current.is_some() {
                 return Ok(print_text(&format!("Next step: {next}.\n"))?);
             }
+            transfers += u32::from(next == Step::TakeLeadership);
+            ensure!(
+                transfers <= TRANSFERS_MAX,
+                "cannot keep leadership on this host; run the command on only one manager at a time"
+            );
             print_text(&format!("==> {next}\n"))?;
             current = Some(next);
         }

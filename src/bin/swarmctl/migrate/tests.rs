@@ -62,6 +62,17 @@ fn demote(node: &mut Node) {
     node.manager_status = None;
 }
 
+fn service_on_port_2378() -> Service {
+    let mut service = Service::default();
+    let spec = service.spec.get_or_insert_default();
+    spec.annotations.get_or_insert_default().name = "web".into();
+    service.endpoint.get_or_insert_default().ports = vec![PortConfig {
+        published_port: 2378,
+        ..Default::default()
+    }];
+    service
+}
+
 fn next_step(state: &State, direction: Direction) -> String {
     state.steps(direction)[0].to_string()
 }
@@ -140,22 +151,7 @@ fn force_accepts_risks_but_not_blockers() {
     assert!(ensure_unblocked(&risky, Risks::Reject).is_err());
     assert!(ensure_unblocked(&risky, Risks::Accept).is_ok());
 
-    let mut service = Service::default();
-    service
-        .spec
-        .get_or_insert_default()
-        .annotations
-        .get_or_insert_default()
-        .name = "web".into();
-    service
-        .endpoint
-        .get_or_insert_default()
-        .ports
-        .push(PortConfig {
-            published_port: 2378,
-            ..Default::default()
-        });
-    inventory.services.push(service);
+    inventory.services.push(service_on_port_2378());
     inventory.volumes.push("data".into());
     (inventory.cluster.id, inventory.cluster.fips) = ("c".into(), true);
     node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
@@ -199,6 +195,7 @@ fn revert_finds_engines_whose_join_address_would_not_respond() {
         ([None, Some(e1)], vec![]),
         ([Some(e2), Some(s2)], vec![]),
         ([Some(e1), None], vec!["e1"]),
+        ([None, Some("unknown")], vec!["e2"]),
         ([Some(e2), Some(e1)], vec!["e1", "e2"]),
         ([Some(former_manager), Some(e1)], vec!["e1", "e2"]),
     ] {
@@ -211,4 +208,32 @@ fn revert_finds_engines_whose_join_address_would_not_respond() {
         engines.retain(|id| report.contains(id));
         assert_eq!(engines, expected, "{join_addrs:?}");
     }
+}
+
+#[test]
+fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
+    let (mut state, mut inventory) = (mixed_group(), Inventory::default());
+    state.nodes.retain(|node| node.id == "e1");
+    inventory.services.push(service_on_port_2378());
+    assert_eq!(
+        findings(ToSwarmd, &state, &inventory),
+        [
+            "Blocker: services publish the port of a swarmd: web",
+            "Note: there is no quorum margin, because the only managers are: e1",
+        ]
+    );
+}
+
+#[test]
+fn revert_finds_revocations_that_engines_would_ignore() {
+    let mut inventory = Inventory {
+        removed_nodes: vec!["listed".into(), "overflow".into()],
+        ..Default::default()
+    };
+    let listed = &mut inventory.cluster.blacklisted_certificates;
+    listed.insert("listed".into(), BlacklistedCertificate::default());
+    assert_eq!(
+        findings(ToEngines, &mixed_group(), &inventory),
+        ["Risk: Engines would accept the certificates of removed nodes: overflow"]
+    );
 }

@@ -20,7 +20,12 @@ pub(super) fn create(
 ) -> ControlResult<()> {
     let mut swarmd = fetch_for_update::<Node>(tx, "node", manager_id)?;
     let mut engine = fetch_for_update::<Node>(tx, "node", &request.engine_id)?;
-    let join_addr = Some(request.join_addr.as_str()).filter(|addr| !addr.is_empty());
+    let stored_addr = pair::join_addr(&engine).map(str::to_owned);
+    let join_addr = match request.join_addr.as_str() {
+        "" => None,
+        pair::JOIN_ADDR_UNKNOWN if stored_addr.is_some() => stored_addr.as_deref(),
+        addr => Some(addr),
+    };
     // Already paired. Both links are checked, because a Docker Engine that leads the cluster erases
     // a node's link when it updates that node.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)

@@ -22,8 +22,13 @@ async fn paired_cluster() -> Fixture {
 }
 
 async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
+    pair_with_join_addr(env, caller, engine, "").await
+}
+
+async fn pair_with_join_addr(env: &Fixture, caller: &str, engine: &str, addr: &str) -> String {
     let mut request = Request::new(PairEngineRequest {
         engine_id: engine.into(),
+        join_addr: addr.into(),
         ..Default::default()
     });
     request.extensions_mut().insert(Caller {
@@ -160,4 +165,19 @@ async fn merged_removal_revokes_both_nodes() {
         ["e1", "m1"]
     );
     assert_eq!(env.all::<Node>().len(), 2);
+}
+
+#[tokio::test]
+async fn unknown_join_address_does_not_replace_a_known_one() {
+    let env = paired_cluster().await;
+    let (known, unknown) = ("10.0.0.1:2377", pair::JOIN_ADDR_UNKNOWN);
+    for (sent, stored) in [
+        (unknown, Some(unknown)),
+        (known, Some(known)),
+        (unknown, Some(known)),
+        ("", None),
+    ] {
+        assert_eq!(pair_with_join_addr(&env, "m1", "e1", sent).await, "OK");
+        assert_eq!(pair::join_addr(&env.get::<Node>("e1").unwrap()), stored);
+    }
 }

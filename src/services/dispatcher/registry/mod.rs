@@ -386,8 +386,10 @@ impl Registry {
         matches!(presence, Some(Presence::Registered(session)) if session.has_streams())
     }
 
-    /// Ends a node's session. The node keeps its deadline and may register again at once.
-    pub fn disconnect(&mut self, node_id: &str) {
+    /// Ends a node's session. The node may register again at once, and must by `deadline`.
+    pub fn disconnect(&mut self, node_id: &str, deadline: Instant) {
+        let key = self.entry_key(node_id);
+        self.postpone(&key, deadline);
         self.end_session(node_id, EndReason::Replaced);
         self.set_presence(node_id, Presence::Unknown);
         if let Some(entry) = self.entries.get_mut(node_id) {

@@ -67,7 +67,7 @@ async fn session_is_ended_until_it_avoids_the_given_managers() {
     let has_moved = || {
         harness
             .dispatcher
-            .move_session_off("n1", &["engine".into()])
+            .move_session_off("n1", &["engine".into()], seconds(90))
     };
     assert!(!has_moved());
     // More registrations than the rate limit allows.
@@ -87,9 +87,13 @@ async fn session_is_ended_until_it_avoids_the_given_managers() {
         assert!(!has_moved());
         read_to_end(&mut feed).await;
     }
+    tokio::time::sleep(seconds(80)).await;
+    assert_ne!(harness.node_status("n1").0, NodeState::Down);
     let (session_id, _feed) = harness.register("n1").await;
     assert!(has_moved());
     harness.heartbeat("n1", &session_id).await.unwrap();
+    tokio::time::sleep(seconds(30)).await;
+    assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
 
 #[tokio::test(start_paused = true)]
