@@ -82,6 +82,17 @@ pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
     set_record(engine.spec.get_or_insert_default(), record);
 }
 
+/// Gives a new Engine the labels and availability of the node that it replaces.
+pub(crate) fn inherit_placement(engine: &mut Node, previous: &Node) {
+    let spec = engine.spec.get_or_insert_default();
+    spec.availability = previous.spec().availability;
+    let labels = previous.spec().annotations().labels.clone();
+    spec.annotations
+        .get_or_insert_default()
+        .labels
+        .extend(labels);
+}
+
 /// Removes the pair record from one node.
 pub fn unlink(node: &mut Node) {
     if let Some(spec) = &mut node.spec {

@@ -148,9 +148,15 @@ fn in_place_import_replaces_one_of_three_managers() {
     let count_reachable = "docker node ls | grep -c -e Leader -e Reachable";
     wait_output(&third, count_reachable, "3");
     first.docker(&["swarm", "update", "--snapshot-interval=5"]);
+    first.docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
     let pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
+    // Even under an Engine leader, the host's tasks must go to its Engine instead of `swarmd`.
+    let nodes = "docker node ls -f node.label=disk=ssd \
+        --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
+        grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
+    wait_output(&first, nodes, "2");
     // Only the imported member can acknowledge this write, and then only it can be elected.
     second.stop();
     let list = "docker config ls --format '{{.Name}}'";

@@ -31,7 +31,7 @@ impl Executor for NoneExecutor {
 
     async fn controller(&self, _task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
         Err(TaskError::fatal(
-            "this node runs no tasks (--executor none)",
+            "this node runs no tasks (--executor none or --pair-engine)",
         ))
     }
 }

@@ -143,7 +143,10 @@ impl Monitor<'_> {
             .manager()
             .map(|running| (running.channel.clone(), running.advertise()));
         let engine_id = match manager {
-            Some((channel, addr)) => Some(pairing.pair(channel, addr, self.config).await?),
+            Some((channel, addr)) => {
+                let node_id = self.node.security().current().node_id().to_owned();
+                Some(pairing.pair(channel, &node_id, addr, self.config).await?)
+            }
             None if self.has_worker_token => {
                 pairing
                     .join_as_worker(self.config, self.node.security())

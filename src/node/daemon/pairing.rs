@@ -18,17 +18,20 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tonic::Code;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::launch::{Launch, first_reachable};
 use super::settings::Settings;
 use crate::api::admin::PairEngineRequest;
 use crate::api::admin::nodes_client::NodesClient;
-use crate::api::pair::{JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
+use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
-use crate::api::types::{GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest};
+use crate::api::types::node_spec::Availability;
+use crate::api::types::{
+    GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest, Node, UpdateNodeRequest,
+};
 use crate::docker_api::proxy::Engine;
 use crate::identity::SecurityConfig;
 use crate::identity::UnlockKey;
@@ -111,8 +114,8 @@ impl Pairing {
             .is_ok_and(|swarm| swarm.control_available)
     }
 
-    /// Returns whether the last pairing found the Engine to be a manager. An Engine leader cannot
-    /// record the pair, and erases the record when it updates either node.
+    /// Returns whether the last pairing found this Engine to be a manager, or any to be the leader.
+    /// An Engine leader cannot record the pair, and erases the record when it updates either node.
     pub fn is_migrating(&self) -> bool {
         self.migrating.load(Ordering::Relaxed)
     }
@@ -160,6 +163,7 @@ impl Pairing {
     pub async fn pair(
         &self,
         manager: Channel,
+        node_id: &str,
         advertise: SocketAddr,
         config: &NodeConfig,
     ) -> anyhow::Result<String> {
@@ -182,25 +186,20 @@ impl Pairing {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             Some(JOIN_ADDR_UNKNOWN.to_owned())
         });
+        let settings = Settings::load(&self.state_dir)?;
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
-            activate: Settings::load(&self.state_dir)?.engine_joining,
+            activate: settings.engine_joining,
             join_addr: join_addr.unwrap_or_default(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
             .store(swarm.control_available, Ordering::Relaxed);
         let paired = match NodesClient::new(manager.clone()).pair_engine(request).await {
-            // An Engine leads, so only check that the local Engine belongs to the cluster.
-            Err(status) if status.code() == Code::Unimplemented && swarm.control_available => {
-                let mut request = tonic::Request::new(GetNodeRequest {
-                    node_id: swarm.node_id.clone(),
-                });
-                request.set_timeout(RPC_TIMEOUT);
-                ControlClient::new(manager)
-                    .get_node(request)
-                    .await
-                    .map(drop)
+            Err(status) if status.code() == Code::Unimplemented && config.allow_engine_managers => {
+                self.migrating.store(true, Ordering::Relaxed);
+                let redirect = redirect_tasks(manager, node_id, &swarm.node_id, &settings);
+                tokio::time::timeout(RPC_TIMEOUT, redirect).await?
             }
             result => result.map(drop),
         };
@@ -407,6 +406,49 @@ impl Pairing {
             self.engine.socket().display()
         )
     }
+}
+
+/// Makes an Engine leader, which cannot record a pair, assign this host's tasks to its Engine. A new
+/// Engine first inherits labels and availability, and the next call drains the `swarmd` node.
+async fn redirect_tasks(
+    manager: Channel,
+    swarmd_id: &str,
+    engine_id: &str,
+    settings: &Settings,
+) -> Result<(), Status> {
+    let mut control = ControlClient::new(manager);
+    let mut engine = get_node(&mut control, engine_id).await?;
+    let mut swarmd = get_node(&mut control, swarmd_id).await?;
+    let changed = if settings.engine_joining {
+        let previous_id = settings.engine_id.as_deref().unwrap_or(swarmd_id);
+        let previous = match get_node(&mut control, previous_id).await {
+            Err(status) if status.code() == Code::NotFound => swarmd,
+            result => result?,
+        };
+        pair::inherit_placement(&mut engine, &previous);
+        engine
+    } else if swarmd.spec().availability() != Availability::Drain {
+        swarmd
+            .spec
+            .get_or_insert_default()
+            .set_availability(Availability::Drain);
+        swarmd
+    } else {
+        return Ok(());
+    };
+    let request = UpdateNodeRequest {
+        node_id: changed.id,
+        node_version: changed.meta.and_then(|meta| meta.version),
+        spec: changed.spec,
+    };
+    control.update_node(request).await.map(drop)
+}
+
+async fn get_node(control: &mut ControlClient<Channel>, id: &str) -> Result<Node, Status> {
+    let response = control
+        .get_node(GetNodeRequest { node_id: id.into() })
+        .await?;
+    Ok(response.into_inner().node.unwrap_or_default())
 }
 
 async fn worker_token(manager: Channel) -> anyhow::Result<String> {

@@ -54,13 +54,7 @@ pub(super) fn create(
         .transpose()?
         .flatten();
     if request.activate {
-        let source = previous.as_deref().unwrap_or(&swarmd).spec().clone();
-        let spec = engine.spec.get_or_insert_default();
-        spec.availability = source.availability;
-        spec.annotations
-            .get_or_insert_default()
-            .labels
-            .extend(source.annotations.unwrap_or_default().labels);
+        pair::inherit_placement(&mut engine, previous.as_deref().unwrap_or(&swarmd));
     }
     if pair::engine_id(&swarmd) != Some(&engine.id) {
         dissolve(tx, &mut swarmd)?;
