@@ -88,7 +88,7 @@ impl Broker {
     }
 
     /// Connects to the local manager if it is serving, and otherwise to a remote one.
-    pub async fn select(&self) -> Result<Connection, ConnectError> {
+    pub async fn connect(&self) -> Result<Connection, ConnectError> {
         let local = self.local.borrow().clone();
         if let Some(channel) = local {
             return Ok(Connection {
@@ -148,8 +148,8 @@ impl Connection {
         }
     }
 
-    /// Closes the connection after a failure and lowers the manager's weight.
-    pub fn close_failed(self) {
+    /// Closes the connection and makes its manager less likely to be selected again.
+    pub fn close_after_failure(self) {
         if let Some(remote) = &self.remote {
             self.remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
         }

@@ -23,9 +23,7 @@ use crate::storage::files;
 
 /// Version of the file format.
 const VERSION: u32 = 1;
-/// The key is stored in plaintext.
 const WRAPPING_NONE: &str = "none";
-/// The key is sealed with the unlock key.
 const WRAPPING_KEK: &str = "kek";
 
 /// An error loading or creating the worker key.
@@ -80,7 +78,7 @@ impl Drop for WrappedKey {
 pub struct WorkerKey(Dek);
 
 impl WorkerKey {
-    /// Loads the key using the node's `kek`, or creates it if the file does not exist.
+    /// Loads the key, or creates it if the file is missing. Leaves it wrapped with `kek` only.
     pub(crate) fn open_or_create(path: &Path, kek: &Kek) -> Result<WorkerKey, KeyError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => Zeroizing::new(bytes),
@@ -119,7 +117,7 @@ impl WorkerKey {
         })
     }
 
-    /// Writes one copy for each KEK.
+    /// Replaces the file with one that holds a copy of the key for each KEK.
     fn write(&self, path: &Path, keks: &[&Kek]) -> Result<(), KeyError> {
         let copies = keks.iter().map(|kek| WrappedKey::wrap(&self.0, kek));
         let copies: io::Result<Vec<WrappedKey>> = copies.collect();
@@ -246,9 +244,9 @@ mod tests {
     fn key_is_created_once() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        let unlocked = Kek::default();
-        let created = WorkerKey::open_or_create(&path, &unlocked).unwrap();
-        let read = WorkerKey::open_or_create(&path, &unlocked).unwrap();
+        let no_kek = Kek::default();
+        let created = WorkerKey::open_or_create(&path, &no_kek).unwrap();
+        let read = WorkerKey::open_or_create(&path, &no_kek).unwrap();
         assert_eq!(created.0.expose(), read.0.expose());
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
@@ -279,8 +277,8 @@ mod tests {
     fn both_keks_open_file_during_rewrap() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        let (unlocked, old, new) = (Kek::default(), Kek::new(b"old", 1), Kek::new(b"new", 2));
-        let key = WorkerKey::open_or_create(&path, &unlocked).unwrap();
+        let (no_kek, old, new) = (Kek::default(), Kek::new(b"old", 1), Kek::new(b"new", 2));
+        let key = WorkerKey::open_or_create(&path, &no_kek).unwrap();
         let kek_listener = key.kek_listener(&path);
         let opens = |kek: &Kek| {
             // Opening rewrites the file, so restore it afterwards.
@@ -289,11 +287,12 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             opened.is_ok_and(|opened| opened.0.expose() == key.0.expose())
         };
-        for (from, to) in [(&unlocked, &old), (&old, &new), (&new, &unlocked)] {
+        for (from, to) in [(&no_kek, &old), (&old, &new), (&new, &no_kek)] {
             kek_listener.wrap_for(&[from, to]).unwrap();
             assert!(opens(from) && opens(to));
             kek_listener.wrap_for(&[to]).unwrap();
             assert!(opens(to));
+            // A plaintext key opens with any KEK.
             assert_eq!(opens(from), to.key().is_none());
             let text = std::fs::read_to_string(&path).unwrap();
             let is_plaintext = text.contains(&BASE64.encode(key.0.expose()));

@@ -274,7 +274,7 @@ impl SessionLoop {
             Ok(description) => description,
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
         };
-        let connection = match self.broker.select().await {
+        let connection = match self.broker.connect().await {
             Ok(connection) => connection,
             Err(error) if error.is_untrusted() && self.fail_if_untrusted => {
                 return Err(AgentError::Untrusted(error.to_string()));

@@ -132,7 +132,7 @@ impl Session {
                 Ok(session)
             }
             Err(reason) => {
-                connection.close_failed();
+                connection.close_after_failure();
                 Err(reason)
             }
         }
@@ -167,7 +167,7 @@ impl Session {
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not count against it.
         if matches!(reason, SessionEnd::Failed(_)) {
-            self.connection.close_failed();
+            self.connection.close_after_failure();
         }
         reason
     }

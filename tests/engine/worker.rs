@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 const DOWN_WITHIN: Duration = Duration::from_secs(17);
 
 fn join(manager: &Swarmd, engine: &Engine) -> Duration {
-    join_with(&manager.token("worker"), manager, engine)
+    join_with_token(&manager.token("worker"), manager, engine)
 }
 
-fn join_with(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
+/// Joins the Engine to the cluster and returns how long that took.
+fn join_with_token(token: &str, manager: &Swarmd, engine: &Engine) -> Duration {
     let started = Instant::now();
     engine.docker(&["swarm", "join", "--token", token, &manager.remote()]);
     started.elapsed()
@@ -49,7 +50,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
     // A single-use token that labels the node.
     let created = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
     let token = created["text"].as_str().expect("a token");
-    let elapsed = join_with(token, &manager, &engine);
+    let elapsed = join_with_token(token, &manager, &engine);
     assert_within(elapsed, Duration::from_secs(10));
     wait_status(
         &manager,
@@ -104,7 +105,7 @@ fn containers_survive_a_manager_crash() {
     let engine = Engine::start();
     join(&manager, &engine);
     // The configs exceed gRPC's default message limit. They arrive in several messages at first,
-    // and in one complete set after the crash.
+    // and in one complete assignment set after the crash.
     let data = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&data, vec![b'x'; 900_000]).unwrap();
     let mut create = vec![

@@ -14,7 +14,7 @@ pub fn recipes(document: &str) -> Vec<(String, String)> {
     let marked = document.split(NAME_MARKER).skip(1);
     marked
         .map(|text| {
-            let (name, rest) = text.split_once(" -->").expect("the end of a comment");
+            let (name, rest) = text.split_once(" -->").expect("unterminated recipe marker");
             (name.to_owned(), first_block(rest))
         })
         .collect()
@@ -22,12 +22,12 @@ pub fn recipes(document: &str) -> Vec<(String, String)> {
 
 /// Extracts the first shell block.
 pub fn first_block(text: &str) -> String {
-    let (_, rest) = text.split_once("```bash\n").expect("a block of commands");
-    let (commands, _) = rest.split_once("```").expect("the end of a block");
+    let (_, rest) = text.split_once("```bash\n").expect("no bash block");
+    let (commands, _) = rest.split_once("```").expect("unterminated bash block");
     commands.to_owned()
 }
 
-/// The output of a block and its background processes, which are killed on drop.
+/// A finished block's output, and a guard that kills its background processes on drop.
 pub struct BackgroundJobs {
     group: rustix::process::Pid,
     pub output: String,
@@ -78,7 +78,7 @@ pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> Backgrou
 impl Drop for BackgroundJobs {
     fn drop(&mut self) {
         let kill = rustix::process::Signal::KILL;
-        // An error means that nothing was left.
+        // An error means that all of the processes have already exited.
         let _ = rustix::process::kill_process_group(self.group, kill);
     }
 }

@@ -9,8 +9,8 @@ use swarm_manager::storage::log::Identity;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{CommittedEntry, Membership, Payload};
 
-/// Creates a stopped member of a five-member group.
-fn create_survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
+/// Creates a stopped member of a five-member group, whose log ends at `last_index`.
+fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
     let dir = StateDir::open(dir).expect("a directory");
     let ring = create_node_key(&dir, None);
     let mut member = Member::open(dir, &ring);
@@ -23,7 +23,7 @@ fn create_survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
         created_unix_s: 1_700_000_000,
     };
     let log = &mut member.stores.log;
-    log.set_identity(identity).expect("an identity");
+    log.set_identity(identity).expect("set the identity");
     let group = Membership {
         conf_state: ConfState {
             voters: (1..=5).collect(),
@@ -44,9 +44,16 @@ fn create_survivor(dir: &Path, raft_id: u64, entries: u64, cluster: &str) {
         term: 1,
         payload: Payload::Membership(group),
     };
-    member.store.apply(vec![entry]).expect("an apply");
-    while member.create_service() < entries {}
-    member.stores.log.update_watermark().expect("a watermark");
+    member
+        .store
+        .apply(vec![entry])
+        .expect("apply the membership");
+    while member.create_service() < last_index {}
+    member
+        .stores
+        .log
+        .update_watermark()
+        .expect("update the watermark");
 }
 
 #[test]
@@ -54,14 +61,14 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
     let temp = tempfile::tempdir().expect("a directory");
     let dir = |name: &str| temp.path().join(name);
     let path_of = |name: &str| path_text(&dir(name)).to_owned();
-    for (name, raft_id, entries, cluster) in [
+    for (name, raft_id, last_index, cluster) in [
         ("short", 1, 12, "one"),
         ("long", 2, 52, "one"),
         ("third", 3, 30, "one"),
         ("foreign", 4, 80, "other"),
         ("duplicate", 2, 60, "one"),
     ] {
-        create_survivor(&dir(name), raft_id, entries, cluster);
+        create_survivor(&dir(name), raft_id, last_index, cluster);
     }
     let before = read_files(temp.path());
     let recover = |names: &[&str]| {
@@ -101,5 +108,5 @@ fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
         assert!(!refused.status.success(), "{names:?}");
         assert!(stderr(&refused).contains(reason), "{}", stderr(&refused));
     }
-    assert!(read_files(temp.path()) == before, "something was changed");
+    assert!(read_files(temp.path()) == before, "--plan modified a file");
 }

@@ -1,6 +1,6 @@
 //! A temporary cluster with simulated nodes, and cheap ways to wait for it to converge.
 //!
-//! Waiting must not load the manager that is being measured, so tasks are counted, never listed.
+//! Waiting must not add load to the manager under test, so tasks are counted, never listed.
 //! `swarmd` serves its counters through gRPC. An Engine computes the same responses by reading
 //! every task, so its Prometheus gauges are polled instead.
 
@@ -26,7 +26,7 @@ const SERVICES_PER_POLL: usize = 50;
 pub struct Testbed {
     node_processes: Vec<NodeProcess>,
     pub cluster: Cluster,
-    /// The leader's position in the cluster, as of the last [`Self::connect_to_leader`].
+    /// The leader's index in `cluster.managers`, as of the last [`Self::connect_to_leader`].
     pub leader_position: usize,
     /// A client of the leader.
     pub control: Control,
@@ -77,7 +77,7 @@ impl Testbed {
         self.connect_to_leader(self.cluster.managers.len()).await
     }
 
-    /// Starts a process of simulated nodes and waits until all of them have a session.
+    /// Starts simulated nodes in one new process and waits until all of them have a session.
     pub async fn add_nodes(&mut self, node_count: u64) -> anyhow::Result<()> {
         // Unlike the program's path, this link stays valid if the program is rebuilt during a run.
         let mut process = Command::new("/proc/self/exe")
@@ -116,7 +116,7 @@ impl Testbed {
             .sum()
     }
 
-    /// Returns the CPU time that this process and the simulated nodes have used.
+    /// Returns the CPU time used by the load generator: this process and the simulated nodes.
     pub fn generator_cpu(&self) -> anyhow::Result<Duration> {
         let node_pids = self
             .node_processes

@@ -19,7 +19,7 @@ use swarm_manager::node::daemon::{Daemon, DaemonConfig};
 const UI_PORT: u16 = 9324;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow::Result<()> {
+pub async fn run(state_dir: Option<PathBuf>, socket: Option<PathBuf>) -> anyhow::Result<()> {
     let temporary;
     let state_dir = match state_dir {
         Some(dir) => std::path::absolute(dir)?,
@@ -28,7 +28,7 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
             temporary.path().to_owned()
         }
     };
-    let socket = control.unwrap_or_else(|| state_dir.join("control.sock"));
+    let socket = socket.unwrap_or_else(|| state_dir.join("control.sock"));
     let mut flags: NodeFlags = Cli::parse_from(["swarmd"]).node;
     flags.state_dir = state_dir;
     flags.listen_control_api = socket.clone();
@@ -43,8 +43,8 @@ pub async fn run(state_dir: Option<PathBuf>, control: Option<PathBuf>) -> anyhow
     )?;
     let status = daemon.status();
     tokio::spawn(async move {
-        let current = || status.borrow().clone();
-        while print_welcome(current(), &address, &socket, ui)
+        let local_node = || status.borrow().clone();
+        while print_welcome(local_node(), &address, &socket, ui)
             .await
             .is_err()
         {

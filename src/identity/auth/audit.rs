@@ -16,14 +16,13 @@ use tokio::time::Instant;
 use super::forwarded;
 use crate::identity::tls::connect::Connection;
 
-/// Minimum interval between lines for one caller and method, and the window of [`LINES_MAX`].
+/// Minimum interval between log lines for one caller and method; also the [`LINES_MAX`] period.
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum lines per window across all callers.
 const LINES_MAX: u32 = 200;
 /// Maximum number of tracked (caller, method) pairs.
 const CALLERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// The audit logger.
 pub struct Audit {
     hasher: RandomState,
     state: Mutex<AuditState>,
@@ -78,7 +77,7 @@ struct CallerState {
 struct AuditState {
     callers: LruCache<u64, CallerState>,
     window_start: Instant,
-    lines: u32,
+    lines_in_window: u32,
 }
 
 impl AuditState {
@@ -86,7 +85,7 @@ impl AuditState {
         AuditState {
             callers: LruCache::new(CALLERS_MAX),
             window_start: now,
-            lines: 0,
+            lines_in_window: 0,
         }
     }
 
@@ -94,17 +93,17 @@ impl AuditState {
     /// suppressed since the last line for `key`, a hash of the caller and method.
     fn admit(&mut self, key: u64, now: Instant) -> Option<u64> {
         if now.duration_since(self.window_start) >= WINDOW {
-            (self.window_start, self.lines) = (now, 0);
+            (self.window_start, self.lines_in_window) = (now, 0);
         }
         let caller = self.callers.get_or_insert_mut(key, || CallerState {
             suppress_until: now,
             suppressed: 0,
         });
-        if now < caller.suppress_until || self.lines >= LINES_MAX {
+        if now < caller.suppress_until || self.lines_in_window >= LINES_MAX {
             caller.suppressed += 1;
             return None;
         }
-        self.lines += 1;
+        self.lines_in_window += 1;
         caller.suppress_until = now + WINDOW;
         Some(std::mem::take(&mut caller.suppressed))
     }

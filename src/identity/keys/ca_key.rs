@@ -455,7 +455,7 @@ mod tests {
         while false_positives < 3 {
             let stored = with_passphrases("right", "").protect(&plain).unwrap();
             let block = pem::first(&stored).unwrap();
-            if !key_cipher::testutil::legacy_unpads(&block, b"wrong") {
+            if !key_cipher::testutil::has_valid_legacy_padding(&block, b"wrong") {
                 continue;
             }
             false_positives += 1;

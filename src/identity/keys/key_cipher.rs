@@ -1,10 +1,10 @@
 //! Password encryption of private keys: PBES2 for PKCS#8, RFC 1423 for the legacy formats.
 //!
-//! The parameters are the only ones SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds, and
-//! OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the unlock
-//! key is 32 random bytes. Neither format is authenticated, so decryption succeeds only if the
-//! result parses as a key. The node key file has a stronger check: its data encryption key is
-//! sealed with the same password.
+//! Encryption uses the only parameters that SwarmKit reads: PBKDF2 with HMAC-SHA-1 and 2048 rounds,
+//! and OpenSSL's MD5-based derivation. Both are too weak for a human-chosen password, but the
+//! unlock key is 32 random bytes. Neither format is authenticated, so a password counts as correct
+//! if the result parses as a key. The node key file has a stronger check: its data encryption key
+//! is sealed with the same password.
 
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
@@ -210,7 +210,7 @@ pub(crate) mod testutil {
     use crate::identity::pki::private_key::SEC1_LABEL;
 
     /// Returns whether legacy decryption with `password` yields valid padding.
-    pub fn legacy_unpads(block: &Block, password: &[u8]) -> bool {
+    pub fn has_valid_legacy_padding(block: &Block, password: &[u8]) -> bool {
         let info = dek_info(block).unwrap();
         decrypt_legacy(&block.der, info, password).is_ok()
     }

@@ -60,7 +60,7 @@ pub struct Signer {
     key_pem: Zeroizing<Vec<u8>>,
 }
 
-/// Trusted roots, and the signer if it is known.
+/// Trusted roots, and the signer if this node has the CA key.
 #[derive(Clone)]
 pub struct RootCa {
     roots_pem: Vec<u8>,
@@ -177,7 +177,6 @@ impl RootCa {
         self.signer.is_some()
     }
 
-    /// Returns a copy without the signing key.
     pub(crate) fn without_signer(&self) -> RootCa {
         RootCa {
             signer: None,
@@ -453,6 +452,7 @@ mod tests {
         }
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate.der).unwrap();
         let serial = parsed.raw_serial();
+        // RFC 5280 requires a positive serial number of at most 20 bytes.
         assert!(serial.len() <= 20 && serial[0] & 0x80 == 0 && serial != [0]);
         let (_, key) = root.signing_pem().unwrap();
         assert!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----\n"));
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn issued_names_are_printable_strings() {
+    fn root_subject_and_issuer_are_printable_strings() {
         let root = RootCa::generate(now()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cert"), root.roots_pem()).unwrap();
@@ -542,6 +542,7 @@ mod tests {
             let issued =
                 with_lifetime(&root, requested).issue_for_key(&key, names(Role::Worker), now());
             let issued_leaf = leaf(&issued.unwrap());
+            // Both times are rounded down to the minute, and the start is backdated by an hour.
             let now_secs = unix_secs(now());
             assert!(
                 (issued_leaf.not_after - now_secs - expected).abs() <= 60,
@@ -740,12 +741,12 @@ mod tests {
         for allow_expired in [false, true] {
             let error = root.verify(&future, now(), allow_expired).unwrap_err();
             assert!(error.to_string().contains("not valid before"), "{error}");
-            let foreign = RootCa::generate(now()).unwrap();
+            let other_ca = RootCa::generate(now()).unwrap();
             let fresh = issue_at(now());
-            let error = foreign.verify(&fresh, now(), allow_expired).unwrap_err();
+            let error = other_ca.verify(&fresh, now(), allow_expired).unwrap_err();
             assert_eq!(error, CertError::UnknownAuthority);
-            let unrelated = [fresh.as_slice(), expired.as_slice()].concat();
-            let error = root.verify(&unrelated, now() - Duration::from_secs(1), allow_expired);
+            let two_leaves = [fresh.as_slice(), expired.as_slice()].concat();
+            let error = root.verify(&two_leaves, now() - Duration::from_secs(1), allow_expired);
             let error = error.unwrap_err().to_string();
             assert!(error.contains("do not form a chain"), "{error}");
         }

@@ -43,24 +43,22 @@ impl From<&RaftConfig> for Policy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Nothing,
-    /// Take a checkpoint.
-    Take,
+    Create,
     /// Delete all but this many.
     KeepNewest(usize),
 }
 
-/// Chooses the next action from the newest checkpoint's index, the number of checkpoints and the
-/// disk space.
+/// Chooses the next action. `newest` is the applied index of the newest checkpoint.
 fn next_step(
     policy: Policy,
     applied: u64,
     (newest, count): (Option<u64>, usize),
-    has_space: bool,
+    has_disk_space: bool,
 ) -> Step {
     if count > policy.keep {
         return Step::KeepNewest(policy.keep);
     }
-    if !has_space {
+    if !has_disk_space {
         return match count {
             0 => Step::Nothing,
             _ => Step::KeepNewest(count - 1),
@@ -68,7 +66,7 @@ fn next_step(
     }
     let entries_since = applied.saturating_sub(newest.unwrap_or(0));
     if policy.keep > 0 && policy.interval > 0 && entries_since >= policy.interval {
-        Step::Take
+        Step::Create
     } else {
         Step::Nothing
     }
@@ -117,12 +115,12 @@ async fn run(
         let Ok(Some(cluster)) = store.view(default_cluster) else {
             continue;
         };
-        let has_space = require_reserve(&state_dir, 0).is_ok();
+        let has_disk_space = require_reserve(&state_dir, 0).is_ok();
         let next = next_step(
             cluster.spec().raft().into(),
             store.applied(),
             checkpoints.newest_and_count(),
-            has_space,
+            has_disk_space,
         );
         if next == Step::Nothing {
             continue;
@@ -138,7 +136,7 @@ async fn run(
 fn perform(step: Step, checkpoints: &Checkpoints, store: &Store) -> Result<(), BackupError> {
     match step {
         Step::Nothing => {}
-        Step::Take => {
+        Step::Create => {
             let index = checkpoints.take(store)?;
             tracing::info!(index, "created checkpoint");
         }
@@ -159,9 +157,9 @@ mod tests {
     #[test]
     fn takes_one_per_interval_and_prunes_oldest() {
         assert_eq!(next_step(POLICY, 99, (None, 0), true), Step::Nothing);
-        assert_eq!(next_step(POLICY, 100, (None, 0), true), Step::Take);
+        assert_eq!(next_step(POLICY, 100, (None, 0), true), Step::Create);
         assert_eq!(next_step(POLICY, 199, (Some(100), 1), true), Step::Nothing);
-        assert_eq!(next_step(POLICY, 200, (Some(100), 1), true), Step::Take);
+        assert_eq!(next_step(POLICY, 200, (Some(100), 1), true), Step::Create);
         assert_eq!(
             next_step(POLICY, 300, (Some(300), 3), true),
             Step::KeepNewest(2)

@@ -17,10 +17,11 @@ pub(super) struct Pool {
     duplicates: BTreeMap<u128, usize>,
     used: u128,
     used_in_range: u128,
+    /// The value at which `next_free` resumes its search.
     cursor: u128,
 }
 
-/// Ignores the cursor, which cannot be derived from the store.
+/// Compares only the used values. The cursor cannot be derived from the store.
 impl PartialEq for Pool {
     fn eq(&self, other: &Pool) -> bool {
         self.runs == other.runs && self.duplicates == other.duplicates

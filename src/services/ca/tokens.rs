@@ -21,7 +21,7 @@ use crate::storage::{By, Store, StoreError, Tx};
 
 /// The reserved resource kind of scoped tokens.
 pub const KIND: &str = "swarmmanager.join-token";
-/// Maximum number of joined nodes recorded per token.
+/// Number of most recently joined nodes that a token records.
 const JOINED_MAX: usize = 50;
 
 impl Record for StoredJoinToken {
@@ -109,8 +109,7 @@ pub fn resource(stored: &StoredJoinToken) -> Resource {
     records::resource(id, stored)
 }
 
-/// Returns the root CA hash that tokens are bound to.
-pub fn root_of(cluster: &Cluster) -> &str {
+pub fn root_ca_hash(cluster: &Cluster) -> &str {
     cluster.root_ca().ca_cert_hash.as_str()
 }
 
@@ -178,7 +177,7 @@ pub(super) fn find(
     else {
         return Err(AdmissionError::InvalidToken);
     };
-    match State::of(&stored, root_of(cluster), now_unix_s) {
+    match State::of(&stored, root_ca_hash(cluster), now_unix_s) {
         State::Usable => Ok(ValidToken { resource, stored }),
         state => {
             let info = stored.token.unwrap_or_default();
@@ -187,7 +186,7 @@ pub(super) fn find(
     }
 }
 
-/// Deletes the tokens of earlier roots, so that rotating back to one cannot revive them.
+/// Deletes unreadable tokens, and those of earlier root CAs, which rotating back would revive.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     let is_stale =

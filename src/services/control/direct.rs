@@ -1,5 +1,5 @@
-//! Reads from within the leader's process. For a small response, HTTP/2 and protobuf encoding cost
-//! more than the read itself.
+//! Reads that bypass gRPC, for clients in the leader's process. For a small response, HTTP/2 and
+//! protobuf encoding cost more than the read itself.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl DirectReader {
         Arc::new(DirectReader { service, leader })
     }
 
-    /// Starts a paged list, under the conditions of [`DirectReader::read`].
+    /// Starts a paged list. Returns `None` in the same cases as [`DirectReader::read`].
     pub(crate) async fn pages<R: Scan>(&self, request: Request<R>) -> Option<Pages<R::Object>> {
         self.read(|service| list::paged(service.clone(), request).err_into())
             .await

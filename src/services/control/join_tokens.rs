@@ -54,7 +54,7 @@ impl JoinTokens for ControlService {
         let cluster_id = self.security.current().cluster_id().to_owned();
         let response = self.list(move |tx| {
             let cluster = tx.get::<Cluster>(&cluster_id)?.unwrap_or_default();
-            let root_hash = tokens::root_of(&cluster);
+            let root_hash = tokens::root_ca_hash(&cluster);
             let resources = tx.find::<Resource>(By::Kind(tokens::KIND.to_owned()))?;
             let stored = resources
                 .iter()
@@ -150,7 +150,7 @@ fn create(
             ..Default::default()
         }),
         secret_sha256: secret_digest.to_vec(),
-        root: tokens::root_of(&cluster).to_owned(),
+        root: tokens::root_ca_hash(&cluster).to_owned(),
     };
     purge_unusable(tx, &stored.root, now)?;
     records::ensure_kind::<StoredJoinToken>(tx)?;
@@ -217,7 +217,7 @@ fn revoke(tx: &mut Tx, cluster_id: &str, id: &str, now: i64) -> ControlResult<Jo
         resource.payload = records::payload(&stored);
         tx.update(resource)?;
     }
-    Ok(describe(&stored, tokens::root_of(&cluster), now))
+    Ok(describe(&stored, tokens::root_ca_hash(&cluster), now))
 }
 
 /// Returns the token's public fields with its current state.

@@ -54,7 +54,7 @@ impl ControlService {
         let id = required(&request.network_id)?;
         self.read(|tx| {
             let mut network = fetch::<Network>(tx, "network", id)?;
-            network.extra = extra(&self.allocator, id, request.appdata.as_ref());
+            network.extra = ipam_status(&self.allocator, id, request.appdata.as_ref());
             Ok(GetNetworkResponse {
                 network: Some(network),
             })
@@ -92,7 +92,7 @@ impl Scan for ListNetworksRequest {
                 && labels_match(&filters.labels, network.annotations().map(|a| &a.labels))
             {
                 emit(Network {
-                    extra: extra(&control.allocator, &network.id, request.appdata.as_ref()),
+                    extra: ipam_status(&control.allocator, &network.id, request.appdata.as_ref()),
                     ..Arc::unwrap_or_clone(network)
                 })?;
             }
@@ -163,11 +163,11 @@ fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     networks.iter().for_each(|existing| space.insert(existing));
     // If this network needs an automatic subnet, first set one aside for each existing network that
     // is still waiting for its own.
-    let is_automatic = |network: &Network| {
+    let needs_subnet = |network: &Network| {
         let ipam = network.spec().ipam.as_ref();
         !network::is_allocated(network) && ipam.is_none_or(|ipam| ipam.configs.is_empty())
     };
-    networks.retain(|existing| is_automatic(&network) && is_automatic(existing));
+    networks.retain(|existing| needs_subnet(&network) && needs_subnet(existing));
     for pending in networks {
         if let Ok(allocated) = space.allocate(&pending) {
             space.insert(&allocated);
@@ -213,8 +213,8 @@ fn check_removable(tx: &Tx, network: &Network) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns the `Network.extra` that `appdata` requests, in our format or in Docker Engine's.
-fn extra(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
+/// Returns the network's address usage if `appdata` requests it, in our format or Docker Engine's.
+fn ipam_status(allocator: &Allocator, network_id: &str, appdata: Option<&Any>) -> Option<Any> {
     let appdata = appdata?;
     let status = allocator.network_status(network_id)?;
     if appdata.type_url == STATUS_REQUEST_TYPE {

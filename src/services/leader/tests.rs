@@ -80,8 +80,8 @@ fn term(store: Store) -> Term {
 #[tokio::test(start_paused = true)]
 async fn starts_in_order_and_stops_in_reverse() {
     let journal = Journal::default();
-    let test = TestStore::new();
-    let term = term(test.store());
+    let test_store = TestStore::new();
+    let term = term(test_store.store());
     let list = services(
         &journal,
         &[("a", Behavior::Healthy), ("b", Behavior::Healthy)],
@@ -100,7 +100,7 @@ async fn starts_in_order_and_stops_in_reverse() {
 #[tokio::test(start_paused = true)]
 async fn load_failure_ends_term_before_later_services_start() {
     let journal = Journal::default();
-    let test = TestStore::new();
+    let test_store = TestStore::new();
     let list = services(
         &journal,
         &[
@@ -109,7 +109,7 @@ async fn load_failure_ends_term_before_later_services_start() {
             ("c", Behavior::Healthy),
         ],
     );
-    match run_term(&term(test.store()), &list).await {
+    match run_term(&term(test_store.store()), &list).await {
         TermEnd::Failed { service, reason } => {
             assert_eq!((service, reason.as_str()), ("b", "no keys"))
         }
@@ -121,12 +121,12 @@ async fn load_failure_ends_term_before_later_services_start() {
 #[tokio::test(start_paused = true)]
 async fn panic_ends_term_and_is_reported() {
     let journal = Journal::default();
-    let test = TestStore::new();
+    let test_store = TestStore::new();
     let list = services(
         &journal,
         &[("a", Behavior::Healthy), ("b", Behavior::PanicsOnceLoaded)],
     );
-    match run_term(&term(test.store()), &list).await {
+    match run_term(&term(test_store.store()), &list).await {
         TermEnd::Failed { service, reason } => {
             assert_eq!((service, reason.as_str()), ("b", "panicked: boom"))
         }
@@ -138,16 +138,16 @@ async fn panic_ends_term_and_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn hanging_service_is_aborted() {
     let journal = Journal::default();
-    let test = TestStore::new();
+    let test_store = TestStore::new();
     let list = services(&journal, &[("a", Behavior::NeverLoads)]);
-    let end = run_term(&term(test.store()), &list).await;
+    let end = run_term(&term(test_store.store()), &list).await;
     assert!(
         matches!(end, TermEnd::Failed { service: "a", .. }),
         "{end:?}"
     );
 
     let list = services(&journal, &[("b", Behavior::IgnoresCancellation)]);
-    let term = term(test.store());
+    let term = term(test_store.store());
     let cancel = term.cancel.clone();
     let (end, ()) = tokio::join!(run_term(&term, &list), async {
         while !journal.lock().iter().any(|line| line == "start b") {
@@ -160,7 +160,7 @@ async fn hanging_service_is_aborted() {
 
 #[tokio::test(start_paused = true)]
 async fn repeated_terms_leak_no_tasks() {
-    let test = TestStore::new();
+    let test_store = TestStore::new();
     let runtime = tokio::runtime::Handle::current();
     let before = runtime.metrics().num_alive_tasks();
     for number in 1..=100 {
@@ -169,7 +169,7 @@ async fn repeated_terms_leak_no_tasks() {
         let list = services(&journal, &names.map(|name| (name, Behavior::Healthy)));
         let term = Term {
             raft_term: number,
-            ..term(test.store())
+            ..term(test_store.store())
         };
         let cancel = term.cancel.clone();
         let (end, ()) = tokio::join!(run_term(&term, &list), async {
@@ -187,7 +187,7 @@ async fn repeated_terms_leak_no_tasks() {
 
 #[tokio::test(start_paused = true)]
 async fn hanging_load_ends_term_within_30_seconds() {
-    let test = TestStore::new();
+    let test_store = TestStore::new();
     let names = ["a", "b", "c", "d"];
     for hanging in names {
         let journal = Journal::default();
@@ -200,7 +200,7 @@ async fn hanging_load_ends_term_within_30_seconds() {
         });
         let list = services(&journal, &behaviors);
         let start = tokio::time::Instant::now();
-        match run_term(&term(test.store()), &list).await {
+        match run_term(&term(test_store.store()), &list).await {
             TermEnd::Failed { service, reason } => {
                 assert_eq!(service, hanging);
                 assert!(reason.contains("did not load its state"), "{reason}");
@@ -212,6 +212,7 @@ async fn hanging_load_ends_term_within_30_seconds() {
             "{:?}",
             start.elapsed()
         );
+        // The services that had loaded were stopped, the first one last.
         let last = journal.lock().last().cloned().unwrap_or_default();
         assert!(last == "end a" || hanging == "a", "{last}");
     }

@@ -1,6 +1,6 @@
 //! A check that a replicated service needs no work other than scaling up.
 //!
-//! Such a service is called *steady*, which is the usual case. The check keeps a few bytes per
+//! Such a service is called *steady*, and most services are. The check keeps a few bytes per
 //! task, whereas a full reconciliation holds all of the service's tasks in memory.
 
 use super::task;
@@ -34,7 +34,7 @@ impl SlotCensus {
         let is_steady = !self.has_outdated_task
             && !is_in_progress(service)
             && slots.len() as u64 <= task::replicas(service)
-            && slots.is_sorted_by(|a, b| a < b)
+            && slots.is_sorted_by(|a, b| a < b) // No slot has two runnable tasks.
             && self
                 .stopped
                 .iter()

@@ -56,7 +56,7 @@ pub struct Orchestrator<M> {
     nodes: HashMap<String, TasksAllowed>,
     /// IDs of the services of this mode.
     services: HashSet<String>,
-    delays: DelayedStarts,
+    delayed_starts: DelayedStarts,
     /// Moved into the running pass and back, like `mode`.
     history: RestartHistory,
     mode: M,
@@ -116,8 +116,8 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.mode = M::default();
         self.services = unfinished.services.into_iter().collect();
         for start in unfinished.waiting {
-            if !self.delays.is_delayed(&start.task_id) {
-                self.delays.schedule(start, now.instant);
+            if !self.delayed_starts.has_due_time(&start.task_id) {
+                self.delayed_starts.schedule(start, now.instant);
             }
         }
         self.updates.reload(view, now)?;
@@ -139,7 +139,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         for change in &batch.changes {
             match &change.object {
                 AnyObject::Service(service) => {
-                    self.delays.wake(&service.id, now.instant);
+                    self.delayed_starts.wake(&service.id, now.instant);
                     self.observe_service(service, change.action);
                 }
                 AnyObject::Task(task) => {
@@ -147,11 +147,11 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                         self.updates.observe_task(task, change.action, now);
                         self.observe_task(task, change.action, now);
                     } else if change.action == Action::Remove {
-                        self.delays.cancel(&task.id);
+                        self.delayed_starts.cancel(&task.id);
                     }
                 }
                 AnyObject::Node(node) => {
-                    self.delays.wake(&node.id, now.instant);
+                    self.delayed_starts.wake(&node.id, now.instant);
                     self.observe_node(node, change.old::<Node>().map(|old| &**old), change.action);
                 }
                 AnyObject::Cluster(cluster) => self.observe_cluster(cluster, change.action),
@@ -162,18 +162,20 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let timed = self.delays.next_due().into_iter();
+        let timed = self.delayed_starts.next_due().into_iter();
         let timed = timed.chain(self.updates.next_due());
         timed.chain(self.pending_since).min()
     }
 
     fn plan(&mut self, now: Now) -> Option<Pass<M>> {
-        let starts = self.delays.take_due(now.instant);
+        let starts = self.delayed_starts.take_due(now.instant);
         let mut pending = std::mem::take(&mut self.pending);
         self.pending_since = None;
         // A task that fails before its start is replaced only after its delay. Otherwise a task
         // that is rejected immediately would be replaced in a tight loop.
-        pending.tasks.retain(|id| !self.delays.defer_restart(id));
+        pending
+            .tasks
+            .retain(|id| !self.delayed_starts.defer_restart(id));
         for service_id in &pending.removed_services {
             self.updates.cancel(service_id);
         }
@@ -209,7 +211,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     fn settle(&mut self, result: PassResult<M>, now: Now) {
         self.history = result.history;
         self.mode = result.mode;
-        self.delays.settle(result.waiting, now.instant);
+        self.delayed_starts.settle(result.waiting, now.instant);
         self.updates.settle(result.update_results, now);
         self.pending.services.extend(result.unfinished);
         self.update_pending_since(now);
@@ -244,9 +246,9 @@ impl<M: ServiceMode> Orchestrator<M> {
 
     fn observe_task(&mut self, task: &Task, action: Action, now: Now) {
         M::queue_for_task(&mut self.pending, task, action);
-        self.delays.wake(&task.id, now.instant);
+        self.delayed_starts.wake(&task.id, now.instant);
         if action == Action::Remove {
-            self.delays.cancel(&task.id);
+            self.delayed_starts.cancel(&task.id);
             self.pending.tasks.remove(&task.id);
             return;
         }
@@ -254,9 +256,9 @@ impl<M: ServiceMode> Orchestrator<M> {
         // can.
         if action == Action::Create
             && task.desired_state == READY
-            && !self.delays.is_delayed(&task.id)
+            && !self.delayed_starts.has_due_time(&task.id)
         {
-            self.delays
+            self.delayed_starts
                 .schedule(DelayedStart::after(&task.id, Duration::ZERO), now.instant);
         }
         if self.needs_repair(task) {
@@ -278,13 +280,13 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.nodes.insert(node.id.clone(), allowed);
         }
 
-        let changed = old.is_none_or(|old| task::eligibility_changed(old, node));
+        let eligibility_changed = old.is_none_or(|old| task::eligibility_changed(old, node));
         let loses_tasks = match allowed {
             TasksAllowed::None => true,
-            TasksAllowed::Accepted => !M::NODE_BOUND && changed,
+            TasksAllowed::Accepted => !M::NODE_BOUND && eligibility_changed,
             TasksAllowed::All => false,
         };
-        if removed || loses_tasks || (M::NODE_BOUND && changed) {
+        if removed || loses_tasks || (M::NODE_BOUND && eligibility_changed) {
             self.pending.nodes.insert(node.id.clone());
         }
     }
@@ -298,13 +300,13 @@ impl<M: ServiceMode> Orchestrator<M> {
     /// Returns true if a runnable task has terminated or must leave its node.
     fn needs_repair(&self, task: &Task) -> bool {
         let allowed = self.nodes.get(&task.node_id).copied();
-        let misplaced = match allowed.unwrap_or(TasksAllowed::None) {
+        let must_leave_node = match allowed.unwrap_or(TasksAllowed::None) {
             _ if task.node_id.is_empty() => false,
             TasksAllowed::None => true,
             TasksAllowed::Accepted => !M::NODE_BOUND && task::observed_state(task) == ASSIGNED,
             TasksAllowed::All => false,
         };
-        task::needs_repair(task, misplaced)
+        task::needs_repair(task, must_leave_node)
     }
 
     fn update_pending_since(&mut self, now: Now) {

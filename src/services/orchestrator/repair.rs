@@ -1,4 +1,4 @@
-//! The scan for unfinished work at the start of a term.
+//! The scan for unfinished work at the start of a leadership term.
 //!
 //! The previous leader may have failed between any two transactions, leaving replacements that were
 //! never started, terminated tasks that were never replaced, or tasks of deleted services.
@@ -25,7 +25,7 @@ pub struct UnfinishedWork {
     pub to_reconcile: BTreeSet<String>,
     /// Tasks whose service does not exist.
     pub ownerless: BTreeSet<String>,
-    /// Tasks that need repair.
+    /// Tasks that have terminated, must leave their node or can finish a rebalance move.
     pub to_repair: BTreeSet<String>,
     /// Replacements that wait for their start.
     pub waiting: Vec<DelayedStart>,

@@ -46,7 +46,7 @@ pub fn restart(
 
     let node = tx.get::<Node>(&task.node_id)?;
     // A task that no agent accepted is rescheduled regardless of the policy.
-    let unaccepted = task::is_unaccepted(task, node.as_deref());
+    let unaccepted = task::is_unaccepted_on_disconnected_node(task, node.as_deref());
     let key = SlotKey::of(task, service);
     if has_successor(tx, service, &key)? {
         return Ok(None);

@@ -53,7 +53,7 @@ impl DelayedStart {
     }
 }
 
-/// Starts a prepared task if its slot allows it. Otherwise returns when to try again.
+/// Starts a prepared task and returns `None`. If its slot blocks it, returns when to try again.
 pub fn try_start(
     tx: &mut Tx,
     id: &str,
@@ -75,8 +75,8 @@ pub fn try_start(
     task::start_now(tx, id).map(|_| None)
 }
 
-/// Stores a new task in a free slot, whose stopped tasks are in `slot`. If one of them is
-/// still shutting down, the new task gets desired state READY and starts later.
+/// Stores a new task in a slot that has no runnable task. `slot` holds its earlier tasks. If they
+/// block the start, the new task gets desired state READY and starts later.
 pub fn create(
     tx: &mut Tx,
     service: &Service,
@@ -147,7 +147,7 @@ pub struct DelayedStarts {
     by_blocker: BTreeSet<(String, String)>,
     /// IDs of the objects that changed while start attempts were in flight. An attempt may have
     /// read the earlier version, and no further event would wake it.
-    changed: Option<HashSet<String>>,
+    changed_during_pass: Option<HashSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -185,13 +185,13 @@ impl DelayedStarts {
     }
 
     /// Returns true if a start attempt is scheduled for a fixed time.
-    pub fn is_delayed(&self, task_id: &str) -> bool {
+    pub fn has_due_time(&self, task_id: &str) -> bool {
         self.waiting
             .get(task_id)
             .is_some_and(|waiting| waiting.due.is_some())
     }
 
-    /// Defers the restart of a task until its delay ends. Returns `false` if it has no delay.
+    /// Marks a task for replacement when its start delay ends. Returns `false` if it has no delay.
     pub fn defer_restart(&mut self, task_id: &str) -> bool {
         let delayed = self
             .waiting
@@ -202,7 +202,7 @@ impl DelayedStarts {
 
     /// Retries the starts that are blocked on the task, node or service `object_id`.
     pub fn wake(&mut self, object_id: &str, now: Instant) {
-        if let Some(changed) = &mut self.changed {
+        if let Some(changed) = &mut self.changed_during_pass {
             changed.insert(object_id.to_owned());
         }
         let blocked: Vec<DelayedStart> = self
@@ -235,7 +235,7 @@ impl DelayedStarts {
             let restart = self.remove(&task_id).is_some_and(|waiting| waiting.restart);
             taken.push(DueStart { task_id, restart });
         }
-        self.changed = (!taken.is_empty()).then(HashSet::new);
+        self.changed_during_pass = (!taken.is_empty()).then(HashSet::new);
         taken
     }
 
@@ -245,7 +245,7 @@ impl DelayedStarts {
         for start in deferred {
             self.schedule(start, now);
         }
-        for object_id in self.changed.take().unwrap_or_default() {
+        for object_id in self.changed_during_pass.take().unwrap_or_default() {
             self.wake(&object_id, now);
         }
     }
@@ -348,7 +348,7 @@ mod tests {
         delays.schedule(DelayedStart::after("new", 3 * SECOND), now);
         assert!(due(&mut delays, now + 2 * SECOND).is_empty());
         delays.cancel("new");
-        assert!(!delays.is_delayed("new"));
+        assert!(!delays.has_due_time("new"));
         assert!(due(&mut delays, now + 100 * SECOND).is_empty());
         delays.schedule(DelayedStart::after("never", Duration::MAX), now);
         assert!(delays.next_due().is_some());
@@ -365,6 +365,7 @@ mod tests {
         assert_eq!(remaining_eviction_grace(&task, at(104)), Duration::ZERO);
         task.status.get_or_insert_default().runtime_status =
             Some(RuntimeStatus::Container(Default::default()));
+        // Four seconds of the default 10 s grace period have passed.
         assert_eq!(remaining_eviction_grace(&task, at(104)), 6 * SECOND);
         assert_eq!(remaining_eviction_grace(&task, at(111)), Duration::ZERO);
     }

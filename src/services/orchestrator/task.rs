@@ -53,7 +53,6 @@ pub fn was_evicted(task: &Task) -> bool {
     status.is_some_and(|status| status.state == REJECTED && status.message == EVICTED_MESSAGE)
 }
 
-/// Returns the task's resource reservations.
 pub fn reservations(task: &Task) -> Option<&Resources> {
     task.spec().resources.as_ref()?.reservations.as_ref()
 }
@@ -73,9 +72,10 @@ pub fn is_completed_job_task(task: &Task) -> bool {
     task.job_iteration.is_some() && observed_state(task) == COMPLETE
 }
 
-/// Returns true if a runnable task has terminated, or is `misplaced` and must leave its node.
-pub(crate) fn needs_repair(task: &Task, misplaced: bool) -> bool {
-    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || misplaced)
+/// Returns true if a runnable task has terminated or must leave its node. Completed job tasks never
+/// need repair.
+pub(crate) fn needs_repair(task: &Task, must_leave_node: bool) -> bool {
+    is_runnable(task) && !is_completed_job_task(task) && (is_terminal(task) || must_leave_node)
 }
 
 /// Returns true if no agent runs the task: it has terminated or was never assigned.
@@ -83,7 +83,8 @@ pub fn is_inactive(task: &Task) -> bool {
     is_terminal(task) || observed_state(task) < ASSIGNED
 }
 
-/// Returns true if the task is running, or may have started without the manager knowing yet.
+/// Returns true if the task is running, or may have started without the manager knowing yet. A task
+/// that was told to stop does not count if its node is down or removed.
 pub(crate) fn may_be_running(task: &Task, node: Option<&Node>) -> bool {
     if is_runnable(task) {
         return task.desired_state > READY && !is_terminal(task);
@@ -125,7 +126,6 @@ pub fn slot_order_key(task: &Task) -> [Option<(i64, i32)>; 2] {
     [creation_key(task), status_time_key(task)]
 }
 
-/// Returns the service's mode.
 pub fn mode(service: &Service) -> Option<&Mode> {
     service.spec.as_ref()?.mode.as_ref()
 }
@@ -172,14 +172,13 @@ pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
 }
 
-/// Returns true if the task's node is down, drained or removed, or disconnected before accepting
-/// the task.
+/// Returns true if the task's node is down, drained or removed, or if the node disconnected before
+/// it accepted the task.
 pub(crate) fn must_leave(task: &Task, node: Option<&Node>) -> bool {
-    is_down_drained_or_removed(node) || is_unaccepted(task, node)
+    is_down_drained_or_removed(node) || is_unaccepted_on_disconnected_node(task, node)
 }
 
-/// Returns true if the task is assigned to a disconnected node that has not accepted it.
-pub(crate) fn is_unaccepted(task: &Task, node: Option<&Node>) -> bool {
+pub(crate) fn is_unaccepted_on_disconnected_node(task: &Task, node: Option<&Node>) -> bool {
     observed_state(task) == ASSIGNED && node.is_some_and(is_disconnected)
 }
 
@@ -214,7 +213,6 @@ pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
         || old.description != new.description
 }
 
-/// Returns the restart policy of a task spec.
 pub fn restart_policy(spec: Option<&TaskSpec>) -> Option<&RestartPolicy> {
     spec?.restart.as_ref()
 }
@@ -364,7 +362,6 @@ pub enum EditOutcome {
     Written,
     /// The closure found nothing to change.
     Unchanged,
-    /// There is no such task.
     NotFound,
     /// The change would have lowered the desired or the observed state.
     WouldLowerState,
@@ -490,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_task_is_a_copy_of_its_service() {
+    fn new_task_copies_service_spec() {
         let cluster = Cluster {
             spec: Some(ClusterSpec {
                 task_defaults: Some(TaskDefaults {
@@ -552,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_down_and_drained_nodes_are_invalid() {
+    fn removed_down_and_drained_nodes_lose_their_tasks() {
         let node = |state: node_status::State, availability: Availability| Node {
             status: Some(NodeStatus {
                 state: state as i32,
@@ -587,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_policies() {
+    fn restart_condition_and_delay_defaults() {
         let mut task = Task::default();
         assert_eq!(restart_condition(&task), RestartCondition::Any);
         assert_eq!(restart_delay(&task), Duration::from_secs(5));
@@ -627,7 +624,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn states_never_go_back() {
+    async fn states_never_decrease() {
         let store = TestStore::new();
         let task = Task {
             id: "task".to_owned(),

@@ -1,4 +1,4 @@
-//! Debouncing of scheduling passes. A pass runs once changes pause, or after a maximum delay.
+//! Debouncing of scheduling passes. A pass runs after a quiet period, or after a maximum delay.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const EAGER_BURST_MAX: Duration = Duration::from_millis(20);
 pub struct Debounce {
     quiet: Duration,
     burst_max: Duration,
-    /// The start of the current burst and its deadline.
+    /// The time of the burst's first change, and the time at which the next pass is due.
     burst: Option<(Instant, Instant)>,
 }
 
@@ -50,7 +50,6 @@ impl Debounce {
         }
     }
 
-    /// Records a change.
     pub fn record_change(&mut self, now: Instant) {
         self.burst = Some(match self.burst {
             None => (now, now + self.quiet),
@@ -97,7 +96,7 @@ mod tests {
             }
             debounce.record_change(now);
         }
-        let waited = fired.expect("a pass during the burst") - start;
+        let waited = fired.expect("a pass should be due during the burst") - start;
         assert!(waited > BURST_MAX, "{waited:?}");
         assert!(waited <= BURST_MAX + QUIET, "{waited:?}");
     }

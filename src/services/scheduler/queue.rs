@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use super::nodes::{NodeIndex, Nodes};
 use super::requirements::{Filter, FilterCounts, Requirements};
 
-/// The identifier of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(u64);
 
@@ -27,7 +26,7 @@ pub type GroupKey = (Arc<str>, Option<u64>);
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 
-/// Memory limit for the cached rejections of all groups. Groups that do not fit are reevaluated on
+/// Memory limit for the cached rejections of all groups. Groups over the limit are reevaluated on
 /// all nodes in every pass.
 const REASONS_BYTES_MAX: usize = 32 << 20;
 
@@ -91,9 +90,9 @@ impl Blocked {
         reasons.resize(nodes.index_count(), None);
         for index in changed_nodes {
             let reason = match requirements.run_filters(nodes, *index, &key.0) {
-                Some((_, None)) => return false,
+                Some((_, None)) => return false, // No filter rejects the node.
                 Some((_, rejected)) => rejected,
-                None => None,
+                None => None, // The node was removed.
             };
             let before = std::mem::replace(&mut reasons[index.position()], reason);
             if let Some(before) = before {
@@ -107,7 +106,7 @@ impl Blocked {
     }
 }
 
-/// The explanations to write now, and when more are due.
+/// The explanations to write now, as (task ID, text), and when more are due.
 #[derive(Debug, Default)]
 pub struct Explanations {
     pub tasks: Vec<(Arc<str>, String)>,
@@ -200,7 +199,7 @@ impl Queue {
         (id, arrival)
     }
 
-    /// Removes a task from its group.
+    /// Removes a task from its group, and the group if it is now empty.
     pub fn remove(&mut self, id: GroupId, arrival: Arrival) {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
@@ -235,7 +234,7 @@ impl Queue {
         Some(group)
     }
 
-    /// Reinserts a group unless it is empty.
+    /// Reinserts a group unless it is empty. Drops its cached rejections if over the memory limit.
     pub fn put_back(&mut self, id: GroupId, mut group: Group) {
         if group.tasks.is_empty() {
             return;

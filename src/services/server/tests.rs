@@ -148,7 +148,7 @@ impl TestServer {
     }
 }
 
-async fn check(channel: Channel) -> Result<ServingStatus, Status> {
+async fn check_health(channel: Channel) -> Result<ServingStatus, Status> {
     let request = HealthCheckRequest::default();
     let response = HealthClient::new(channel).check(request).await?;
     Ok(response.into_inner().status())
@@ -190,7 +190,7 @@ async fn anonymous_callers_reach_only_open_methods() {
         let rejected = RaftMembershipClient::new(channel.clone()).join(join).await;
         assert_eq!(denial_message(rejected.unwrap_err()), NO_CERTIFICATE);
         assert_eq!(
-            denial_message(check(channel).await.unwrap_err()),
+            denial_message(check_health(channel).await.unwrap_err()),
             NO_CERTIFICATE
         );
     }
@@ -201,7 +201,7 @@ async fn handlers_see_the_certificate_chain() {
     let mut server = server().await;
     let peer = server.cluster.node("peer", Role::Manager);
     assert_eq!(
-        check(server.dial(&peer).await).await.unwrap(),
+        check_health(server.dial(&peer).await).await.unwrap(),
         ServingStatus::Serving
     );
     let (caller, connection) = server.received.recv().await.unwrap();
@@ -227,7 +227,7 @@ async fn foreign_certificates_are_rejected() {
     let address = Address::tcp(&server.address);
     // With TLS 1.3, the rejection arrives after the client finishes the handshake.
     if let Ok(channel) = connect::connect(&address, transport).await {
-        check(channel).await.unwrap_err();
+        check_health(channel).await.unwrap_err();
     }
     assert!(server.received.try_recv().is_err(), "no request was served");
 
@@ -301,16 +301,16 @@ async fn wrong_role_and_removed_node_are_denied() {
     let server = server().await;
     let worker = server.dial_as("worker", Role::Worker).await;
     assert_eq!(
-        denial_message(check(worker.clone()).await.unwrap_err()),
+        denial_message(check_health(worker.clone()).await.unwrap_err()),
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
          Permission denied: remote certificate not part of OUs: [swarm-manager]"
     );
     // Allowed, but not served here.
     let heartbeat = HeartbeatRequest::default();
-    let passed = DispatcherClient::new(worker)
+    let authorized = DispatcherClient::new(worker)
         .heartbeat(heartbeat.clone())
         .await;
-    assert_eq!(passed.unwrap_err().code(), Code::Unimplemented);
+    assert_eq!(authorized.unwrap_err().code(), Code::Unimplemented);
 
     let removed = server.dial_as("removed", Role::Worker).await;
     let rejected = DispatcherClient::new(removed).heartbeat(heartbeat).await;
@@ -359,7 +359,7 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
         let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Manager);
         let address = Address::tcp(&server.address);
         let channel = connect::connect(&address, transport).await.unwrap();
-        check(channel).await.unwrap();
+        check_health(channel).await.unwrap();
         assert_eq!(server.received.recv().await.unwrap().0.node_id, "peer");
     }
 
@@ -379,12 +379,12 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
         !success && http.contains("no application protocol"),
         "{http}"
     );
-    let (none, _) = server.openssl(&[]);
-    assert!(none.contains("No ALPN negotiated"), "{none}");
+    let (no_alpn, _) = server.openssl(&[]);
+    assert!(no_alpn.contains("No ALPN negotiated"), "{no_alpn}");
     // The list of acceptable CA names is empty.
     assert!(
-        none.contains("No client certificate CA names sent"),
-        "{none}"
+        no_alpn.contains("No client certificate CA names sent"),
+        "{no_alpn}"
     );
 }
 
@@ -397,12 +397,12 @@ async fn silent_clients_do_not_delay_others() {
     }
     let node = server.cluster.node("peer", Role::Manager);
     let served_and_dropped = async {
-        check(server.dial(&node).await).await.unwrap();
+        check_health(server.dial(&node).await).await.unwrap();
         for stream in &mut silent {
             assert!(stream.read_u8().await.is_err());
         }
     };
-    // Handling one handshake at a time would take 100 timeouts.
+    // Handling one handshake at a time would take 100 timeouts; 12 allows for a slow machine.
     tokio::time::timeout(accept::HANDSHAKE_TIMEOUT * 12, served_and_dropped)
         .await
         .unwrap();
@@ -416,7 +416,7 @@ async fn garbage_on_the_port_is_dropped() {
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response).await;
     assert!(response.len() < 16, "at most a TLS alert: {response:?}");
-    check(server.dial_as("peer", Role::Manager).await)
+    check_health(server.dial_as("peer", Role::Manager).await)
         .await
         .unwrap();
 }
@@ -425,10 +425,13 @@ async fn garbage_on_the_port_is_dropped() {
 async fn shutdown_closes_idle_connections() {
     let server = server().await;
     let channel = server.dial_as("peer", Role::Manager).await;
-    check(channel.clone()).await.unwrap();
+    check_health(channel.clone()).await.unwrap();
     server.stop.cancel();
     server.serving.await.unwrap();
-    assert_eq!(check(channel).await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(
+        check_health(channel).await.unwrap_err().code(),
+        Code::Unavailable
+    );
 }
 
 #[tokio::test]
@@ -456,7 +459,7 @@ async fn closing_one_connection_leaves_others() {
     let mut server = server().await;
     let one = server.dial_as("one", Role::Manager).await;
     let two = server.dial_as("two", Role::Manager).await;
-    check(one.clone()).await.unwrap();
+    check_health(one.clone()).await.unwrap();
     let (_, connection) = server.received.recv().await.unwrap();
     let hanging = tokio::spawn(async move {
         let request = HealthCheckRequest {
@@ -467,7 +470,7 @@ async fn closing_one_connection_leaves_others() {
     server.received.recv().await.unwrap();
     connection.close.cancel();
     assert!(hanging.await.unwrap().is_err());
-    check(two).await.unwrap();
+    check_health(two).await.unwrap();
 }
 
 fn mode(path: &Path) -> u32 {
@@ -490,7 +493,7 @@ async fn control_socket_accepts_plaintext_and_tls() {
     for transport in [TransportSecurity::Plain, unverified] {
         let address = Address::Unix(path.clone());
         let channel = connect::connect(&address, transport).await.unwrap();
-        check(channel).await.unwrap();
+        check_health(channel).await.unwrap();
         let (caller, connection) = server.received.recv().await.unwrap();
         assert!(caller.local && connection.local && !connection.has_certificate());
         assert_eq!(caller.node_id, "manager");
@@ -509,7 +512,7 @@ async fn live_control_socket_is_not_replaced() {
     let server = control_server(&path);
     let error = ControlSocket::bind(&path, None).unwrap_err();
     assert!(matches!(error, ControlSocketError::InUse(_)), "{error}");
-    check(connect::connect_control(&path).await.unwrap())
+    check_health(connect::connect_control(&path).await.unwrap())
         .await
         .unwrap();
     drop(server);
@@ -522,7 +525,7 @@ async fn stale_control_socket_is_replaced() {
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(path.exists());
     let _server = control_server(&path);
-    check(connect::connect_control(&path).await.unwrap())
+    check_health(connect::connect_control(&path).await.unwrap())
         .await
         .unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -551,6 +554,7 @@ async fn invalid_control_socket_paths_are_rejected() {
         0o755,
         "an existing directory is unchanged"
     );
+    // A valid path works, and naming a group gives that group access.
     let group = ControlSocket::bind(
         &dir.path().join("s"),
         Some(rustix::process::getegid().as_raw()),
@@ -566,5 +570,5 @@ async fn silent_control_client_is_disconnected() {
     let mut stream = UnixStream::connect(&path).await.unwrap();
     let limit = accept::HANDSHAKE_TIMEOUT + Duration::from_secs(5);
     let read = tokio::time::timeout(limit, stream.read_u8()).await;
-    assert!(read.expect("dropped in time").is_err());
+    assert!(read.expect("the server should disconnect").is_err());
 }

@@ -16,7 +16,7 @@ use crate::api::types::{
     ContainerSpec, GlobalService, JobStatus, Node, ReplicatedJob, ReplicatedService, Service, Task,
     TaskState, Version,
 };
-use crate::services::control::service::update::{begin_iteration, revise};
+use crate::services::control::service::update::{replace_spec, rerun_if_job};
 use crate::services::orchestrator::task::{self, ASSIGNED, COMPLETE, FAILED, RUNNING};
 use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects::{node, service};
@@ -138,8 +138,8 @@ impl EventGenerator {
         });
         if changed.meta.is_some() {
             let version = changed.meta.unwrap_or_default().version;
-            begin_iteration(&mut changed);
-            revise(&mut changed, spec, version.unwrap_or_default());
+            rerun_if_job(&mut changed);
+            replace_spec(&mut changed, spec, version.unwrap_or_default());
         }
         world.put(changed);
         format!("service {id}: {replicas} of {image}")

@@ -34,7 +34,7 @@ use crate::api::types::{
 };
 use crate::api::{generic, time};
 use crate::services::bootstrap::DEFAULT_CLUSTER;
-use crate::services::control::service::update::{revise, roll_back};
+use crate::services::control::service::update::{replace_spec, roll_back};
 use crate::services::explain::Explainer;
 use crate::services::orchestrator::task::{IdSource, TaskFactory};
 use crate::services::testutil::objects::{
@@ -101,7 +101,7 @@ impl Runner for World {
                 let spec = service.spec.take().unwrap_or_default();
                 let version = before.meta.unwrap_or_default().version;
                 *service = before;
-                revise(service, spec, version.unwrap_or_default());
+                replace_spec(service, spec, version.unwrap_or_default());
                 Ok(())
             })?,
             "rollback" => self.modify_service(&next_arg()?, |service| Ok(roll_back(service)?))?,
@@ -155,7 +155,7 @@ impl World {
         let mut spec = service.spec.clone().unwrap_or_default();
         change(&mut spec);
         let version = service.meta.unwrap_or_default().version;
-        revise(&mut service, spec, version.unwrap_or_default());
+        replace_spec(&mut service, spec, version.unwrap_or_default());
         self.put(service);
     }
 

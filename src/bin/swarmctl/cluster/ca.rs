@@ -71,7 +71,7 @@ pub struct RotateArgs {
     /// Certificate of the new root CA (PEM); generated if omitted
     #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
-    /// Its private key (PEM); without it an external CA has to sign
+    /// Private key of the new root CA (PEM); if omitted, an external CA must sign
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
     /// External CA that signs for the new root CA (repeatable)
@@ -80,10 +80,10 @@ pub struct RotateArgs {
     /// Validity period of new node certificates, such as 2160h
     #[arg(long, value_parser = parse_duration)]
     cert_expiry: Option<prost_types::Duration>,
-    /// Rotate even if some Engines are too old to follow and will lose access
+    /// Rotate even if some Engines are too old to support CA rotation and will lose access
     #[arg(long)]
     force: bool,
-    /// Do not wait for the nodes
+    /// Do not wait for the rotation to complete
     #[arg(short, long)]
     detach: bool,
     #[command(flatten)]
@@ -116,7 +116,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
             let edit = |config: &mut CaConfig, _: &RootCa| {
                 config.node_cert_expiry = cert_expiry.or(config.node_cert_expiry);
                 if no_external_ca || !external_ca.is_empty() {
-                    config.external_cas = external_cas(&external_ca, b"")?;
+                    config.external_cas = parse_external_cas(&external_ca, b"")?;
                 }
                 Ok(())
             };
@@ -125,7 +125,7 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Applies `edit` to the CA configuration, setting the request header `header` if given.
+/// Applies `edit` to the CA configuration, and sends `header`, if any, with the value `true`.
 async fn update(
     context: &mut Context,
     header: Option<&'static str>,
@@ -153,7 +153,7 @@ async fn update(
 }
 
 /// Parses `--external-ca` values. `root` is the default for `cacert`.
-fn external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
+fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
     let parse = |text: &String| {
         let mut external = ExternalCa {
             ca_cert: root.to_vec(),
@@ -193,7 +193,7 @@ async fn rotate(context: &mut Context, args: RotateArgs) -> anyhow::Result<()> {
         }
         match certificate {
             Some(certificate) => {
-                let added = external_cas(&args.external_ca, &certificate)?;
+                let added = parse_external_cas(&args.external_ca, &certificate)?;
                 config.external_cas.extend(added);
                 config.signing_ca_cert = certificate;
                 config.signing_ca_key = key.unwrap_or_default();
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn external_ca_flags_are_parsed() {
-        let parse = |text: &str| external_cas(&[text.to_owned()], b"root");
+        let parse = |text: &str| parse_external_cas(&[text.to_owned()], b"root");
         for text in [
             "https://ca/sign",
             "url=https://ca/sign",

@@ -102,7 +102,7 @@ async fn removed_node_is_listed_and_restored() {
     // A node with an expired certificate cannot be restored.
     remove(&control, &id).await;
     let clock = authority.manager.security.clock();
-    clock.set_offset(100 * 86_400);
+    clock.set_offset(100 * 86_400); // Certificates last 90 days.
     let error = restore(&control, &id).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("expired"), "{error}");
@@ -115,14 +115,14 @@ async fn operator_requests_renewal() {
     let control = control(&authority);
     let (id, _) = authority.join(WORKER_TOKEN).await;
     let issued = authority.node(&id).certificate.clone().unwrap();
-    let call = |node_id: &str| {
+    let request_renewal = |node_id: &str| {
         let node_id = node_id.to_owned();
         control.renew_node_certificate(Request::new(RenewNodeCertificateRequest { node_id }))
     };
-    call(&id).await.unwrap();
+    request_renewal(&id).await.unwrap();
     let updated = authority.node(&id).certificate.clone().unwrap();
     assert_eq!(updated.status.unwrap().state(), State::Rotate);
     assert_eq!(updated.certificate, issued.certificate);
-    let unknown = call("nobody").await.unwrap_err();
+    let unknown = request_renewal("nobody").await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
 }

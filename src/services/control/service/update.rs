@@ -79,7 +79,7 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     check_network_migration(&old, &change.spec)?;
     check_references(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
-    begin_iteration(&mut service);
+    rerun_if_job(&mut service);
     if change.rollback {
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
@@ -94,7 +94,7 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
             }
         }
     } else {
-        revise(&mut service, change.spec, change.version);
+        replace_spec(&mut service, change.spec, change.version);
     }
     let new = service.spec.clone().unwrap_or_default();
     limits::check(tx, &new, Some(&old))?;
@@ -131,7 +131,7 @@ fn check_immutable_fields(old: &ServiceSpec, new: &ServiceSpec) -> ControlResult
 }
 
 /// Starts a new iteration if the service is a job. Every update reruns a job.
-pub(in crate::services) fn begin_iteration(service: &mut Service) {
+pub(in crate::services) fn rerun_if_job(service: &mut Service) {
     if let Some(job) = &mut service.job_status {
         let iteration = job.job_iteration.unwrap_or_default().index + 1;
         job.job_iteration = Some(Version { index: iteration });
@@ -139,14 +139,18 @@ pub(in crate::services) fn begin_iteration(service: &mut Service) {
     }
 }
 
-/// Replaces the spec and clears the update status, which restarts a paused update.
-pub(in crate::services) fn revise(service: &mut Service, spec: ServiceSpec, version: Version) {
+/// Keeps the old spec for rollback. Clears the update status, which restarts a paused update.
+pub(in crate::services) fn replace_spec(
+    service: &mut Service,
+    spec: ServiceSpec,
+    version: Version,
+) {
     service.previous_spec = service.spec.replace(spec);
     service.previous_spec_version = service.spec_version.replace(version);
     service.update_status = None;
 }
 
-/// Swaps the current and previous specs.
+/// Swaps the current and previous specs, and marks the rollback as started.
 pub(in crate::services) fn roll_back(service: &mut Service) -> ControlResult<()> {
     if service.previous_spec.is_none() {
         return Err(ControlError::FailedPrecondition(format!(

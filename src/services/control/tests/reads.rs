@@ -4,7 +4,7 @@ use super::*;
 
 /// Calls every Get RPC with `id` and returns the status texts.
 #[allow(clippy::field_reassign_with_default)] // Some of the requests have more fields.
-async fn get_everything(env: &Fixture, id: &str) -> Vec<(&'static str, String)> {
+async fn call_every_get(env: &Fixture, id: &str) -> Vec<(&'static str, String)> {
     let control = &env.control;
     macro_rules! get {
         ($method:ident, $request:ident, $field:ident) => {{
@@ -29,12 +29,12 @@ async fn get_everything(env: &Fixture, id: &str) -> Vec<(&'static str, String)> 
 }
 
 #[tokio::test]
-async fn empty_and_unknown_ids() {
+async fn get_rejects_empty_and_unknown_ids() {
     let env = Fixture::new();
-    for (method, outcome) in get_everything(&env, "").await {
+    for (method, outcome) in call_every_get(&env, "").await {
         assert_eq!(outcome, "InvalidArgument: invalid argument", "{method}");
     }
-    for (method, outcome) in get_everything(&env, "nope").await {
+    for (method, outcome) in call_every_get(&env, "nope").await {
         let kind = method.trim_start_matches("get_");
         assert_eq!(
             outcome,
@@ -106,7 +106,7 @@ async fn existing_objects_are_found() {
         ..Default::default()
     }])
     .await;
-    for (method, outcome) in get_everything(&env, "known").await {
+    for (method, outcome) in call_every_get(&env, "known").await {
         assert_eq!(outcome, "OK", "{method}");
     }
 }
@@ -119,8 +119,8 @@ async fn reads_report_applied_index_and_consistency() {
         ..Default::default()
     }])
     .await;
-    for (authority, returned) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
-        *env.group.read_from.lock() = Ok(authority);
+    for (read_from, expected_header) in [(ReadFrom::Leader, "leader"), (ReadFrom::Local, "local")] {
+        *env.group.read_from.lock() = Ok(read_from);
         let get = Request::new(GetTaskRequest {
             task_id: "t1".into(),
         });
@@ -131,7 +131,7 @@ async fn reads_report_applied_index_and_consistency() {
             let value = |key| metadata.get(key).and_then(|value| value.to_str().ok());
             let applied = env.store.applied().to_string();
             assert_eq!(value(METADATA_APPLIED_INDEX), Some(applied.as_str()));
-            assert_eq!(value(METADATA_READ), Some(returned));
+            assert_eq!(value(METADATA_READ), Some(expected_header));
         }
     }
 }

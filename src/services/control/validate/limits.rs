@@ -20,16 +20,16 @@ const COMPLETIONS_PER_REPLICA: u64 = 10;
 /// holds a copy of the spec.
 const BYTES_PER_REPLICA: u64 = 16 << 10;
 
-/// The tasks that a spec creates.
+/// The number and size of the tasks that a spec creates. All zero for global modes.
 #[derive(Default)]
-struct Demand {
+struct TaskTotals {
     concurrent: u64,
     total: u64,
     bytes: u64,
 }
 
-impl Demand {
-    fn of(spec: &ServiceSpec) -> Demand {
+impl TaskTotals {
+    fn of(spec: &ServiceSpec) -> TaskTotals {
         let (concurrent, total) = match &spec.mode {
             Some(Mode::Replicated(mode)) => (mode.replicas, mode.replicas),
             Some(Mode::ReplicatedJob(job)) => (
@@ -38,7 +38,7 @@ impl Demand {
             ),
             _ => (0, 0),
         };
-        Demand {
+        TaskTotals {
             concurrent,
             total,
             bytes: total.saturating_mul(spec.encoded_len() as u64),
@@ -58,7 +58,7 @@ pub(super) fn max_replicas(spec: &ClusterSpec) -> ControlResult<u64> {
     })
 }
 
-/// Rejects a spec that exceeds a limit. A service that is already above one can be updated as long
+/// Rejects a spec that exceeds a limit. A service that is already above it can be updated as long
 /// as it does not grow.
 pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> ControlResult<()> {
     let replicas_max = tx
@@ -72,7 +72,10 @@ pub(crate) fn check(tx: &Tx, spec: &ServiceSpec, old: Option<&ServiceSpec>) -> C
             .max(DEFAULT_MAX_REPLICAS)
             .saturating_mul(factor)
     };
-    let (new, old) = (Demand::of(spec), old.map(Demand::of).unwrap_or_default());
+    let (new, old) = (
+        TaskTotals::of(spec),
+        old.map(TaskTotals::of).unwrap_or_default(),
+    );
     for (unit, requested, current, limit) in [
         ("replicas", new.concurrent, old.concurrent, replicas_max),
         (

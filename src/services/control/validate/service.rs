@@ -31,7 +31,6 @@ const BUILT_IN_KINDS: [&str; 2] = ["container", "attachment"];
 /// its previous spec, or a task with its replacement.
 const SPEC_BYTES_MAX: usize = MAX_REQUEST_BYTES / 2 - (64 << 10);
 
-/// Highest port number.
 const PORT_MAX: u32 = u16::MAX as u32;
 
 pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
@@ -43,7 +42,7 @@ pub(crate) fn check(spec: &ServiceSpec) -> ControlResult<()> {
         .map_err(|error| ControlError::invalid(error.to_string()))?;
     check_runtime(task.runtime.as_ref(), annotations)?;
     check_mode(spec)?;
-    check_updates(spec)?;
+    check_update_configs(spec)?;
     check_endpoint(spec.endpoint())?;
     validate::duration_label(Some(annotations), DELAY_MAX_LABEL)?;
     check_size(spec)
@@ -91,14 +90,14 @@ fn check_runtime(runtime: Option<&task_spec::Runtime>, service: &Annotations) ->
     match runtime {
         None => Err(ControlError::invalid("TaskSpec: missing runtime")),
         Some(task_spec::Runtime::Container(container)) => container::check(container, service),
-        Some(task_spec::Runtime::Generic(generic)) => check_generic(generic),
+        Some(task_spec::Runtime::Generic(generic)) => check_generic_runtime(generic),
         Some(task_spec::Runtime::Attachment(_)) => Err(ControlError::Unimplemented(
             "RuntimeSpec: a service cannot have network attachments as its tasks".into(),
         )),
     }
 }
 
-fn check_generic(runtime: &GenericRuntimeSpec) -> ControlResult<()> {
+fn check_generic_runtime(runtime: &GenericRuntimeSpec) -> ControlResult<()> {
     if runtime.kind.chars().count() < GENERIC_KIND_CHARS_MIN {
         return Err(ControlError::InvalidArgument(format!(
             "Generic runtime: invalid name {:?}: must be at least 3 characters long",
@@ -159,7 +158,7 @@ pub(crate) fn is_job(spec: &ServiceSpec) -> bool {
     )
 }
 
-fn check_updates(spec: &ServiceSpec) -> ControlResult<()> {
+fn check_update_configs(spec: &ServiceSpec) -> ControlResult<()> {
     if is_job(spec) {
         if spec.update.is_some() {
             return Err(ControlError::invalid(

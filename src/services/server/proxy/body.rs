@@ -18,9 +18,9 @@ use crate::raft::transport::server::too_large;
 use crate::services::server::quota::{Holder, Permit, Quota};
 use crate::services::server::{MESSAGE_BYTES_MAX, PREFIX_BYTES, streaming};
 
-/// Total size of buffered requests from authenticated callers: 64 MiB.
+/// Limit on all buffered requests from authenticated callers: 64 MiB.
 pub const BUFFERED_KIB_MAX: usize = 64 * 1024;
-/// Total size of buffered requests from anonymous callers, whose legitimate requests are small.
+/// Limit on all buffered requests from anonymous callers, whose legitimate requests are small.
 pub const ANONYMOUS_KIB_MAX: usize = 16 * 1024;
 
 /// Buffers a single-message request and charges it to `quota`. An oversized message fails with the
@@ -80,7 +80,7 @@ pub fn from_bytes(bytes: Bytes) -> Body {
 /// leader changes or this manager stops.
 pub struct RelayedBody {
     inner: Option<Body>,
-    deposed: Pin<Box<WaitForCancellationFutureOwned>>,
+    leader_changed: Pin<Box<WaitForCancellationFutureOwned>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     _permits: CallPermits,
 }
@@ -88,13 +88,13 @@ pub struct RelayedBody {
 impl RelayedBody {
     pub fn new(
         inner: Body,
-        deposed: CancellationToken,
+        leader_changed: CancellationToken,
         stop: CancellationToken,
         permits: CallPermits,
     ) -> RelayedBody {
         RelayedBody {
             inner: Some(inner),
-            deposed: Box::pin(deposed.cancelled_owned()),
+            leader_changed: Box::pin(leader_changed.cancelled_owned()),
             stop: Box::pin(stop.cancelled_owned()),
             _permits: permits,
         }
@@ -125,7 +125,7 @@ impl HttpBody for RelayedBody {
             ))),
             Poll::Ready(other) => Poll::Ready(other),
             Poll::Pending => {
-                let reason = if self.deposed.as_mut().poll(context).is_ready() {
+                let reason = if self.leader_changed.as_mut().poll(context).is_ready() {
                     "the serving manager is no longer the leader"
                 } else if self.stop.as_mut().poll(context).is_ready() {
                     "this manager is shutting down; try another one"

@@ -84,8 +84,8 @@ fn new_constraints_keep_tasks_on_matching_nodes() {
     };
     let task = running(container("v1", None));
     for (constraint, dirty) in [
-        ("node=node1", false),
-        ("node!=node1", true),
+        ("node=node1", false), // Unparsable constraints are ignored.
+        ("node!=node1", true), // An unknown key matches no node.
         ("node.id==node1", false),
         ("node.id!=node1", true),
     ] {
@@ -104,7 +104,7 @@ fn new_constraints_keep_tasks_on_matching_nodes() {
     let service = service(constrained("node.id==node1"));
     assert!(
         is_dirty(&service, &other_image, Some(&node)),
-        "not only the placement differs"
+        "the image differs too"
     );
 }
 

@@ -146,14 +146,14 @@ async fn status_code(
 }
 
 #[tokio::test]
-async fn every_method_and_every_caller() {
+async fn every_method_admits_only_its_allowed_callers() {
     use Code::{Ok, PermissionDenied as Denied};
     use PeerCert::{Named, Nameless, NoCert};
     let worker = Named("worker", WORKER, CLUSTER_ID);
     let manager = Named("manager", MANAGER, CLUSTER_ID);
     let removed = [WORKER, MANAGER].map(|unit| Named("removed", unit, CLUSTER_ID));
     let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
-    // Unauthenticated callers reach only the `Access::Anyone` methods.
+    // The codes for a caller that reaches only the `Access::Anyone` methods.
     let open_only = [Ok, Denied, Denied];
     // Name, peer, claimed origin, and the expected codes in the order of `Access`.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
@@ -171,17 +171,27 @@ async fn every_method_and_every_caller() {
         ("foreign manager", foreign[1], None, open_only),
         ("removed worker", removed[0], None, open_only),
         ("removed manager", removed[1], None, open_only),
-        ("for a worker", manager, Some(worker), [Ok, Ok, Denied]),
-        ("for a manager", manager, Some(manager), [Ok, Ok, Ok]),
-        ("for anonymous", manager, Some(NoCert), open_only),
         (
-            "for a foreign manager",
+            "forwarded for a worker",
+            manager,
+            Some(worker),
+            [Ok, Ok, Denied],
+        ),
+        (
+            "forwarded for a manager",
+            manager,
+            Some(manager),
+            [Ok, Ok, Ok],
+        ),
+        ("forwarded for anonymous", manager, Some(NoCert), open_only),
+        (
+            "forwarded for a foreign manager",
             manager,
             Some(foreign[1]),
             open_only,
         ),
         (
-            "for a removed manager",
+            "forwarded for a removed manager",
             manager,
             Some(removed[1]),
             open_only,
@@ -214,6 +224,7 @@ async fn every_method_and_every_caller() {
     group.set_leader(Some(1));
     let follower = layered_service(group, node.security.clone());
 
+    // Guards against a truncated method table, which would make the loop prove nothing.
     assert!(roles::all().len() > 60, "{}", roles::all().len());
     for method in roles::all() {
         for (name, peer, origin, codes) in callers {
@@ -245,7 +256,7 @@ async fn expired_certificate_fails_handshake() {
     let (cluster, mut leader, _follower) = leader_and_follower().await;
     let key = PrivateKey::generate().unwrap();
     let names = NodeNames {
-        node_id: "late",
+        node_id: "expired",
         role: Role::Manager,
         organization: &cluster.id,
     };
