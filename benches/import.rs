@@ -1,4 +1,4 @@
-//! `swarm-db import-docker` on 100,000 running tasks, first in a snapshot and then in the log.
+//! `swarm-db import-docker` on 100,000 running tasks, stored in a snapshot or in the log.
 //!
 //! Goal: at most 30 s and 500 MB of memory. `SWARM_BENCH_TASKS` changes the number of tasks.
 
@@ -21,7 +21,7 @@ const TASKS_PER_ENTRY: usize = 200;
 /// The size at which an Engine starts a new WAL file.
 const SEGMENT_BYTES: usize = 64_000_000;
 
-/// Returns copies of a task that an Engine wrote, with two networks, a published port and a secret.
+/// Returns copies of a real Engine's task, which has two networks, a published port and a secret.
 fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
     let dir = unpack("engine-20.10");
     Command::new(SWARM_DB)
@@ -34,6 +34,7 @@ fn tasks(count: usize) -> anyhow::Result<Vec<Task>> {
         .status
         .get_or_insert_default()
         .set_state(TaskState::Running);
+    // Each service has 100 tasks, and there are 1,000 nodes.
     let task = |number: usize| Task {
         id: new_id(),
         service_id: format!("{:025}", number / 100),

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::exec::sim::controller::{exit_result, stage_result};
 use super::exec::sim::plan::{Plan, Timeline};
-use super::exec::sim::{SimExecutor, container_id, plan_of};
+use super::exec::sim::{SimExecutor, container_id, plan_for_task};
 use crate::agent::exec::TaskError;
 use crate::agent::reporter::Reporter;
 use crate::agent::task::machine::{self, Step};
@@ -145,7 +145,7 @@ impl SimTasks {
             return id;
         }
         let status = task.status.clone().unwrap_or_default();
-        let (plan, rejected) = match plan_of(task, &self.plan) {
+        let (plan, rejected) = match plan_for_task(task, &self.plan) {
             Ok(plan) => (plan, None),
             Err(error) => (
                 Plan::default(),

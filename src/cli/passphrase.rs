@@ -38,7 +38,9 @@ impl PassphraseArgs {
 
 /// Warns on standard error if a backup needs a root CA passphrase and none is set.
 pub fn warn_if_ca_passphrase_missing(manifest: &Manifest) {
-    if manifest.ca_key_encrypted && !CaPassphrases::from_env().is_ok_and(|found| found.is_set()) {
+    if manifest.ca_key_encrypted
+        && !CaPassphrases::from_env().is_ok_and(|found| found.has_current())
+    {
         eprintln!(
             "Warning: the root CA key in this backup is encrypted, and SWARM_ROOT_CA_PASSPHRASE is \
              not set. Without it, no node can join the restored cluster or renew its certificate."

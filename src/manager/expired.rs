@@ -66,18 +66,18 @@ pub enum RecertifyError {
     File(#[from] FileError),
 }
 
-/// Issues a new key and certificate to a stopped manager. A locked manager needs one of `keys`.
-/// Blocks.
+/// Issues a new key and certificate to a stopped manager. A locked manager needs one of
+/// `unlock_keys`. Performs blocking I/O.
 pub fn recertify(
     dir: &Path,
-    keys: &[UnlockKey],
+    unlock_keys: &[UnlockKey],
     passphrases: &CaPassphrases,
     clock: &Clock,
 ) -> Result<Recertified, RecertifyError> {
     // Check that the directory exists, because an exclusive open would create it.
     drop(StateDir::open_shared(dir)?);
     let dir = StateDir::open(dir)?;
-    let (_, kek) = read_node_key(&dir, keys)?;
+    let (_, kek) = read_node_key(&dir, unlock_keys)?;
     let key_file = KeyFile::new(&dir.certificates(), kek);
     let old = read_certificate(&key_file)?;
     let subject = old.as_ref().map(|old| old.node_subject()).transpose()?;
@@ -97,7 +97,7 @@ pub fn recertify(
         }
     };
     let store = Store::open(stores.db.map_err(ManagerError::from)?).map_err(ManagerError::from)?;
-    let (cluster, node) = read_objects(&store, &cluster_id, &node_id)?;
+    let (cluster, node) = read_cluster_and_node(&store, &cluster_id, &node_id)?;
     let cluster = cluster.ok_or(RecertifyError::NoCluster(cluster_id))?;
     if node.is_none_or(|node| node.role != NodeRole::Manager as i32) {
         return Err(RecertifyError::NotManager(node_id));
@@ -132,8 +132,8 @@ pub fn recertify(
     })
 }
 
-/// Returns the current certificate, or `None` if it is missing or corrupt. The key file must be
-/// readable, because it holds the data keys.
+/// Returns the current certificate, or `None` if it is missing, corrupt or for another key. The key
+/// file must be readable, because it holds the data keys.
 fn read_certificate(key_file: &KeyFile) -> Result<Option<Certificate>, RecertifyError> {
     match key_file.read() {
         Ok(pair) => Ok(Certificate::parse_bundle(&pair.certificate_pem)?
@@ -152,8 +152,7 @@ fn open_raft_data(dir: &StateDir, key_file: &KeyFile) -> Result<ReadOnlyStores, 
     Ok(ReadOnlyStores::open(dir, &ring, &options)?)
 }
 
-/// Reads the cluster and node objects.
-fn read_objects(
+fn read_cluster_and_node(
     store: &Store,
     cluster_id: &str,
     node_id: &str,

@@ -13,9 +13,9 @@ use swarm_manager::api::types::*;
 /// The name of `swarmd`'s async worker threads.
 const WORKER_THREAD: &str = "net";
 /// The thread that syncs the Raft log.
-const DISK_THREAD: &str = "raft";
+const RAFT_THREAD: &str = "raft";
 /// Concurrent writers.
-const CALLERS: usize = 16;
+const WRITERS: usize = 16;
 /// The duration of the load in `make soak`.
 const LOAD_SECONDS: usize = 10;
 
@@ -62,7 +62,7 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
 
 /// Returns a thread's name, current syscall number and first argument, or `None` if it is running
 /// or has exited.
-fn sample(task: &Path) -> Option<(String, i64, u64)> {
+fn sample_thread(task: &Path) -> Option<(String, i64, u64)> {
     let name = std::fs::read_to_string(task.join("comm")).ok()?;
     let call = std::fs::read_to_string(task.join("syscall")).ok()?;
     let mut words = call.split_whitespace();
@@ -99,7 +99,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
     while start.elapsed() < if has_seen_raft { duration } else { TIMEOUT } {
         let tasks = std::fs::read_dir(process.join("task")).expect("a running process");
         for task in tasks.flatten() {
-            let Some((name, call, argument)) = sample(&task.path()) else {
+            let Some((name, call, argument)) = sample_thread(&task.path()) else {
                 continue;
             };
             let is_sync = SYNCS.contains(&call);
@@ -108,7 +108,7 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
             }
             let file = target(argument);
             if is_sync || file.starts_with(dir) {
-                has_seen_raft |= name == DISK_THREAD;
+                has_seen_raft |= name == RAFT_THREAD;
                 *seen.entry((name, file)).or_insert(0) += 1;
             }
         }
@@ -136,29 +136,29 @@ async fn no_network_thread_waits_for_the_disk() {
     node.restart();
     let control = node.control().await;
     let done = Arc::new(AtomicBool::new(false));
-    let callers = (0..CALLERS).map(|caller| {
+    let writers = (0..WRITERS).map(|writer| {
         let (mut control, done) = (control.clone(), done.clone());
         tokio::spawn(async move {
             let mut count = 0;
             while !done.load(Ordering::Relaxed) {
-                let created = control.create_secret(secret(format!("s-{caller}-{count}")));
+                let created = control.create_secret(secret(format!("s-{writer}-{count}")));
                 created.await.expect("a secret");
                 count += 1;
             }
             count
         })
     });
-    let callers: Vec<_> = callers.collect();
+    let writers: Vec<_> = writers.collect();
     let (pid, dir) = (node.pid(), node.state_dir());
     let duration = Duration::from_secs(scaled(LOAD_SECONDS).max(2) as u64);
     let sampling = tokio::task::spawn_blocking(move || disk_calls(pid, &dir, duration));
-    let seen = sampling.await.expect("a sample");
+    let seen = sampling.await.expect("the sampler panicked");
     done.store(true, Ordering::Relaxed);
     let mut count = 0;
-    for caller in callers {
-        count += caller.await.expect("a caller");
+    for writer in writers {
+        count += writer.await.expect("a writer panicked");
     }
-    assert!(count > CALLERS, "only {count} writes");
+    assert!(count > WRITERS, "only {count} writes");
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a running process");
     let has_workers = tasks.flatten().any(|task| {
         let name = std::fs::read_to_string(task.path().join("comm"));
@@ -167,8 +167,8 @@ async fn no_network_thread_waits_for_the_disk() {
     assert!(has_workers, "no thread is named {WORKER_THREAD}");
     let is_seen = |thread: &str| seen.keys().any(|(name, _)| name == thread);
     assert!(
-        is_seen(DISK_THREAD),
-        "the sample missed the disk: {seen:?} in {count} writes"
+        is_seen(RAFT_THREAD),
+        "no raft disk I/O was sampled: {seen:?} in {count} writes"
     );
     assert!(!is_seen(WORKER_THREAD), "{seen:?} in {count} writes");
 }

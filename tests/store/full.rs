@@ -93,7 +93,7 @@ const CHILD_DISK: &str = "SWARM_TEST_FULL_DISK";
 /// The child process entry point. Fills the disk, writes until an error, attempts maintenance and
 /// aborts. Prints each acknowledged index.
 #[test]
-fn filling_child() {
+fn child_that_fills_the_disk() {
     let Ok(disk) = std::env::var(CHILD_DISK) else {
         return;
     };
@@ -109,8 +109,8 @@ fn filling_child() {
     while let Ok(index) = write(&mut member) {
         report(index);
     }
-    let first = member.store.applied().saturating_sub(5);
-    let _ = member.stores.log.compact(first);
+    let first_kept = member.store.applied().saturating_sub(5);
+    let _ = member.stores.log.compact(first_kept);
     let _ = member.stores.log.purge();
     let _ = member.stores.db.flush();
     let _ = member.stores.db.flush_and_compact();
@@ -128,7 +128,7 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
     open_member(&path, &ring).create_service();
     for round in 0..scaled(200) {
         let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "full::filling_child", "--nocapture"])
+            .args(["--exact", "full::child_that_fills_the_disk", "--nocapture"])
             .env(CHILD_DISK, temp.path())
             .output()
             .expect("a child");
@@ -137,12 +137,13 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
             let (_, index) = line.split_once("acknowledged ")?;
             index.trim().parse::<u64>().ok()
         });
-        let acknowledged = indexes.max().expect("a write");
+        let acknowledged = indexes.max().expect("the child acknowledged no write");
         disk.remove_filler();
         let member = open_member(&path, &ring);
         assert!(member.store.applied() >= acknowledged, "round {round}");
-        let report = member.store.check().expect("a check");
+        let report = member.store.check().expect("check the store");
         assert!(report.is_clean(), "round {round}: {report:?}");
+        // Every entry but the first creates a config.
         assert_eq!(member.store.len(Table::Config), member.store.applied() - 1);
         // Stop before the data itself fills the disk.
         if member.store.len(Table::Config) > 1500 {
@@ -159,8 +160,8 @@ fn key_rotation_resumes_after_full_disk() {
         return;
     };
     let path = temp.path().join("state");
-    let first = create_node_key(&StateDir::open(&path).expect("a directory"), None);
-    let mut member = open_member(&path, &first);
+    let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
+    let mut member = open_member(&path, &ring);
     member.create_service();
     for _ in 0..200 {
         write(&mut member).expect("a write");
@@ -191,7 +192,10 @@ fn key_rotation_resumes_after_full_disk() {
             failures += 1;
             assert!(keys.deks().rotation_due(), "{phase:?}: {error}");
         }
-        assert!(store.check().expect("a check").is_clean(), "{phase:?}");
+        assert!(
+            store.check().expect("check the store").is_clean(),
+            "{phase:?}"
+        );
         disk.remove_filler();
         // The same manager tries again until it is done.
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -206,14 +210,18 @@ fn key_rotation_resumes_after_full_disk() {
         drop((log, store, stores.db));
         assert_rotated(&path, &old);
     }
-    assert!(failures >= 3, "only {failures} phases met the full disk");
+    // Not every phase has to fail, but most of the five must, or the test would prove little.
+    assert!(
+        failures >= 3,
+        "only {failures} phases failed on the full disk"
+    );
 }
 
 /// Number of configs in the test snapshot.
 const CONFIGS: u64 = 1000;
 
 /// Receives and accepts a snapshot in chunks of ten configs.
-fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
+fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
     let metadata = SnapshotMetadata {
         conf_state: Some(ConfState {
             voters: vec![0xabc],
@@ -239,7 +247,7 @@ fn receive(incoming: &Incoming, config: impl Fn(u64) -> Config) {
         spool.push(&chunk.encode_to_vec()).expect("a chunk");
     }
     spool.finish().expect("a complete snapshot");
-    assert!(incoming.accept(5000, 3).expect("an acceptance"));
+    assert!(incoming.accept(5000, 3).expect("accept the snapshot"));
 }
 
 /// Identical payloads compress well in the received snapshot file but not in the database, so the
@@ -259,7 +267,7 @@ fn snapshot_install_preserves_disk_reserve() {
     } = open_member(&path, &ring);
     let incoming = Incoming::new(Arc::new(dir), store.clone());
     let payload = config(0).spec.expect("a spec").data;
-    receive(&incoming, |number| {
+    receive_snapshot(&incoming, |number| {
         let mut config = config(number);
         if let Some(spec) = &mut config.spec {
             spec.data.clone_from(&payload);
@@ -274,7 +282,7 @@ fn snapshot_install_preserves_disk_reserve() {
         "{installed:?}"
     );
     disk.remove_filler();
-    let installed = incoming.install(&|| true).expect("space");
+    let installed = incoming.install(&|| true).expect("space was freed");
     assert!(installed.is_some());
     assert_eq!(store.len(Table::Config), CONFIGS);
 }
@@ -290,7 +298,7 @@ fn startup_install_fails_until_space_is_freed() {
     let member = open_member(&path, &ring);
     let Member { stores, store, dir } = member;
     let incoming = Incoming::new(Arc::new(dir), store.clone());
-    receive(&incoming, config);
+    receive_snapshot(&incoming, config);
     drop((incoming, stores, store));
 
     disk.fill(20 << 20);
@@ -303,11 +311,11 @@ fn startup_install_fails_until_space_is_freed() {
         assert!(error.contains("free") && error.contains("space"), "{error}");
     }
     disk.remove_filler();
-    let stores = start().expect("a start");
+    let stores = start().expect("space was freed");
     assert_eq!(stores.applied.index, 5000);
     let store = swarm_manager::storage::Store::open(stores.db).expect("a store");
     assert_eq!(store.len(Table::Config), CONFIGS);
-    assert!(store.check().expect("a check").is_clean());
+    assert!(store.check().expect("check the store").is_clean());
 }
 
 #[test]
@@ -329,7 +337,7 @@ fn log_accepts_appends_after_space_is_freed() {
     assert!(error.contains("no space left"), "{error}");
     let last = member.stores.log.last_index();
     disk.remove_filler();
-    let next = append(&mut member).expect("space").index;
+    let next = append(&mut member).expect("space was freed").index;
     assert_eq!(next, last + 1);
     let read = member.stores.log.entries(1, next + 1, u64::MAX);
     assert_eq!(read.expect("entries").len() as u64, next);

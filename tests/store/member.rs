@@ -88,7 +88,7 @@ pub fn request(index: u64) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// An open member.
+/// A member's open log, store and state directory.
 pub struct Member {
     pub stores: RaftStores,
     pub store: Store,
@@ -117,7 +117,10 @@ impl Member {
                 vote: 0xabc,
                 ..HardState::default()
             };
-            stores.log.claim(identity, &state, &[]).expect("a claim");
+            stores
+                .log
+                .claim(identity, &state, &[])
+                .expect("initialize the log");
         }
         let mut member = Member { stores, store, dir };
         member.catch_up();
@@ -145,7 +148,7 @@ impl Member {
         index
     }
 
-    /// Appends the next entry.
+    /// Appends an entry that creates a service, without applying it. Returns its index.
     pub fn append(&mut self) -> u64 {
         append_to(&mut self.stores.log)
     }
@@ -155,10 +158,10 @@ impl Member {
     }
 }
 
-/// Appends the next entry.
+/// Appends an entry that creates a service, without applying it. Returns its index.
 pub fn append_to(log: &mut RaftLog) -> u64 {
     let data = request(log.last_index() + 1);
-    append_request(log, data).expect("an append")
+    append_request(log, data).expect("append the entry")
 }
 
 /// Appends an entry with this request, and returns its index.
@@ -199,7 +202,7 @@ pub fn apply_to(store: &Store, index: u64, data: Vec<u8>) {
         term: 1,
         payload,
     };
-    store.apply(vec![entry]).expect("an apply");
+    store.apply(vec![entry]).expect("apply the entry");
 }
 
 /// Reads every file under a directory.

@@ -8,7 +8,6 @@ const RIGHT_DELIMITER: &str = "}}";
 /// White space that trim markers (`{{- ` and ` -}}`) remove and that separates tokens.
 const SPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
-/// A piece of a template.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Piece {
     Text(String),
@@ -35,8 +34,8 @@ pub(super) enum Token {
     Assign,
     Pipe,
     Comma,
-    Open,
-    Close,
+    LeftParen,
+    RightParen,
     /// Whitespace, which distinguishes `.A .B` from `.A.B`.
     Space,
 }
@@ -81,8 +80,7 @@ fn strip_left_marker(action: &str) -> (&str, bool) {
     }
 }
 
-/// Strips a leading right delimiter. Returns the remainder and whether the delimiter had a trim
-/// marker.
+/// Strips `}}` or ` -}}` from the start. Returns the remainder and whether to trim it.
 fn strip_right_delimiter(text: &str) -> Option<(&str, bool)> {
     if let Some(rest) = text.strip_prefix(RIGHT_DELIMITER) {
         return Some((rest, false));
@@ -119,8 +117,8 @@ fn lex_token(text: &str) -> Result<(Token, &str), TemplateError> {
         ("=", Token::Assign),
         ("|", Token::Pipe),
         (",", Token::Comma),
-        ("(", Token::Open),
-        (")", Token::Close),
+        ("(", Token::LeftParen),
+        (")", Token::RightParen),
     ] {
         if let Some(rest) = text.strip_prefix(mark) {
             return Ok((token, rest));
@@ -227,7 +225,7 @@ fn parse_integer(text: &str) -> Option<i64> {
         Some("0x") => (16, &digits[2..]),
         Some("0o") => (8, &digits[2..]),
         Some("0b") => (2, &digits[2..]),
-        Some(two) if two.starts_with('0') => (8, &digits[1..]),
+        Some(prefix) if prefix.starts_with('0') => (8, &digits[1..]),
         _ => (10, digits),
     };
     if digits.starts_with(['+', '-']) {
@@ -262,7 +260,7 @@ fn lex_string(text: &str) -> Result<(Token, &str), TemplateError> {
             '"' => return Ok((Token::Str(value), rest)),
             '\n' => return Err(unterminated()),
             '\\' => {
-                let (c, next) = escape(rest)?;
+                let (c, next) = decode_escape(rest)?;
                 value.push(c);
                 rest = next;
             }
@@ -271,8 +269,8 @@ fn lex_string(text: &str) -> Result<(Token, &str), TemplateError> {
     }
 }
 
-/// Decodes an escape sequence, starting after the backslash.
-fn escape(text: &str) -> Result<(char, &str), TemplateError> {
+/// Decodes an escape sequence, starting after the backslash. Go's octal escapes are rejected.
+fn decode_escape(text: &str) -> Result<(char, &str), TemplateError> {
     let syntax_error = || TemplateError("invalid escape sequence in a quoted string".into());
     let kind = text.chars().next().ok_or_else(syntax_error)?;
     let rest = &text[kind.len_utf8()..];

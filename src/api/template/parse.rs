@@ -283,7 +283,7 @@ impl Parser<'_> {
             operands.push(Operand { term, fields });
             if !matches!(
                 action.peek(),
-                None | Some(Token::Space | Token::Pipe | Token::Close)
+                None | Some(Token::Space | Token::Pipe | Token::RightParen)
             ) {
                 return Err(error("unexpected token in operand"));
             }
@@ -312,7 +312,7 @@ impl Parser<'_> {
                 }
                 name => return Err(error(format!("function {name:?} not defined"))),
             },
-            Some(Token::Open) => {
+            Some(Token::LeftParen) => {
                 action.skip();
                 return self.parenthesized(action).map(Some);
             }
@@ -326,7 +326,7 @@ impl Parser<'_> {
         self.enter_nested()?;
         let pipeline = self.pipeline(action, "parenthesis")?;
         self.depth -= 1;
-        if !action.consume(&Token::Close) {
+        if !action.consume(&Token::RightParen) {
             return Err(error("unclosed left paren"));
         }
         Ok(Term::Nested(Box::new(pipeline)))

@@ -33,7 +33,7 @@ use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
 use swarm_manager::node::addresses::{advertise, all_addresses, parse_listen};
-use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, disarm_force};
+use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, disarm_force_new_cluster};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
 use swarm_manager::storage::state_dir::StateDir;
@@ -129,7 +129,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 && let Some(dir) = forced_dir.filter(|dir| dir.exists())
                 && let Ok(dir) = StateDir::open(dir)
             {
-                disarm_force(&dir);
+                disarm_force_new_cluster(&dir);
             }
             result
         }

@@ -19,7 +19,6 @@ pub fn empty() -> Response {
     StatusCode::OK.into_response()
 }
 
-/// Returns status 204.
 pub fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
@@ -50,7 +49,7 @@ pub async fn array<T: ToJson + Send + 'static>(
         .map_ok(move |page| {
             let mut chunk = Vec::new();
             for item in page {
-                chunk.extend(separator.replace(b','));
+                chunk.extend(separator.replace(b',')); // No comma before the first item.
                 item.write_json(&mut chunk);
             }
             chunk
@@ -60,7 +59,7 @@ pub async fn array<T: ToJson + Send + 'static>(
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
 }
 
-/// Removes the objects for which `keep` returns false from each page.
+/// Keeps only the objects that satisfy `keep` in each page.
 pub fn retain<T: 'static>(pages: Pages<T>, keep: impl Fn(&T) -> bool + Send + 'static) -> Pages<T> {
     pages
         .map_ok(move |page| page.into_iter().filter(&keep).collect())
@@ -73,7 +72,7 @@ pub fn streamed(content_type: &'static str, chunks: BoxStream<'static, Vec<u8>>)
     ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// Encodes a value with a trailing newline.
+/// Encodes a value as JSON with a trailing newline.
 pub fn line(value: &dyn ToJson) -> Vec<u8> {
     let mut line = value.to_json();
     line.push(b'\n');

@@ -25,10 +25,8 @@ use crate::identity::files::{self, FileError};
 use crate::identity::pki::pem::{self, Block};
 use crate::identity::pki::private_key::{EC_PARAMETERS_LABEL, KeyError, PrivateKey};
 
-/// Environment variable that holds the current passphrase.
-pub const CURRENT: &str = "SWARM_ROOT_CA_PASSPHRASE";
-/// Environment variable that holds the previous passphrase.
-pub const PREVIOUS: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
+pub const CURRENT_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE";
+pub const PREVIOUS_VAR: &str = "SWARM_ROOT_CA_PASSPHRASE_PREV";
 /// Suffix of the variables that name a passphrase file instead.
 const FILE_SUFFIX: &str = "_FILE";
 
@@ -38,7 +36,7 @@ pub enum CaKeyError {
     #[error("invalid PEM-encoded private key")]
     NotPem,
     #[error(
-        "cannot decrypt the root CA key with this manager's passphrases; set {CURRENT} to \
+        "cannot decrypt the root CA key with this manager's passphrases; set {CURRENT_VAR} to \
          the passphrase of the other managers"
     )]
     Locked,
@@ -78,17 +76,16 @@ impl Protection {
     }
 }
 
-type Secret = Option<Zeroizing<Vec<u8>>>;
+type OptionalPassphrase = Option<Zeroizing<Vec<u8>>>;
 
 #[derive(Default)]
 struct LoadedPassphrases {
-    current: Secret,
-    previous: Secret,
+    current: OptionalPassphrase,
+    previous: OptionalPassphrase,
 }
 
-/// The source of a passphrase.
 enum Source {
-    Fixed(Secret),
+    Fixed(OptionalPassphrase),
     File {
         variable: &'static str,
         path: PathBuf,
@@ -114,7 +111,7 @@ impl Source {
         }
     }
 
-    fn read(&self) -> Result<Secret, PassphraseError> {
+    fn read(&self) -> Result<OptionalPassphrase, PassphraseError> {
         match self {
             Source::Fixed(secret) => Ok(secret.clone()),
             Source::File { variable, path } => {
@@ -168,11 +165,11 @@ impl CaPassphrases {
         }
     }
 
-    /// Reads [`CURRENT`] and [`PREVIOUS`], or the files named by their `_FILE` variants.
+    /// Reads [`CURRENT_VAR`] and [`PREVIOUS_VAR`], or the files named by their `_FILE` variants.
     pub fn from_env() -> Result<CaPassphrases, PassphraseError> {
         let passphrases = CaPassphrases {
-            current: Source::from_env(CURRENT)?,
-            previous: Source::from_env(PREVIOUS)?,
+            current: Source::from_env(CURRENT_VAR)?,
+            previous: Source::from_env(PREVIOUS_VAR)?,
             loaded: ArcSwap::default(),
         };
         passphrases.reload()?;
@@ -189,12 +186,10 @@ impl CaPassphrases {
         Ok(())
     }
 
-    /// Returns whether a current passphrase is set.
-    pub(crate) fn is_set(&self) -> bool {
+    pub(crate) fn has_current(&self) -> bool {
         self.loaded.load().current.is_some()
     }
 
-    /// Returns whether a previous passphrase is set.
     pub(crate) fn has_previous(&self) -> bool {
         self.loaded.load().previous.is_some()
     }
@@ -223,7 +218,7 @@ impl CaPassphrases {
     /// unchanged.
     pub(crate) fn protect_new(&self, key: &[u8]) -> Result<Zeroizing<Vec<u8>>, CaKeyError> {
         let is_plaintext = key_block(key).is_ok_and(|block| !key_cipher::is_encrypted(&block));
-        if is_plaintext && self.is_set() {
+        if is_plaintext && self.has_current() {
             self.protect(key)
         } else {
             Ok(Zeroizing::new(key.to_vec()))
@@ -327,8 +322,8 @@ mod tests {
                 .to_vec()
         };
         let (a, b) = (encrypted_with("a"), encrypted_with("b"));
-        // Current and previous passphrase, stored key, and the passphrase of the result (empty for
-        // plaintext).
+        // Current and previous passphrase, stored key, and the passphrase of the result: empty for
+        // plaintext, or "garbage" if input that is not a key is returned unchanged.
         type Row<'a> = (&'a str, &'a str, &'a [u8], Result<&'a str, CaKeyError>);
         let rows: [Row; 13] = [
             ("", "", &plain, Ok("")),
@@ -403,7 +398,7 @@ mod tests {
             (pem_of(&pkcs8.to_traditional().unwrap()), "EC PRIVATE KEY"),
             (rsa.as_bytes().to_vec(), "RSA PRIVATE KEY"),
         ] {
-            let stored = with_passphrases("over the key", "")
+            let stored = with_passphrases("correct horse", "")
                 .protect(&plain)
                 .unwrap();
             let text = String::from_utf8(stored.to_vec()).unwrap();
@@ -418,13 +413,13 @@ mod tests {
                 ];
                 openssl(dir.path(), &arguments).1
             };
-            assert!(read("pass:over the key"));
+            assert!(read("pass:correct horse"));
             assert_eq!(
                 fs::read(dir.path().join("public")).unwrap(),
                 public_key_of(&plain)
             );
             assert!(!read("pass:another"));
-            // A key that OpenSSL encrypted opens here.
+            // We can decrypt a key that OpenSSL encrypted.
             fs::write(dir.path().join("plain"), &plain).unwrap();
             let arguments = [
                 "pkey",
@@ -485,7 +480,7 @@ mod tests {
         fs::write(&path, "one\n").unwrap();
         let passphrases = CaPassphrases {
             current: Source::File {
-                variable: CURRENT,
+                variable: CURRENT_VAR,
                 path: path.clone(),
             },
             previous: Source::Fixed(None),
@@ -507,7 +502,10 @@ mod tests {
         fs::remove_file(&path).unwrap();
         let error = passphrases.reload().unwrap_err().to_string();
         assert!(error.contains("SWARM_ROOT_CA_PASSPHRASE_FILE"), "{error}");
-        assert!(passphrases.is_set(), "a failed reload keeps the old value");
+        assert!(
+            passphrases.has_current(),
+            "a failed reload keeps the old value"
+        );
     }
 
     #[test]

@@ -65,15 +65,14 @@ pub struct DaemonConfig {
 
 /// The socket of the Docker API.
 pub struct ApiSocket {
-    /// The socket file.
     pub path: PathBuf,
-    /// The ID of the group that may use the socket, unless it is inherited.
+    /// The ID of the group that may use the socket. Ignored for an inherited socket.
     pub group: u32,
     /// A listener on `path`, passed by the service manager.
     pub inherited: Option<UnixListener>,
 }
 
-/// A state of the main loop; see the module's diagram.
+/// A state of the main loop; see the module's diagram. `Running` is part of `Starting` here.
 enum Phase {
     Inactive,
     Locked(Box<Launch>),
@@ -119,7 +118,7 @@ enum StopReason {
 
 /// Disarms `--force-new-cluster` after a start with it has failed. Left in a unit file, the flag
 /// would otherwise act at a reboot during which the peers are down.
-pub fn disarm_force(dir: &StateDir) {
+pub fn disarm_force_new_cluster(dir: &StateDir) {
     let flag = OneShotFlag::ForceNewCluster;
     if flag.is_used(dir).unwrap_or_default() || !locked::has_node(dir) {
         return;
@@ -221,7 +220,7 @@ impl Daemon {
     fn first_phase(&self) -> anyhow::Result<Phase> {
         let config = self.config.clone();
         quarantine::resume(&self.state_dir)?;
-        // Record omitted recovery flags only here: restarts within this process drop the flags even
+        // Record omitted one-shot flags only here: restarts within this process drop the flags even
         // though they are still on the command line.
         for (flag, given) in config.one_shot_flags() {
             if !given {
@@ -253,7 +252,7 @@ impl Daemon {
         Phase::Exit
     }
 
-    /// Validates a command that is to create the node.
+    /// Validates a command received while inactive. Only `init` and `join` are valid.
     async fn plan_new_node(&self, command: Command) -> Result<Launch, Error> {
         // A failed start erases the directory, so it must not hold files copied in since startup.
         if locked::has_node(&self.state_dir) {
@@ -317,7 +316,7 @@ impl Daemon {
                 },
                 Some((Command::Leave { force: true }, reply)) => {
                     server.stop().await;
-                    return self.leave_stopped(reply).await;
+                    return self.leave_while_stopped(reply).await;
                 }
                 Some((command, reply)) => send_error(reply, self.rejection(&command)),
             }
@@ -345,7 +344,7 @@ impl Daemon {
             on_failure,
         } = start;
         self.set_state(NodeState::Pending);
-        let is_new = !locked::has_node(&self.state_dir);
+        let is_new_node = !locked::has_node(&self.state_dir);
         launch.settings.apply(&mut launch.config, &self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
@@ -355,7 +354,7 @@ impl Daemon {
                 let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
                 // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
                 // schedule containers on this `swarmd` node.
-                if is_new
+                if is_new_node
                     && let Some(pairing) = &self.pairing
                     && pairing.is_manager().await
                 {
@@ -366,7 +365,7 @@ impl Daemon {
             let mut starting = pin!(async {
                 let started = start_node.await;
                 if started.is_err() && launch.config.force_new_cluster {
-                    disarm_force(&self.state_dir);
+                    disarm_force_new_cluster(&self.state_dir);
                 }
                 started
             });
@@ -379,7 +378,7 @@ impl Daemon {
                         stop(node).await?;
                     }
                     return match leave {
-                        Some(reply) => self.leave_stopped(reply).await,
+                        Some(reply) => self.leave_while_stopped(reply).await,
                         None => Ok(Phase::Exit),
                     };
                 }
@@ -388,9 +387,9 @@ impl Daemon {
         let error = match started {
             Ok(node) => {
                 // Unlocking must not wait for a quorum: the other managers may still be locked.
-                let unlock = reply.take_if(|_| matches!(on_failure, OnFailure::Keep));
+                let unlock_reply = reply.take_if(|_| matches!(on_failure, OnFailure::Keep));
                 return self
-                    .while_running(node, launch, is_new, reply, unlock)
+                    .while_running(node, launch, is_new_node, reply, unlock_reply)
                     .await;
             }
             Err(error) => error,
@@ -471,7 +470,7 @@ impl Daemon {
             match command {
                 None => return Ok(Phase::Exit),
                 Some((Command::Leave { force: true }, reply)) => {
-                    return self.leave_stopped(reply).await;
+                    return self.leave_while_stopped(reply).await;
                 }
                 Some((Command::ForceNewCluster(options), reply)) => {
                     match launch.clone().force_new_cluster(options, &self.state_dir) {
@@ -494,7 +493,7 @@ impl Daemon {
         &self,
         node: Node,
         launch: Launch,
-        is_new: bool,
+        is_new_node: bool,
         on_ready: Option<Reply>,
         on_started: Option<Reply>,
     ) -> anyhow::Result<Phase> {
@@ -507,7 +506,7 @@ impl Daemon {
             config: &launch.config,
             status: &self.status,
             pairing: self.pairing.as_ref(),
-            has_worker_token: is_new && credentials.role() == Role::Worker,
+            has_worker_token: is_new_node && credentials.role() == Role::Worker,
         };
         let commands = async {
             // The monitor is polled first, so the client already sees the new state.
@@ -545,7 +544,7 @@ impl Daemon {
             }
             StopReason::Restart(next) => stop(node).await.map(|()| next),
             StopReason::Leave { force, reply } => {
-                self.leave_engine().await;
+                self.make_engine_leave().await;
                 self.finish_leave(reply, node.leave(force).await.map_err(Into::into))
             }
         }
@@ -601,7 +600,7 @@ impl Daemon {
         Ok(node.demote().await?)
     }
 
-    async fn leave_engine(&self) {
+    async fn make_engine_leave(&self) {
         if let Some(pairing) = &self.pairing
             && let Err(error) = pairing.leave().await
         {
@@ -609,13 +608,12 @@ impl Daemon {
         }
     }
 
-    /// Leaves while no node is running.
-    async fn leave_stopped(&self, reply: Reply) -> anyhow::Result<Phase> {
+    async fn leave_while_stopped(&self, reply: Reply) -> anyhow::Result<Phase> {
         if let Some(subject) = locked::subject(self.state_dir.path()) {
             self.status
                 .send_modify(|status| status.id = subject.node_id);
         }
-        self.leave_engine().await;
+        self.make_engine_leave().await;
         let dir = self.state_dir.clone();
         let erased = tokio::task::spawn_blocking(move || locked::erase_or_quarantine(&dir)).await?;
         self.finish_leave(reply, erased.map(|_| 0).map_err(Into::into))

@@ -59,6 +59,7 @@ impl Manager {
         }
     }
 
+    /// Returns the raft term in which this member became leader.
     async fn wait_until_leader(&self) -> u64 {
         let mut leadership = self.member.leadership();
         let role = leadership.wait_for(|role| role.term().is_some()).await;
@@ -167,13 +168,14 @@ async fn concurrent_writers_share_fsyncs() {
         concurrent = concurrent.min(started.elapsed());
         assert!(results.iter().all(Result::is_ok));
     }
+    // Each round writes `count` objects sequentially and ten times as many concurrently.
     let created = u64::from(rounds * count) * 11;
     assert_eq!(manager.store.len(Table::Config), created);
-    let gain = 10.0 * sequential.as_secs_f64() / concurrent.as_secs_f64();
+    let speedup = 10.0 * sequential.as_secs_f64() / concurrent.as_secs_f64();
     println!(
-        "one writer: {sequential:?} for {count}; 64 writers: {gain:.1} times as many per second"
+        "one writer: {sequential:?} for {count}; 64 writers: {speedup:.1} times as many per second"
     );
-    assert!(gain > 2.0, "no group commit: gain {gain:.1}");
+    assert!(speedup > 2.0, "no group commit: speedup {speedup:.1}");
     manager.stop().await;
 }
 
@@ -289,6 +291,8 @@ async fn history_reads_race_safely_with_purges() {
                     Ok(changes) => {
                         read += 1;
                         let indexes = changes.iter().map(|(index, _)| *index);
+                        // The first two entries, written at bootstrap and election, change no
+                        // objects.
                         assert!(indexes.eq(from.max(2) + 1..=to), "{from} to {to}");
                     }
                     Err(HistoryError::Compacted) => compacted += 1,
@@ -307,7 +311,7 @@ async fn history_reads_race_safely_with_purges() {
         .await;
     done.store(true, Ordering::Relaxed);
     let (read, compacted) = reader.join().unwrap();
-    println!("{read} times read, {compacted} times too late");
+    println!("{read} times read, {compacted} times already compacted");
     assert!(read > 0);
     assert!(manager.member.status().first > 1, "nothing was compacted");
     manager.member.stop().await.unwrap();
@@ -359,7 +363,7 @@ fn no_worker_thread_waits_for_the_disk() {
     });
     let writers: Vec<_> = writers.collect();
     let until = Instant::now() + Duration::from_secs(10) * scaled(10) / 10;
-    let (mut raft_syncs, mut worker_disk) = (0, Vec::new());
+    let (mut raft_syncs, mut worker_disk_calls) = (0, Vec::new());
     while Instant::now() < until {
         for (name, call, argument) in sample_threads() {
             raft_syncs += u32::from(name == "raft" && SYNCS.contains(&call));
@@ -368,7 +372,7 @@ fn no_worker_thread_waits_for_the_disk() {
                 || (WRITES.contains(&call)
                     && target().is_ok_and(|target| target.starts_with(dir.path())));
             if name == "worker" && on_disk {
-                worker_disk.push((name, call));
+                worker_disk_calls.push((name, call));
             }
         }
     }
@@ -378,8 +382,8 @@ fn no_worker_thread_waits_for_the_disk() {
             writer.await.unwrap();
         }
     });
-    assert!(raft_syncs > 0, "the sample saw nothing");
-    assert_eq!(worker_disk, []);
+    assert!(raft_syncs > 0, "no raft sync was sampled");
+    assert_eq!(worker_disk_calls, []);
     block_on(manager.member.stop()).unwrap();
 }
 
@@ -438,7 +442,7 @@ fn acknowledged_writes_survive_sigkill() {
         let mut child = spawn_child(dir.path(), round);
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // One round in three kills the child as soon as it reports that it is ready.
-        let die_after = match round % 3 {
+        let kill_after = match round % 3 {
             0 => 0,
             _ => rand::rng().random_range(1..CHILD_ENTRIES / 4),
         };
@@ -449,7 +453,7 @@ fn acknowledged_writes_survive_sigkill() {
                 acknowledged.push(name.to_owned());
                 seen += 1;
             }
-            if (line == "ready" || seen > 0) && seen >= die_after {
+            if (line == "ready" || seen > 0) && seen >= kill_after {
                 break;
             }
         }
@@ -479,7 +483,7 @@ fn check_after_kill(dir: &Path, acknowledged: &[String]) {
 
 #[cfg(feature = "failpoints")]
 #[test]
-fn writes_resume_after_a_full_log() {
+fn writes_resume_after_a_full_disk() {
     let scenario = fail::FailScenario::setup();
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
@@ -487,7 +491,7 @@ fn writes_resume_after_a_full_log() {
         manager.wait_until_leader().await;
         manager.create("before").await.unwrap();
         fail::cfg("log::write::no_space", "return").unwrap();
-        let full = manager.create("unlucky").await.unwrap_err();
+        let full = manager.create("rejected").await.unwrap_err();
         assert!(
             matches!(full, StoreError::Propose(ProposeError::DiskFull(_))),
             "{full}"

@@ -122,7 +122,7 @@ impl RaftRpc {
     }
 
     /// Returns the reason why the member cannot store entries, or an empty string.
-    fn fault(&self) -> String {
+    fn storage_error(&self) -> String {
         self.member.status().storage_error.unwrap_or_default()
     }
 
@@ -163,7 +163,7 @@ impl RaftRpc {
         let mut guard = self.receiving.clone().try_lock_owned().map_err(|_| {
             Status::resource_exhausted("another snapshot is being received; try again later")
         })?;
-        *guard = None;
+        *guard = None; // Discards any partly received snapshot.
         let header = without_data(&first);
         let metadata = header.snapshot.as_ref().and_then(|s| s.metadata.clone());
         let metadata = metadata.unwrap_or_default();
@@ -173,14 +173,14 @@ impl RaftRpc {
                 _guard: guard,
             })
         });
-        let mut locked = spool(started.await.map_err(snapshot_status)?, &mut first).await?;
-        while let Some(chunk) = chunks.message().await.map_err(size_error)? {
+        let mut locked = append_chunk(started.await.map_err(snapshot_status)?, &mut first).await?;
+        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
             let next = snapshot::next_chunk(header.index(), chunk.message);
             let mut message = next.map_err(chunk_status)?;
             if !is_snapshot(&message) {
                 return Err(chunk_status(ChunkError::NotSnapshot));
             }
-            locked = spool(locked, &mut message).await?;
+            locked = append_chunk(locked, &mut message).await?;
         }
         // A cancelled stream looks like a complete one. Yielding lets the server drop this future
         // before a partial snapshot is finished.
@@ -194,7 +194,7 @@ impl RaftRpc {
         Ok(header)
     }
 
-    /// Validates a message and steps it.
+    /// Validates a message and passes it to raft-rs.
     pub(crate) fn process(
         &self,
         caller: &Caller,
@@ -212,7 +212,7 @@ impl RaftRpc {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
             return Ok(());
         }
-        let vote = is_vote(&message);
+        let vote = is_vote_request(&message);
         match convert::message_from_wire(message) {
             Ok(message) if vote => self.step_vote(&members, message),
             Ok(message) => self.member.step(message),
@@ -267,7 +267,9 @@ impl RaftRpc {
             Some(sender) if sender.node_id != caller.node_id => {
                 return Some("the raft ID belongs to another node");
             }
-            None if is_vote(message) && self.directory.announced(message.from()).is_none() => {
+            None if is_vote_request(message)
+                && self.directory.announced(message.from()).is_none() =>
+            {
                 return Some("the candidate is unknown");
             }
             _ => {}
@@ -294,7 +296,7 @@ impl RaftRpc {
         let mut assembly = Assembly::default();
         let mut permit = None;
         let mut count = 0;
-        while let Some(chunk) = chunks.message().await.map_err(size_error)? {
+        while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
             if count == 0
                 && let Some(incoming) = &self.incoming
                 && let Some(first) = chunk.message.as_ref().filter(|m| is_snapshot(m))
@@ -321,7 +323,7 @@ impl RaftRpc {
     }
 }
 
-fn is_vote(message: &raftpb::Message) -> bool {
+fn is_vote_request(message: &raftpb::Message) -> bool {
     let kind = message.r#type.unwrap_or_default();
     kind == raftpb::MessageType::MsgVote as i32 || kind == raftpb::MessageType::MsgPreVote as i32
 }
@@ -350,8 +352,8 @@ struct LockedSpool {
     _guard: OwnedMutexGuard<Option<PartialSnapshot>>,
 }
 
-/// Appends a chunk on the blocking pool.
-async fn spool(
+/// Moves the message's snapshot data to the spool, on the blocking pool.
+async fn append_chunk(
     mut locked: LockedSpool,
     message: &mut raftpb::Message,
 ) -> Result<LockedSpool, Status> {
@@ -371,7 +373,7 @@ fn snapshot_status(error: SnapshotError) -> Status {
 }
 
 /// Converts tonic's error for an oversized message to SwarmKit's code and text.
-pub(crate) fn size_error(status: Status) -> Status {
+pub(crate) fn map_size_error(status: Status) -> Status {
     let found = status.message().split_once("found ").map(|(_, rest)| rest);
     let bytes = found.and_then(|rest| rest.split_once(" bytes")?.0.parse::<u64>().ok());
     match bytes {
@@ -482,7 +484,7 @@ impl Peer for PeerService {
         let mut capabilities = (self.capabilities)();
         if let Some(raft) = &self.raft {
             capabilities.epoch = Some(raft.directory.epoch().clone());
-            capabilities.fault = raft.fault();
+            capabilities.fault = raft.storage_error();
             capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();
             if let Some(hello) = Hello::of(&request)? {
@@ -537,7 +539,7 @@ impl Peer for PeerService {
             incoming: request.into_inner(),
             received: 0,
             acked: 0,
-            next_ack: Instant::now(),
+            next_ack_at: Instant::now(),
         };
         // Polling for the next acknowledgement drives the stream, so it needs no task or queue.
         let acks = stream::unfold(inbound, |mut inbound| async {
@@ -557,7 +559,7 @@ struct InboundStream {
     received: u64,
     acked: u64,
     /// The earliest time for the next acknowledgement.
-    next_ack: Instant,
+    next_ack_at: Instant,
 }
 
 impl InboundStream {
@@ -569,16 +571,17 @@ impl InboundStream {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return None,
-                () = tokio::time::sleep_until(self.next_ack), if has_unacked => {
+                () = tokio::time::sleep_until(self.next_ack_at), if has_unacked => {
                     self.acked = self.received;
-                    self.next_ack = Instant::now() + ACK_INTERVAL;
-                    let fault = self.service.raft.as_ref().map(RaftRpc::fault).unwrap_or_default();
+                    self.next_ack_at = Instant::now() + ACK_INTERVAL;
+                    let raft = self.service.raft.as_ref();
+                    let fault = raft.map(RaftRpc::storage_error).unwrap_or_default();
                     return Some(Ok(PeerAck { received: self.received, fault }));
                 }
                 message = self.incoming.message() => {
                     let message = match message {
                         Ok(message) => message?,
-                        Err(status) => return Some(Err(size_error(status))),
+                        Err(status) => return Some(Err(map_size_error(status))),
                     };
                     if let Err(status) = self.service.handle_message(&self.caller, message) {
                         return Some(Err(status));

@@ -19,13 +19,13 @@ pub(super) fn load_root_ca(cluster: &Cluster) -> ControlResult<RootCa> {
 }
 
 /// Returns the services that use the secret, config or network `id`, or that would use it if their
-/// unfinished update were rolled back. `index` selects the current users.
+/// unfinished update were rolled back. `by_reference` is the matching `By::Referenced*` variant.
 pub(super) fn services_using(
     tx: &Tx,
-    index: fn(String) -> By,
+    by_reference: fn(String) -> By,
     id: &str,
 ) -> ControlResult<Vec<Arc<Service>>> {
-    let mut users = tx.find::<Service>(index(id.to_owned()))?;
+    let mut users = tx.find::<Service>(by_reference(id.to_owned()))?;
     for service in tx.find::<Service>(By::All)? {
         if references(service.previous_spec(), id)
             && !references(service.spec(), id)

@@ -4,8 +4,8 @@
 //! the session it receives assignments and reports task statuses. A node that stops sending
 //! heartbeats is marked down, and its tasks are eventually orphaned.
 //!
-//! `rpc` passes calls to the current term (`active`). `registry` tracks sessions and deadlines,
-//! `session` and `assignments` produce the streams, and `writer` batches all store writes.
+//! `rpc` passes calls to the current leadership term (`active`). `registry` tracks sessions and
+//! deadlines, `session` and `assignments` produce the streams, and `writer` batches store writes.
 //!
 //! Invariants:
 //!
@@ -129,8 +129,8 @@ impl Dispatcher {
         active.registry.lock().report(node_id, Instant::now())
     }
 
-    /// Gives nodes that lose their session until `grace` from now to reconnect before they are
-    /// marked down. Applies only to the current term.
+    /// Lets nodes that lose their session reconnect at any time in the next `grace`, without being
+    /// marked down. Applies only to the current leadership term.
     pub(crate) fn expect_reconnects(&self, grace: Duration) {
         if let Ok(active) = self.active() {
             *active.grace_until.lock() = Instant::now() + grace;

@@ -12,7 +12,6 @@ use crate::services::scheduler::survey::{Example, RejectionGroup};
 /// Maximum number of reasons listed per task. Each of a task's constraints can add one.
 const REASONS_MAX: usize = 20;
 
-/// Maximum number of nodes named in a suggestion.
 const SUGGESTED_NODES_MAX: usize = 3;
 
 const NANO_CPUS_PER_CPU: i128 = 1_000_000_000;
@@ -21,7 +20,7 @@ const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 
 /// Returns a node's name, or its ID if it has none.
 pub fn node_name(node: &Node) -> String {
     match naming::node_name(node) {
-        none if none.is_empty() => node.id.clone(),
+        name if name.is_empty() => node.id.clone(),
         name => name,
     }
 }
@@ -35,12 +34,12 @@ pub fn service_name(service: &Service) -> &str {
 /// Formats a resource amount, such as `1.5 GiB` or `0.5`.
 pub fn amount(resource: &Resource, value: i128) -> String {
     match resource {
-        Resource::Cpu => decimal(value, NANO_CPUS_PER_CPU),
+        Resource::Cpu => format_decimal(value, NANO_CPUS_PER_CPU),
         Resource::Generic(_) => value.to_string(),
         Resource::Memory => {
             let fits = |(_, shift): &&(&str, u32)| value.unsigned_abs() >= 1u128 << *shift;
             match UNITS.iter().find(fits) {
-                Some((unit, shift)) => format!("{} {unit}", decimal(value, 1i128 << *shift)),
+                Some((unit, shift)) => format!("{} {unit}", format_decimal(value, 1i128 << *shift)),
                 None => format!("{value} B"),
             }
         }
@@ -48,7 +47,7 @@ pub fn amount(resource: &Resource, value: i128) -> String {
 }
 
 /// Formats `value / unit`, truncated to two decimals.
-fn decimal(value: i128, unit: i128) -> String {
+fn format_decimal(value: i128, unit: i128) -> String {
     let hundredths = value * 100 / unit;
     let sign = if hundredths < 0 { "-" } else { "" };
     let (whole, rest) = (hundredths.abs() / 100, hundredths.abs() % 100);
@@ -83,7 +82,7 @@ fn required_amounts(group: &RejectionGroup) -> String {
     required_amounts.join(" and ")
 }
 
-fn port((protocol, number): &(i32, u32)) -> String {
+fn port_text((protocol, number): &(i32, u32)) -> String {
     let protocol = crate::api::types::port_config::Protocol::try_from(*protocol);
     let protocol = protocol.map_or("tcp", |protocol| protocol.as_str_name());
     format!("{number}/{}", protocol.to_lowercase())
@@ -94,7 +93,7 @@ fn constraint(spec: &TaskSpec, position: usize) -> &str {
     constraint.map_or("a constraint", String::as_str)
 }
 
-/// Describes rejected nodes, in a phrase that follows their count.
+/// Describes rejected nodes, in a phrase to follow their count: the `drained` of `3 drained`.
 pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
     match &group.reason {
         Reason::Down => "down".to_owned(),
@@ -113,7 +112,7 @@ pub fn reason(group: &RejectionGroup, spec: &TaskSpec) -> String {
         }
         Reason::Constraint(position) => format!("not satisfying {}", constraint(spec, *position)),
         Reason::Platform(os, architecture) => format!("of another platform ({os}/{architecture})"),
-        Reason::HostPort(used) => format!("with port {} in use", port(used)),
+        Reason::HostPort(used) => format!("with port {} in use", port_text(used)),
         Reason::MaxReplicas(max) => format!("at the limit of {max} per node"),
     }
 }
@@ -155,7 +154,10 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
         Reason::Platform(..) => {
             "an image for the platform of the nodes, or a node of another one".to_owned()
         }
-        Reason::HostPort(used) => format!("free port {} on a node, or publish another", port(used)),
+        Reason::HostPort(used) => {
+            let port = port_text(used);
+            format!("free port {port} on a node, or publish another")
+        }
         Reason::MaxReplicas(_) => {
             "another node, or a higher limit (--replicas-max-per-node)".to_owned()
         }

@@ -25,7 +25,7 @@ const CONNECTIONS_MAX: usize = 32;
 const CONNECTIONS_PER_IP_MAX: usize = 4;
 /// Time limit of one TCP exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between attempts to contact seeds that are not members.
+/// Interval between attempts to contact seeds that are not live peers.
 const JOIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Seeds contacted per attempt.
 const JOIN_FANOUT: usize = 3;
@@ -79,7 +79,7 @@ impl<'a> Transport<'a> {
 
     /// Runs the member until the future is dropped.
     pub async fn run(&self) {
-        tokio::join!(self.serve_udp(), self.serve_tcp(), self.sync());
+        tokio::join!(self.serve_udp(), self.serve_tcp(), self.sync_loop());
     }
 
     async fn serve_udp(&self) {
@@ -145,13 +145,13 @@ impl<'a> Transport<'a> {
         Ok(())
     }
 
-    /// Exchanges state with seeds that are not members, to heal partitions sooner than an Engine's
-    /// own retry once a minute. Also exchanges it with random members, to repair lost broadcasts.
-    async fn sync(&self) {
+    /// Exchanges state with random peers, to repair lost broadcasts, and with seeds that are not
+    /// live peers, to heal partitions. An Engine retries those only once a minute.
+    async fn sync_loop(&self) {
         let mut synced_at = Instant::now();
         loop {
             let peers: HashSet<SocketAddr> = self.swim.lock().peers().collect();
-            report_peers(peers.len());
+            set_peers_gauge(peers.len());
             let mut seeds = self.directory.seeds();
             seeds.retain(|seed| !peers.contains(seed));
             let mut targets = seeds
@@ -200,7 +200,7 @@ impl<'a> Transport<'a> {
 
 impl Drop for Transport<'_> {
     fn drop(&mut self) {
-        report_peers(0);
+        set_peers_gauge(0);
     }
 }
 
@@ -217,7 +217,7 @@ fn count_dropped(error: &WireError) {
     }
 }
 
-fn report_peers(count: usize) {
+fn set_peers_gauge(count: usize) {
     if let Some(peers) = &*PEERS {
         peers.set(count as i64);
     }

@@ -63,7 +63,7 @@ impl RootKeyService {
         if let Err(error) = passphrases.reload() {
             tracing::warn!(%error, "failed to reload passphrases; using the cached ones");
         }
-        if !passphrases.is_set() && !passphrases.has_previous() {
+        if !passphrases.has_current() && !passphrases.has_previous() {
             return Ok(false);
         }
         let cluster_id = self.security.current().cluster_id().to_owned();
@@ -92,7 +92,7 @@ impl RootKeyService {
         };
         RootKeyState {
             protection: protection.to_owned(),
-            passphrase: passphrases.is_set(),
+            passphrase: passphrases.has_current(),
             previous_passphrase: passphrases.has_previous(),
             changed: false,
             node_id: credentials.node_id().to_owned(),

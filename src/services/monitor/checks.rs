@@ -26,16 +26,16 @@ const DAY: i64 = 24 * HOUR;
 const LEADERLESS_SECS_MAX: u64 = 30;
 const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
-/// Backups fail below this, and writes at 96 MiB.
+/// Backups fail below this much free space. Writes fail below 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
-/// Share of its lifetime left at which a certificate is reported. Nodes renew while at least 20% is
-/// left.
+/// A certificate is reported once less than this share of its lifetime is left. Nodes renew while
+/// at least 20% is left.
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
-/// The earliest that a long-lived certificate, such as the root, is reported before it expires.
+/// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;
 const PENDING_SECS_MAX: i64 = 30;
-/// Time for a task of an update to start. It allows for pulling an image and stopping the previous
-/// task.
+/// Time allowed for an update's new task to start, including the image pull and stopping the
+/// previous task.
 const STARTING_SECS_MAX: i64 = 5 * MINUTE;
 const CRASH_LOOP_FAILURES: u64 = 3;
 /// Maximum findings listed per check. The rest are counted in one additional finding.
@@ -122,19 +122,19 @@ impl Checks<'_> {
     }
 
     fn quorum(&mut self) {
-        let group = self.facts.raft_status();
+        let raft = self.facts.raft_status();
         let Quorum {
             voters,
             reachable,
             needed,
         } = self.facts.quorum();
-        if voters == 0 || group.leader_raft_id != 0 {
+        if voters == 0 || raft.leader_raft_id != 0 {
             return;
         }
         let fix = if reachable < needed {
             "start the missing managers; if they are lost for good, restart this one with \
              `swarmd --force-new-cluster`"
-        } else if group.leaderless_seconds > LEADERLESS_SECS_MAX {
+        } else if raft.leaderless_seconds > LEADERLESS_SECS_MAX {
             "compare `swarmctl cluster status` on all managers"
         } else {
             return;
@@ -304,14 +304,16 @@ impl Checks<'_> {
         }
     }
 
-    /// Reports down nodes, except drained ones, whose absence is planned, and unreachable managers.
+    /// Reports down nodes. Skips drained ones, and unreachable managers, which `members` reports.
     fn nodes(&mut self) {
         let members = &self.facts.raft_status().members;
         for (id, node) in &self.facts.workload.nodes {
-            let is_reported = members
+            let is_unreachable_manager = members
                 .iter()
                 .any(|member| member.node_id == *id && !member.reachable);
-            if node.state == State::Down && node.availability != Availability::Drain && !is_reported
+            if node.state == State::Down
+                && node.availability != Availability::Drain
+                && !is_unreachable_manager
             {
                 let fix = format!("start it, or remove it with `swarmctl node rm {id}`");
                 self.add(
@@ -474,7 +476,7 @@ fn format_task_count(count: u64) -> String {
     format!("{count} task{}", if count == 1 { "" } else { "s" })
 }
 
-/// Formats seconds in the largest unit that fits twice, such as `36h` or `3d`.
+/// Formats seconds in the largest unit that gives a value of at least 2, such as `36h` or `3d`.
 pub(super) fn format_duration(seconds: i64) -> String {
     let mut units = [(DAY, 'd'), (HOUR, 'h'), (MINUTE, 'm')].into_iter();
     let (size, unit) = units

@@ -29,8 +29,7 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
 const AUTHENTICATED_MAX: usize = 65_536;
 /// Maximum open connections without a certificate. A joining node needs one briefly.
 const ANONYMOUS_MAX: usize = 4096;
-/// Capacity of the queue of established connections.
-const ESTABLISHED_MAX: usize = 64;
+const ESTABLISHED_QUEUE_CAPACITY: usize = 64;
 /// Delay after a failed accept, for example when out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -64,7 +63,7 @@ pub fn incoming(
     close_all: CancellationToken,
     stop: CancellationToken,
 ) -> mpsc::Receiver<Accepted> {
-    let (established, receiver) = mpsc::channel(ESTABLISHED_MAX);
+    let (established, receiver) = mpsc::channel(ESTABLISHED_QUEUE_CAPACITY);
     let acceptor = Arc::new(Acceptor {
         security,
         close_all,
@@ -93,11 +92,11 @@ async fn accept_loop(listener: &Listener, acceptor: &Arc<Acceptor>) {
             Listener::Remote(listener) => listener
                 .accept()
                 .await
-                .map(|(stream, address)| acceptor.spawn_remote(stream, address, permit)),
+                .map(|(stream, address)| acceptor.spawn_remote_handshake(stream, address, permit)),
             Listener::Control(socket) => socket
                 .accept()
                 .await
-                .map(|stream| acceptor.spawn_control(stream, permit)),
+                .map(|stream| acceptor.spawn_control_handshake(stream, permit)),
         };
         if let Err(error) = accepted {
             tracing::warn!(%error, "failed to accept connection");
@@ -139,7 +138,7 @@ impl Acceptor {
         })
     }
 
-    fn spawn_remote(
+    fn spawn_remote_handshake(
         self: &Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
@@ -161,7 +160,7 @@ impl Acceptor {
         });
     }
 
-    fn spawn_control(self: &Arc<Self>, stream: UnixStream, permit: OwnedSemaphorePermit) {
+    fn spawn_control_handshake(self: &Arc<Self>, stream: UnixStream, permit: OwnedSemaphorePermit) {
         let acceptor = self.clone();
         tokio::spawn(async move {
             let established = acceptor
@@ -190,8 +189,8 @@ impl Acceptor {
         from: &(dyn std::fmt::Display + Sync),
     ) {
         match established {
-            // If the server has stopped, dropping the stream closes it.
-            Ok(stream) => drop(self.established.send(stream).await),
+            // If the server has stopped, dropping the connection closes it.
+            Ok(accepted) => drop(self.established.send(accepted).await),
             Err(error) if handshake_error::record_if_certificate_error(&error, from) => {}
             Err(error) => tracing::debug!(%from, %error, "handshake failed"),
         }
@@ -225,7 +224,7 @@ impl Acceptor {
 
     async fn handshake_control(&self, stream: UnixStream) -> io::Result<Accepted> {
         let permit = acquire(&self.authenticated, None)?;
-        // Peek at the first byte to detect TLS. Later reads bypass a buffer this small.
+        // Peek at the first byte to detect TLS. With a capacity of 1, later reads are unbuffered.
         let mut stream = BufReader::with_capacity(1, stream);
         let transport: Box<dyn Io> = if stream.fill_buf().await? == [TLS_HANDSHAKE] {
             let tls = TlsAcceptor::from(self.security.server_config());

@@ -7,12 +7,12 @@ use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::raft::transport::server::size_error;
+use crate::raft::transport::server::map_size_error;
 
 /// Replaces tonic's message size error with grpc-go's code and text.
 pub fn map_status(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() == Code::OutOfRange => size_error(status).into_http(),
+        Some(status) if status.code() == Code::OutOfRange => map_size_error(status).into_http(),
         _ => response,
     }
 }

@@ -26,7 +26,7 @@ pub fn action_bit(action: Action) -> i32 {
 /// every condition.
 pub struct Filter {
     table: Table,
-    actions: i32,
+    action_mask: i32,
     conditions: Vec<By>,
 }
 
@@ -44,7 +44,7 @@ impl Filter {
             .collect();
         let mut constrained = HashSet::new();
         for condition in &conditions {
-            let property = property(table, condition).ok_or_else(|| {
+            let property = constrained_property(table, condition).ok_or_else(|| {
                 Status::invalid_argument(format!("unsupported filter for kind {}", entry.kind))
             })?;
             if !constrained.insert(property) {
@@ -59,12 +59,12 @@ impl Filter {
         }
         Ok(Filter {
             table,
-            actions: entry.action,
+            action_mask: entry.action,
             conditions,
         })
     }
 
-    /// Returns a store subscription that covers all matching changes.
+    /// Returns the store events to subscribe to: a superset of the matching changes.
     pub(crate) fn interest(&self) -> Interest {
         let narrower = self
             .conditions
@@ -81,7 +81,7 @@ impl Filter {
 
     pub fn matches(&self, change: &Change) -> bool {
         change.object.table() == self.table
-            && self.actions & action_bit(change.action) != 0
+            && self.action_mask & action_bit(change.action) != 0
             && self
                 .conditions
                 .iter()
@@ -90,7 +90,7 @@ impl Filter {
 }
 
 /// Returns the property that a condition constrains, or `None` if the table lacks it.
-fn property(table: Table, condition: &By) -> Option<&'static str> {
+fn constrained_property(table: Table, condition: &By) -> Option<&'static str> {
     Some(match (table, condition) {
         (_, By::Id(_) | By::IdPrefix(_)) => "id",
         (_, By::Name(_) | By::NamePrefix(_)) => "name",

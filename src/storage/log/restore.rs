@@ -11,9 +11,9 @@ use super::{GROUP, LogError, RaftLog, Watermark, WatermarkFile, marker_key};
 use crate::api::admin::Epoch;
 use crate::storage::failure::FailureKind;
 
-/// Marks a log that was restored from a backup and not started since. The text names the backup.
+/// Marks a log that was restored from a backup and not started since. Its text names the backup.
 pub const RESTORED_MARKER: &str = "restored";
-/// Marks a forced recovery that is not yet recorded in `safety/`. The text is its time.
+/// Marks a forced recovery that is not yet recorded in `safety/`. Its text is a timestamp.
 pub const FORCED_MARKER: &str = "forced";
 /// The key of the protobuf-encoded [`Epoch`].
 const EPOCH_KEY: &[u8] = b"epoch";
@@ -33,21 +33,21 @@ impl<F: FileSystem> RaftLog<F> {
 }
 
 impl RaftLog {
-    /// Atomically initializes the log of a restored backup, whose last entry is `at`, with a term
-    /// of at least `term` and the [`RESTORED_MARKER`].
+    /// Atomically initializes the log for a restored backup whose last entry is `at`. Sets the
+    /// [`RESTORED_MARKER`], and the current term to at least `term`.
     pub(crate) fn claim_restored(
         &mut self,
         identity: Identity,
         at: LogPosition,
         term: u64,
-        origin: &str,
+        backup_name: &str,
     ) -> Result<(), LogError> {
         let hard_state = HardState {
             term: term.max(at.term),
             commit: at.index,
             ..HardState::default()
         };
-        self.claim_after(identity, at, &hard_state, &[], Some(origin))
+        self.claim_after(identity, at, &hard_state, &[], Some(backup_name))
     }
 
     /// Writes the first records of a log that starts after `at`, as one durable batch.
@@ -85,8 +85,8 @@ impl RaftLog {
         self.put_record(&mut batch, key::TRUNCATED, &self.truncated)?;
         let hard_state = HardStateRecord::of(hard_state);
         self.put_record(&mut batch, key::HARD_STATE, &hard_state)?;
-        if let Some(origin) = restored_from {
-            self.put_marker(&mut batch, RESTORED_MARKER, origin)?;
+        if let Some(backup_name) = restored_from {
+            self.put_marker(&mut batch, RESTORED_MARKER, backup_name)?;
         }
         let last = self.add_entries(&mut batch, entries)?;
         self.write(batch, "write the first records of")?;
@@ -103,8 +103,9 @@ impl RaftLog {
         self.write(batch, "write the epoch of")
     }
 
-    /// Starts a new epoch under a new identity at time `time`, as one durable batch. `entries`
-    /// replace any entries from their first index on.
+    /// Starts a new epoch under a new identity, as one durable batch. `entries` overwrite the log
+    /// from their first index on. `FORCED_MARKER`, with the text `time`, replaces
+    /// `RESTORED_MARKER`.
     pub(crate) fn fork(
         &mut self,
         identity: Identity,

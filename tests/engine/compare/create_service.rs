@@ -20,6 +20,7 @@ pub fn cases() -> Vec<Case> {
     cases
 }
 
+/// Builds a case. Services that earlier cases created still exist when it runs.
 fn create(name: &'static str, build: impl Fn(&LastObjects) -> ServiceSpec + 'static) -> Case {
     case(name, move |objects| CreateServiceRequest {
         spec: Some(build(objects)),
@@ -45,7 +46,7 @@ fn names() -> Vec<Case> {
 }
 
 fn task_templates() -> Vec<Case> {
-    let named = || GenericResource {
+    let named_gpu = || GenericResource {
         resource: Some(generic_resource::Resource::NamedResourceSpec(
             NamedGenericResource {
                 kind: "gpu".to_owned(),
@@ -85,7 +86,7 @@ fn task_templates() -> Vec<Case> {
             with_reservations(
                 "named-generic",
                 Resources {
-                    generic: vec![named()],
+                    generic: vec![named_gpu()],
                     ..Default::default()
                 },
             )
@@ -431,22 +432,22 @@ fn endpoints() -> Vec<Case> {
             let ports = [Tcp, Udp].map(|protocol| port(8082, Ingress, protocol));
             with_ports("e5", ports.to_vec())
         }),
-        create("unpublished ports twice", |_| {
+        create("two ports without a published number", |_| {
             with_ports("e6", vec![port(0, Host, Tcp); 2])
         }),
         create("ingress port that is taken", |_| {
             with_ports("e7", vec![port(8082, Ingress, Tcp)])
         })
         .expect_error("port '8082' is already in use by service 'e5'"),
-        create("host port that ingress has", |_| {
+        create("host port in use as an ingress port", |_| {
             with_ports("e8", vec![port(8082, Host, Tcp)])
         })
         .expect_error("port '8082' is already in use by service 'e5'"),
-        create("ingress port that a host has", |_| {
+        create("ingress port in use as a host port", |_| {
             with_ports("e9", vec![port(8080, Ingress, Tcp)])
         })
         .expect_error("port '8080' is already in use by service 'e2'"),
-        create("host port that a host has", |_| {
+        create("host port in use as a host port", |_| {
             with_ports("e10", vec![port(8080, Host, Tcp)])
         }),
         create("the same port with another protocol", |_| {

@@ -194,7 +194,7 @@ impl PayloadFunctions<'_> {
 
     /// Returns the first value that the spec sets for a variable, unexpanded, or the empty string.
     fn env(&self, name: &str) -> String {
-        let entries = self.plan.spec_env.iter();
+        let entries = self.plan.unexpanded_env.iter();
         entries
             .filter_map(|entry| entry.split_once('='))
             .find(|(key, _)| *key == name)

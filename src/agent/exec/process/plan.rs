@@ -63,8 +63,8 @@ pub(crate) struct Plan {
     /// The spec's expanded environment, without the variables that the executor adds.
     pub(crate) env: Vec<(String, String)>,
     pub(crate) dir: Option<PathBuf>,
-    /// The spec's unexpanded environment, for templates in secrets and configs.
-    pub(crate) spec_env: Vec<String>,
+    /// The spec's environment as written, for templates in secrets and configs.
+    pub(crate) unexpanded_env: Vec<String>,
     /// User and groups as in the spec. Names are resolved when the task starts.
     pub(crate) user: String,
     pub(crate) groups: Vec<String>,
@@ -78,7 +78,6 @@ pub(crate) struct Plan {
     pub(crate) configs: Vec<FilePlan>,
     pub(crate) ports: Vec<PortPlan>,
     pub(crate) warnings: Vec<String>,
-    /// The template context.
     pub(crate) context: Context,
 }
 
@@ -103,7 +102,7 @@ pub(crate) fn plan(
         )));
     }
     let context = template_context(task, node);
-    let spec_env = container.env.clone();
+    let unexpanded_env = container.env.clone();
     let container = expand_templates(container, &context)?;
     let argv: Vec<String> = [&container.command[..], &container.args[..]].concat();
     if argv.is_empty() {
@@ -124,7 +123,7 @@ pub(crate) fn plan(
     Ok(Plan {
         argv,
         env: environment(&container),
-        spec_env,
+        unexpanded_env,
         dir: working_dir(&container)?,
         user: container.user.clone(),
         groups: container.groups.clone(),
@@ -256,7 +255,7 @@ fn working_dir(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> 
 }
 
 fn ulimits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, TaskError> {
-    let bound = |value: i64| u64::try_from(value).ok();
+    let limit_or_unlimited = |value: i64| u64::try_from(value).ok();
     container
         .ulimits
         .iter()
@@ -266,8 +265,8 @@ fn ulimits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, TaskError> {
             }
             Ok(ResourceLimit {
                 resource: ulimit.name.clone(),
-                soft: bound(ulimit.soft),
-                hard: bound(ulimit.hard),
+                soft: limit_or_unlimited(ulimit.soft),
+                hard: limit_or_unlimited(ulimit.hard),
             })
         })
         .collect()
@@ -489,6 +488,7 @@ mod tests {
         assert_eq!(plan_of(spec.clone()).unwrap().argv, ["a", "b"]);
         spec.args.clear();
         assert_eq!(plan_error(spec), "process: no command");
+        // A network attachment has no command either.
         let mut attachment = task(container());
         attachment.spec = Some(TaskSpec {
             runtime: Some(Runtime::Attachment(NetworkAttachmentSpec::default())),
@@ -524,8 +524,9 @@ mod tests {
                 "{{.NotExpanded}}=foo"
             ]
         );
-        assert_eq!(plan.spec_env, spec.env);
+        assert_eq!(plan.unexpanded_env, spec.env);
 
+        // A global task's slot is its node ID.
         let mut global = task(container());
         global.slot = 0;
         let plan = super::plan(&global, &node(), Strictness::default()).unwrap();
@@ -584,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_and_ports() {
+    fn only_host_network_and_host_ports_are_accepted() {
         let with_network = |name: &str| {
             let mut task = task(container());
             task.networks = vec![NetworkAttachment {
@@ -631,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_limits_and_grace() {
+    fn stop_signal_grace_period_and_limits_are_parsed() {
         for (text, number) in [
             ("", 15),
             ("SIGUSR1", 10),
@@ -691,6 +692,7 @@ mod tests {
             );
         }
         let mut spec = container();
+        // The owner must be a numeric ID.
         spec.secrets = vec![SecretReference {
             secret_id: "s".to_owned(),
             target: Some(secret_reference::Target::File(FileTarget {

@@ -16,9 +16,9 @@ use crate::runtime::blocking;
 use crate::storage::files;
 
 /// Poll interval while a shim holds the task's lock but has not written its record yet.
-const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const SHIM_START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum polls of such a shim: 10 s in total.
-const CLAIM_POLLS_MAX: u32 = 500;
+const SHIM_START_POLLS_MAX: u32 = 500;
 
 /// The parent directories of all tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl Workspace {
         }
     }
 
-    /// Waits for the process to exit.
+    /// Waits for the process to exit, if it has started. If the shim was killed, kills its orphans.
     pub(crate) async fn exited(&self) -> Result<Exit, TaskError> {
         loop {
             match self.phase()? {
@@ -151,14 +151,14 @@ impl Workspace {
     /// Signals the shim and waits for the exit. If the task has not started, prevents its start
     /// instead.
     pub(crate) async fn stop(&self, signal: Signal) -> Result<Exit, TaskError> {
-        for _ in 0..CLAIM_POLLS_MAX {
+        for _ in 0..SHIM_START_POLLS_MAX {
             match self.phase()? {
                 Phase::NotStarted => {
                     if self.cancel_start()? {
                         return Ok(Exit::NeverStarted);
                     }
                     // A shim holds the lock and is about to write its record.
-                    tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
+                    tokio::time::sleep(SHIM_START_POLL_INTERVAL).await;
                 }
                 Phase::Running(_, handle) => {
                     handle
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stopped_task_is_never_started() {
+    async fn stop_before_start_cancels_the_start() {
         let dir = tempfile::tempdir().unwrap();
         let roots = roots_in(dir.path());
         let workspace = roots.workspace("t").unwrap();
@@ -315,11 +315,11 @@ mod tests {
         workspace.control.write_shim(&record).unwrap();
 
         let limit = getrlimit(Resource::Nofile);
-        let none = Rlimit {
+        let no_fds = Rlimit {
             current: Some(0),
             maximum: limit.maximum,
         };
-        setrlimit(Resource::Nofile, none).unwrap();
+        setrlimit(Resource::Nofile, no_fds).unwrap();
         let (phase, found) = (workspace.phase(), shim.open());
         setrlimit(Resource::Nofile, limit).unwrap();
         assert!(matches!(phase, Err(TaskError::Temporary(_))), "{phase:?}");

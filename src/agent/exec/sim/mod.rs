@@ -28,7 +28,7 @@ pub(crate) use plan::PlanError;
 /// Prefix of the container labels that override a task's plan.
 const LABEL_PREFIX: &str = "sim.";
 /// Engine label that a load test increments to force a new session.
-const ROUND_LABEL: &str = "sim.round";
+const RECONNECTS_LABEL: &str = "sim.round";
 /// Advertised plugins, chosen so that any service can be scheduled.
 const PLUGINS: &[(&str, &str)] = &[
     ("Log", "json-file"),
@@ -58,8 +58,8 @@ impl Default for Capacity {
 pub struct SimExecutor {
     pub(crate) plan: Plan,
     capacity: Capacity,
-    /// The number of forced reconnects, which is the value of `ROUND_LABEL`.
-    round: AtomicU64,
+    /// The number of forced reconnects, which is the value of `RECONNECTS_LABEL`.
+    reconnects: AtomicU64,
 }
 
 impl SimExecutor {
@@ -67,17 +67,17 @@ impl SimExecutor {
         SimExecutor {
             plan,
             capacity,
-            round: AtomicU64::new(0),
+            reconnects: AtomicU64::new(0),
         }
     }
 
     /// Changes the description of the node, which makes its agent open a new session.
     pub(crate) fn change_description(&self) {
-        self.round.fetch_add(1, Ordering::Relaxed);
+        self.reconnects.fetch_add(1, Ordering::Relaxed);
     }
 
     fn description(&self) -> NodeDescription {
-        let round = self.round.load(Ordering::Relaxed);
+        let reconnects = self.reconnects.load(Ordering::Relaxed);
         let plugins = PLUGINS.iter().map(|(kind, name)| PluginDescription {
             r#type: (*kind).to_owned(),
             name: (*name).to_owned(),
@@ -95,8 +95,8 @@ impl SimExecutor {
             }),
             engine: Some(EngineDescription {
                 engine_version: host::engine_version(),
-                labels: (round > 0)
-                    .then(|| (ROUND_LABEL.to_owned(), round.to_string()))
+                labels: (reconnects > 0)
+                    .then(|| (RECONNECTS_LABEL.to_owned(), reconnects.to_string()))
                     .into_iter()
                     .collect(),
                 plugins: plugins.collect(),
@@ -107,7 +107,7 @@ impl SimExecutor {
 }
 
 /// Applies a task's `sim.*` labels to the node's plan.
-pub(crate) fn plan_of(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
+pub(crate) fn plan_for_task(task: &Task, base: &Plan) -> Result<Plan, PlanError> {
     let mut plan = base.clone();
     for (label, value) in &task.spec().container().labels {
         if let Some(key) = label.strip_prefix(LABEL_PREFIX) {
@@ -128,8 +128,8 @@ impl Executor for SimExecutor {
     }
 
     async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
-        let plan =
-            plan_of(&task, &self.plan).map_err(|error| TaskError::fatal(error.to_string()))?;
+        let plan = plan_for_task(&task, &self.plan)
+            .map_err(|error| TaskError::fatal(error.to_string()))?;
         Ok(Arc::new(SimController::new(&plan, &task.id)))
     }
 }

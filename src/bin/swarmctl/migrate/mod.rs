@@ -25,8 +25,8 @@ use steps::{Direction, Risks, State, Step};
 /// The delay before each attempt at a step. It also lets agents receive the new list of managers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a step reports what it is waiting for.
-const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// The most times that one command takes leadership, so that two cannot alternate forever.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(5);
+/// Maximum leadership transfers per run, so that runs on two hosts cannot compete forever.
 const TRANSFERS_MAX: u32 = 2;
 
 #[derive(clap::Args)]
@@ -48,7 +48,7 @@ enum Command {
     /// List the remaining steps and the blockers, without changing anything
     #[command(after_help = "Example:\n  swarmctl migrate plan")]
     Plan {
-        /// Plan the way back to Docker Engine managers
+        /// Plan the migration back to Docker Engine managers
         #[arg(long)]
         revert: bool,
     },
@@ -70,7 +70,7 @@ struct RunArgs {
     /// Stop after one step
     #[arg(long)]
     step: bool,
-    /// Accept the listed risks, disconnected workers, and Engines whose host has no swarmd
+    /// Proceed despite the listed risks, disconnected workers, and Engines whose host has no swarmd
     #[arg(long)]
     force: bool,
     /// Time limit for each step
@@ -118,7 +118,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     {
         bail!("cannot migrate yet: {step} (see docs/migration.md)");
     }
-    // A manager that is already leaving could stop during the backup.
+    // Skip the backup if this manager is already leaving, because it could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
         if args.backup_dir.is_none() {
             let schedule = state
@@ -227,7 +227,7 @@ impl Migration<'_> {
                 started.elapsed() < timeout,
                 "timed out: {reason}; repeat the command to continue"
             );
-            if started.elapsed() > QUIET_PERIOD && reason != last_reason {
+            if started.elapsed() > REPORT_WAIT_AFTER && reason != last_reason {
                 eprintln!("waiting: {reason}");
                 last_reason = reason;
             }

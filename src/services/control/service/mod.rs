@@ -33,7 +33,7 @@ impl ControlService {
         let service = Service {
             id: ids::new_id(),
             spec_version: Some(Version::default()),
-            job_status: service::is_job(&spec).then(first_iteration),
+            job_status: service::is_job(&spec).then(new_job_status),
             spec: Some(spec),
             ..Default::default()
         };
@@ -114,8 +114,7 @@ impl Scan for ListServicesRequest {
     }
 }
 
-/// Returns the status of a new job.
-fn first_iteration() -> JobStatus {
+fn new_job_status() -> JobStatus {
     JobStatus {
         job_iteration: Some(Version::default()),
         last_execution: Some(time::now()),
@@ -140,10 +139,10 @@ pub(super) async fn claim_ports(
 fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc<Service>> {
     let spec = service.spec.clone().unwrap_or_default();
     limits::check(tx, &spec, None)?;
-    check_networks(tx, &spec)?;
+    check_no_ingress_attachment(tx, &spec)?;
     ports.check(tx)?;
-    check_ingress(tx, &spec)?;
-    check_references(tx, &spec)?;
+    check_ingress_available(tx, &spec)?;
+    check_secrets_and_configs(tx, &spec)?;
     let name = spec.annotations.unwrap_or_default().name;
     match tx.create(service) {
         Err(StoreError::NameConflict) => Err(ControlError::AlreadyExists(format!(
@@ -154,8 +153,7 @@ fn create(tx: &mut Tx, service: Service, ports: &PortClaim) -> ControlResult<Arc
     }
 }
 
-/// Rejects explicit attachments to the ingress network.
-pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+pub(super) fn check_no_ingress_attachment(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let attachments = spec.task.iter().flat_map(|task| &task.networks);
     for attachment in attachments.chain(&spec.networks) {
         if let Some(network) = tx.get::<Network>(&attachment.target)?
@@ -170,7 +168,7 @@ pub(super) fn check_networks(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
 }
 
 /// Rejects ingress ports if there is no ingress network.
-pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+pub(super) fn check_ingress_available(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     if needs_ingress(spec.endpoint.as_ref()) && !has_ingress(tx)? {
         return Err(ControlError::precondition(
             "service needs ingress network, but no ingress network is present",
@@ -180,7 +178,7 @@ pub(super) fn check_ingress(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
 }
 
 /// Checks that all referenced secrets and configs exist under the given names.
-pub(super) fn check_references(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
+pub(super) fn check_secrets_and_configs(tx: &Tx, spec: &ServiceSpec) -> ControlResult<()> {
     let container = spec.task().container();
     let mut missing = Vec::new();
     for reference in &container.secrets {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use tonic::Response;
 
 use super::ports::PortClaim;
-use super::{check_ingress, check_networks, check_references, claim_ports};
+use super::{
+    check_ingress_available, check_no_ingress_attachment, check_secrets_and_configs, claim_ports,
+};
 use crate::api::time;
 use crate::api::types::update_service_request::Rollback;
 use crate::api::types::update_status::UpdateState;
@@ -65,7 +67,7 @@ impl ControlService {
 }
 
 fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResult<Arc<Service>> {
-    check_networks(tx, &change.spec)?;
+    check_no_ingress_attachment(tx, &change.spec)?;
     let mut service = fetch_for_update::<Service>(tx, "service", &change.id)?;
     let old = service.spec.clone().unwrap_or_default();
     let new = if change.rollback {
@@ -77,14 +79,14 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
         ports.check(tx)?;
     }
     check_network_migration(&old, &change.spec)?;
-    check_references(tx, &change.spec)?;
+    check_secrets_and_configs(tx, &change.spec)?;
     check_immutable_fields(&old, &change.spec)?;
     rerun_if_job(&mut service);
     if change.rollback {
         roll_back(&mut service)?;
         // Objects that the previous spec references may have been removed.
         let previous = service.spec.clone().unwrap_or_default();
-        check_references(tx, &previous)?;
+        check_secrets_and_configs(tx, &previous)?;
         for network in previous.task.iter().flat_map(|task| &task.networks) {
             if tx.get::<Network>(&network.target)?.is_none() {
                 return Err(ControlError::invalid(format!(
@@ -98,7 +100,7 @@ fn update(tx: &mut Tx, change: ServiceUpdate, ports: &PortClaim) -> ControlResul
     }
     let new = service.spec.clone().unwrap_or_default();
     limits::check(tx, &new, Some(&old))?;
-    check_ingress(tx, &new)?;
+    check_ingress_available(tx, &new)?;
     set_version(&mut service, change.version);
     Ok(tx.update(service)?)
 }

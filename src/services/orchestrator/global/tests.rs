@@ -17,13 +17,13 @@ fn node(state: node_status::State, availability: Availability) -> Node {
 }
 
 fn service(mode: Mode) -> Service {
-    let mut service = objects::service("every");
+    let mut service = objects::service("global");
     service.spec.get_or_insert_default().mode = Some(mode);
     service
 }
 
 #[test]
-fn jobs_begin_on_ready_nodes_only() {
+fn jobs_need_ready_nodes_but_services_accept_any_that_are_not_down() {
     use node_status::State::{Disconnected, Down, Ready, Unknown};
     let service = NodeRequirements::of(&service(Mode::Global(GlobalService {})));
     let job = NodeRequirements::of(&self::service(Mode::GlobalJob(GlobalJob {})));
@@ -45,9 +45,9 @@ fn jobs_begin_on_ready_nodes_only() {
 
 #[test]
 fn a_node_needs_an_executor_for_the_image() {
-    let mut processes = service(Mode::Global(GlobalService {}));
-    let containers = NodeRequirements::of(&processes);
-    let task = processes
+    let mut global = service(Mode::Global(GlobalService {}));
+    let containers = NodeRequirements::of(&global);
+    let task = global
         .spec
         .get_or_insert_default()
         .task
@@ -56,14 +56,14 @@ fn a_node_needs_an_executor_for_the_image() {
         image: "host".to_owned(),
         ..ContainerSpec::default()
     }));
-    let processes = NodeRequirements::of(&processes);
+    let processes = NodeRequirements::of(&global);
     let engine = node(node_status::State::Ready, Availability::Active);
-    let mut host = engine.clone();
-    let description = host.description.get_or_insert_default();
+    let mut swarmd = engine.clone();
+    let description = swarmd.description.get_or_insert_default();
     description.engine.get_or_insert_default().plugins = vec![PluginDescription {
         r#type: "Executor".to_owned(),
         name: "process".to_owned(),
     }];
-    assert!(containers.can_create_on(&engine) && !containers.can_create_on(&host));
-    assert!(processes.can_create_on(&host) && !processes.can_create_on(&engine));
+    assert!(containers.can_create_on(&engine) && !containers.can_create_on(&swarmd));
+    assert!(processes.can_create_on(&swarmd) && !processes.can_create_on(&engine));
 }

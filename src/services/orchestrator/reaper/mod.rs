@@ -4,8 +4,8 @@
 //! that exceed the history limit. Deletions are batched.
 //!
 //! Tasks of a removed service are deleted even on down nodes, because agents stop tasks that are
-//! missing from their assignments when they reconnect. Failed tasks of slots removed by scaling
-//! down are retained for a while for diagnosis.
+//! missing from their assignments when they reconnect. When scaling down removes a slot, its failed
+//! tasks are retained for a while for diagnosis.
 
 mod pass;
 #[cfg(test)]
@@ -66,19 +66,18 @@ impl LeaderService for TaskReaper {
 pub struct Reaper {
     /// Number of tasks kept per slot, including the live one. A negative limit keeps all tasks.
     history_limit: i64,
-    /// Slots that got a new task since the last pass.
+    /// Slots in which a task was created or orphaned since the last pass.
     slots: BTreeSet<SlotKey>,
     /// Slots that had several running tasks in the last pass. They join the next pass but do not
     /// trigger one.
     overlapping: BTreeSet<SlotKey>,
-    /// Candidates for deletion regardless of the history limit.
-    cleanup: BTreeSet<String>,
+    /// IDs of the tasks to consider for deletion regardless of the history limit.
+    deletable: BTreeSet<String>,
     failed_task_retention: Duration,
     /// Retained failed tasks, by expiry.
     retained: BTreeSet<(Instant, String)>,
-    /// A service was removed since the last pass began.
-    service_removed: bool,
-    /// IDs of down nodes.
+    /// If set, the tasks that the pass retains are rechecked, as their service may be gone.
+    service_removed_during_pass: bool,
     down_nodes: BTreeSet<String>,
     to_scan: BTreeSet<ScanScope>,
     /// The history limit was lowered, so all slots must be checked.
@@ -96,7 +95,7 @@ enum ScanScope {
 /// The input of one pass.
 pub struct Pass {
     slots: BTreeSet<SlotKey>,
-    cleanup: BTreeSet<String>,
+    deletable: BTreeSet<String>,
     to_scan: BTreeSet<ScanScope>,
     check_all_slots: bool,
     history_limit: i64,
@@ -104,7 +103,6 @@ pub struct Pass {
     now: Now,
 }
 
-/// The result of a pass.
 pub struct PassResult {
     overlapping: BTreeSet<SlotKey>,
     retained: Vec<(Instant, String)>,
@@ -116,10 +114,10 @@ impl Default for Reaper {
             history_limit: 0,
             slots: BTreeSet::new(),
             overlapping: BTreeSet::new(),
-            cleanup: BTreeSet::new(),
+            deletable: BTreeSet::new(),
             failed_task_retention: DEFAULT_FAILED_TASK_RETENTION,
             retained: BTreeSet::new(),
-            service_removed: false,
+            service_removed_during_pass: false,
             down_nodes: BTreeSet::new(),
             to_scan: BTreeSet::new(),
             check_all_slots: false,
@@ -149,7 +147,7 @@ impl Reconciler for Reaper {
             self.failed_task_retention = failed_task_retention(&cluster);
         }
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
-        self.to_scan.clear();
+        self.to_scan.clear(); // The scan below covers the tasks on down nodes.
         view.each_task_in_states(
             |desired, observed| desired == REMOVE || observed == ORPHANED,
             |task| self.queue_for_task(task),
@@ -159,7 +157,7 @@ impl Reconciler for Reaper {
         })?;
         self.slots
             .append(&mut overfull_slots(view, self.history_limit)?);
-        if !self.slots.is_empty() || !self.cleanup.is_empty() {
+        if !self.slots.is_empty() || !self.deletable.is_empty() {
             self.due = Some(now.instant);
         }
         Ok(())
@@ -174,7 +172,7 @@ impl Reconciler for Reaper {
                 }
                 (AnyObject::Task(task), Action::Update) => self.queue_for_task(task),
                 (AnyObject::Cluster(cluster), Action::Create | Action::Update) => {
-                    self.set_limit(history_limit(cluster));
+                    self.set_history_limit(history_limit(cluster));
                     self.failed_task_retention = failed_task_retention(cluster);
                 }
                 (AnyObject::Node(node), Action::Create | Action::Update) => self.observe_node(node),
@@ -198,20 +196,20 @@ impl Reconciler for Reaper {
     fn plan(&mut self, now: Now) -> Option<Pass> {
         self.next_due().filter(|due| *due <= now.instant)?;
         self.due = None;
-        self.service_removed = false;
+        self.service_removed_during_pass = false;
         while self
             .retained
             .first()
             .is_some_and(|(until, _)| *until <= now.instant)
         {
-            self.cleanup
+            self.deletable
                 .extend(self.retained.pop_first().map(|(_, task_id)| task_id));
         }
         let mut slots = std::mem::take(&mut self.slots);
         slots.append(&mut self.overlapping);
         Some(Pass {
             slots,
-            cleanup: std::mem::take(&mut self.cleanup),
+            deletable: std::mem::take(&mut self.deletable),
             to_scan: std::mem::take(&mut self.to_scan),
             check_all_slots: std::mem::take(&mut self.check_all_slots),
             history_limit: self.history_limit,
@@ -226,8 +224,8 @@ impl Reconciler for Reaper {
 
     fn settle(&mut self, result: PassResult, now: Now) {
         self.overlapping = result.overlapping;
-        if self.service_removed {
-            self.cleanup
+        if self.service_removed_during_pass {
+            self.deletable
                 .extend(result.retained.into_iter().map(|(_, task_id)| task_id));
             self.schedule(now);
         } else {
@@ -240,7 +238,7 @@ impl Reaper {
     fn queue_for_task(&mut self, task: &Task) {
         let abandoned = task.desired_state == REMOVE && self.down_nodes.contains(&task.node_id);
         if is_discarded(task) || abandoned {
-            self.cleanup.insert(task.id.clone());
+            self.deletable.insert(task.id.clone());
         } else if task::observed_state(task) >= ORPHANED {
             // Its node is gone, and perhaps its slot with it.
             self.slots.insert(slot_key(task));
@@ -257,23 +255,23 @@ impl Reaper {
 
     /// Rechecks retained tasks and tasks on down nodes, since a removed service keeps neither.
     fn observe_service_removal(&mut self, service_id: &str) {
-        self.service_removed = true;
+        self.service_removed_during_pass = true;
         let retained = std::mem::take(&mut self.retained).into_iter();
-        self.cleanup.extend(retained.map(|(_, task_id)| task_id));
+        self.deletable.extend(retained.map(|(_, task_id)| task_id));
         if !self.down_nodes.is_empty() {
             self.to_scan
                 .insert(ScanScope::RemovedService(service_id.to_owned()));
         }
     }
 
-    fn set_limit(&mut self, limit: i64) {
+    fn set_history_limit(&mut self, limit: i64) {
         let unlimited_before = self.history_limit < 0;
         self.check_all_slots |= limit >= 0 && (unlimited_before || limit < self.history_limit);
         self.history_limit = limit;
     }
 
     fn schedule(&mut self, now: Now) {
-        let entries = self.slots.len() + self.cleanup.len() + self.to_scan.len();
+        let entries = self.slots.len() + self.deletable.len() + self.to_scan.len();
         if entries > BATCH_ENTRIES_MAX {
             self.due = Some(now.instant);
         } else if (entries > 0 || self.check_all_slots) && self.due.is_none() {

@@ -27,19 +27,19 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     let mut overlapping = BTreeSet::new();
     let mut over_limit = Vec::new();
     let mut slots = std::mem::take(&mut pass.slots);
-    let mut cleanup = std::mem::take(&mut pass.cleanup);
+    let mut deletable = std::mem::take(&mut pass.deletable);
     for scope in std::mem::take(&mut pass.to_scan) {
         let by = match scope {
             ScanScope::DownNode(id) => By::NodeId(id),
             ScanScope::RemovedService(id) => By::ServiceId(id),
         };
-        cleanup = read(&store, move |view| {
+        deletable = read(&store, move |view| {
             view.each::<Task>(by, |task| {
                 if task.desired_state == REMOVE {
-                    cleanup.insert(task.id.clone());
+                    deletable.insert(task.id.clone());
                 }
             })?;
-            Ok(cleanup)
+            Ok(deletable)
         })
         .await?;
     }
@@ -64,11 +64,11 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
 
     let mut retained = Vec::new();
     let mut batch = store.batch();
-    let cleanup: Vec<String> = cleanup.into_iter().collect();
-    let remaining = update_items(&mut batch, "delete a task", &cleanup, |tx, id| {
+    let deletable: Vec<String> = deletable.into_iter().collect();
+    let remaining = update_items(&mut batch, "delete a task", &deletable, |tx, id| {
         delete_or_retain(tx, id, &pass)
     });
-    for (id, remaining) in cleanup.iter().zip(remaining.await?) {
+    for (id, remaining) in deletable.iter().zip(remaining.await?) {
         if let Some(Some(remaining)) = remaining {
             retained.push((pass.now.instant + remaining, id.clone()));
         }

@@ -15,7 +15,7 @@ fn file(name: &str, mode: u32) -> FileTarget {
     }
 }
 
-/// Returns a task with a secret and a templated config, and their assignments.
+/// Returns a task with a secret and a templated config, and the assignments of those two.
 fn task_with_files(script: &str) -> (Task, Vec<AssignmentChange>) {
     let mut spec = shell(script);
     spec.secrets = vec![SecretReference {
@@ -139,6 +139,7 @@ async fn files_are_recreated_after_reboot() {
     host.dependencies.replace(&changes);
     let before = host.controller(task.clone()).await;
     before.prepare().await.unwrap();
+    // A reboot empties the tmpfs.
     std::fs::remove_dir_all(host.dir.path().join("tasks")).unwrap();
 
     let after = host.controller(task).await;
@@ -164,7 +165,7 @@ async fn no_user_data_is_stored_in_plaintext() {
     let controller = host.controller(task).await;
     controller.prepare().await.unwrap();
     controller.start().await.unwrap();
-    eventually("it has written", || {
+    eventually("the task has logged both lines", || {
         host.log_lines(LogStream::Stdout) == ["canary-in-output", "canary-in-env"]
     })
     .await;
@@ -182,6 +183,6 @@ async fn no_user_data_is_stored_in_plaintext() {
             assert!(!found, "{word} in {}", path.display());
         }
     }
-    assert!(file_count >= 3, "lock, shim.json, log");
+    assert!(file_count >= 3, "expected lock, shim.json and log");
     controller.remove().await.unwrap();
 }
