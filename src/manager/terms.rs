@@ -25,12 +25,12 @@ use crate::storage::Store;
 
 /// The initial backoff after a failed term.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// The timeout of each write that precedes the services. Only a stalled store exceeds it.
+/// The timeout of each write made before the services start. Only a stalled store exceeds it.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum backoff, so that the cause is logged at least this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A term that lasts this long resets the backoff.
-const BACKOFF_RESET: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// The state shared by all terms of a manager.
 pub struct Terms {
@@ -62,7 +62,7 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
         match outcome {
             TermEnd::Cancelled => tracing::info!(term = raft_term, "leadership ended"),
             TermEnd::Failed { service, reason } => {
-                if start.elapsed() >= BACKOFF_RESET {
+                if start.elapsed() >= BACKOFF_RESET_AFTER {
                     backoff.reset();
                 }
                 let backoff = backoff.next_delay();
@@ -94,7 +94,7 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
 }
 
 impl Terms {
-    /// Runs one term: bootstraps the cluster objects, then starts the services.
+    /// Runs one term: bootstraps the cluster objects, then runs the services until they stop.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();
         let bootstrap_config = BootstrapConfig {
@@ -138,7 +138,7 @@ impl Terms {
                 };
             }
         }
-        self.protect_root_key(&cancel).await;
+        self.reencrypt_root_key(&cancel).await;
         let term = Term {
             raft_term,
             store: self.store.clone(),
@@ -149,9 +149,9 @@ impl Terms {
         run_term(&term, &self.services).await
     }
 
-    /// Encrypts the root CA key with this manager's passphrase. A failure is only logged, because a
-    /// manager that cannot sign can still lead.
-    async fn protect_root_key(&self, cancel: &CancellationToken) {
+    /// Re-encrypts the root CA key if this manager's passphrase has changed. A failure is only
+    /// logged, because a manager that cannot sign can still lead.
+    async fn reencrypt_root_key(&self, cancel: &CancellationToken) {
         let result = tokio::select! {
             biased;
             () = cancel.cancelled() => return,

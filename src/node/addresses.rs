@@ -63,7 +63,7 @@ pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
     Ok(all
         .into_iter()
         .filter(|interface| !interface.is_loopback() && !interface.is_link_local())
-        .filter(|interface| !is_engine_bridge(&interface.name))
+        .filter(|interface| !is_container_interface(&interface.name))
         .map(|interface| InterfaceAddress {
             ip: interface.ip(),
             interface: interface.name,
@@ -71,7 +71,7 @@ pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
         .collect())
 }
 
-fn is_engine_bridge(name: &str) -> bool {
+fn is_container_interface(name: &str) -> bool {
     name == "docker0"
         || name == "docker_gwbridge"
         || name.starts_with("veth")
@@ -93,7 +93,7 @@ pub(super) fn with_default_port(addr: &str) -> String {
 }
 
 /// Parses `HOST:PORT`, `HOST` or `[V6]:PORT` with an IP or an interface name as host.
-pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, AddressError> {
+pub fn parse_socket_addr(flag: &'static str, text: &str) -> Result<SocketAddr, AddressError> {
     let invalid = |reason: String| AddressError::Invalid {
         flag,
         text: text.to_string(),
@@ -129,15 +129,15 @@ pub fn parse_listen(flag: &'static str, text: &str) -> Result<SocketAddr, Addres
     }
 }
 
-/// Returns the address to advertise: `given`, else `bound` if it is specific, else the only one in
-/// `usable`. A missing or zero port means the bound port. Fails if connections to that address
-/// cannot reach `bound`.
+/// Returns the address to advertise: `configured`, else `bound` if it is specific, else the only
+/// one in `usable`. A missing or zero port means the bound port. Fails if connections to that
+/// address cannot reach `bound`.
 pub fn advertise(
-    given: Option<&str>,
+    configured: Option<&str>,
     bound: SocketAddr,
     usable: &[InterfaceAddress],
 ) -> Result<SocketAddr, AddressError> {
-    let advertise = choose_advertise(given, bound, usable)?;
+    let advertise = choose_advertise(configured, bound, usable)?;
     if !covers(bound, advertise, usable) {
         return Err(AddressError::NotCovered {
             advertise,
@@ -148,7 +148,8 @@ pub fn advertise(
 }
 
 /// Returns whether a listener can receive connections to `advertise`. Within an address family,
-/// another port or another host's address is assumed to be forwarded to the listener.
+/// port forwarding is assumed if the ports differ, or if `advertise` is not local and the listener
+/// is not on loopback.
 fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress]) -> bool {
     let (listen_ip, ip) = (listen.ip().to_canonical(), advertise.ip().to_canonical());
     if listen_ip.is_unspecified() {
@@ -160,13 +161,13 @@ fn covers(listen: SocketAddr, advertise: SocketAddr, local: &[InterfaceAddress])
 }
 
 fn choose_advertise(
-    given: Option<&str>,
+    configured: Option<&str>,
     bound: SocketAddr,
     usable: &[InterfaceAddress],
 ) -> Result<SocketAddr, AddressError> {
     const FLAG: &str = "--advertise-addr";
-    if let Some(text) = given {
-        let mut address = parse_listen(FLAG, text)?;
+    if let Some(text) = configured {
+        let mut address = parse_socket_addr(FLAG, text)?;
         if address.ip().is_unspecified() {
             return Err(AddressError::Invalid {
                 flag: FLAG,
@@ -275,7 +276,7 @@ mod tests {
 
     #[test]
     fn listen_address_accepts_ips_and_interfaces() {
-        let parse = |text| parse_listen("--listen-addr", text);
+        let parse = |text| parse_socket_addr("--listen-addr", text);
         assert_eq!(parse("0.0.0.0:4000"), Ok("0.0.0.0:4000".parse().unwrap()));
         assert_eq!(parse("127.0.0.1"), Ok("127.0.0.1:2377".parse().unwrap()));
         assert_eq!(parse("lo:99"), Ok("127.0.0.1:99".parse().unwrap()));
@@ -314,7 +315,7 @@ mod tests {
     #[test]
     fn listener_must_cover_the_advertised_address() {
         let local = [iface("eth0", "10.0.0.5"), iface("eth1", "10.1.0.5")];
-        for (listen, given, covered) in [
+        for (listen, configured, covered) in [
             ("[::]:1", "10.0.0.5", true),
             ("[::]:1", "fd42::1", true),
             ("0.0.0.0:1", "fd42::1", false),
@@ -325,8 +326,8 @@ mod tests {
             ("10.0.0.5:1", "192.0.2.1", true),
             ("127.0.0.1:1", "10.0.0.5:2", true),
         ] {
-            let result = advertise(Some(given), listen.parse().unwrap(), &local);
-            assert_eq!(result.is_ok(), covered, "{listen} {given}: {result:?}");
+            let result = advertise(Some(configured), listen.parse().unwrap(), &local);
+            assert_eq!(result.is_ok(), covered, "{listen} {configured}: {result:?}");
         }
         let ipv6_only = [iface("eth0", "fd42::1")];
         assert!(advertise(None, "0.0.0.0:1".parse().unwrap(), &ipv6_only).is_err());

@@ -31,7 +31,7 @@ pub enum ConvertError {
     #[error("a raft snapshot message carries no snapshot")]
     NoSnapshot,
     #[error("raft snapshot at index {0} describes a joint configuration")]
-    SnapshotConfiguration(u64),
+    JointConfiguration(u64),
 }
 
 /// The type of a configuration change.
@@ -93,14 +93,14 @@ fn carries_commit_term(kind: eraftpb::MessageType) -> bool {
     )
 }
 
-/// Converts a message type. Only the nineteen types common to both libraries are valid.
+/// Converts a message type. Only the nineteen types shared by etcd and raft-rs are valid.
 fn message_type(kind: i32) -> Result<eraftpb::MessageType, ConvertError> {
     eraftpb::MessageType::from_i32(kind).ok_or(ConvertError::MessageType(kind))
 }
 
 /// Checks that appended entries are consecutive. raft-rs panics on a gap.
-fn check_consecutive(before: u64, entries: &[raftpb::Entry]) -> Result<(), ConvertError> {
-    let mut after = before;
+fn check_consecutive(prev_index: u64, entries: &[raftpb::Entry]) -> Result<(), ConvertError> {
+    let mut after = prev_index;
     for entry in entries {
         let found = entry.index.unwrap_or_default();
         if after.checked_add(1) != Some(found) {
@@ -144,7 +144,7 @@ fn snapshot_from_wire(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapshot, C
     let conf_state = metadata.conf_state.unwrap_or_default();
     let is_simple = conf_state.voters_outgoing.is_empty() && conf_state.learners_next.is_empty();
     if !is_simple {
-        return Err(ConvertError::SnapshotConfiguration(index));
+        return Err(ConvertError::JointConfiguration(index));
     }
     let mut converted = eraftpb::Snapshot {
         data: snapshot.data.unwrap_or_default().into(),
@@ -209,7 +209,7 @@ fn snapshot_to_wire(mut snapshot: eraftpb::Snapshot) -> raftpb::Snapshot {
     }
 }
 
-/// Omits empty data, so that both implementations see a no-op entry.
+/// Maps empty bytes to an absent field, which is how SwarmKit encodes a no-op entry's data.
 fn non_empty(bytes: &[u8]) -> Option<Vec<u8>> {
     (!bytes.is_empty()).then(|| bytes.to_vec())
 }
@@ -233,7 +233,7 @@ pub(crate) fn decode_conf_change(
     Ok((change_kind, change))
 }
 
-/// Returns a configuration change in SwarmKit's encoding.
+/// Returns a configuration change in SwarmKit's encoding. `id` names the request, not the member.
 pub(crate) fn conf_change(id: u64, kind: ChangeKind, member: &RaftMember) -> raftpb::ConfChange {
     let kind = match kind {
         ChangeKind::Add => raftpb::ConfChangeType::ConfChangeAddNode,
@@ -299,7 +299,7 @@ pub(crate) fn conf_state_from_raft_rs(state: eraftpb::ConfState) -> raftpb::Conf
 mod tests {
     use super::*;
 
-    fn append() -> eraftpb::Message {
+    fn append_message() -> eraftpb::Message {
         let entry = eraftpb::Entry {
             term: 5,
             index: 1,
@@ -339,7 +339,7 @@ mod tests {
             0x08, 0x03, 0x10, 0x01, 0x18, 0x02, 0x20, 0x05, 0x28, 0x00, 0x30, 0x00, 0x3a, 0x0b,
             0x08, 0x00, 0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
         ];
-        let wire = message_to_wire(append()).unwrap();
+        let wire = message_to_wire(append_message()).unwrap();
         let short = raftpb::Message {
             reject: None,
             reject_hint: None,
@@ -352,10 +352,10 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let wire = message_to_wire(append()).unwrap();
-        assert_eq!(message_from_wire(wire).unwrap(), append());
+        let wire = message_to_wire(append_message()).unwrap();
+        assert_eq!(message_from_wire(wire).unwrap(), append_message());
 
-        let mut snap = append();
+        let mut snap = append_message();
         snap.set_msg_type(eraftpb::MessageType::MsgSnapshot);
         snap.set_entries(Vec::new().into());
         snap.mut_snapshot().data = vec![9].into();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn local_message_types_are_rejected() {
+    fn message_types_unknown_to_raft_rs_are_rejected() {
         for kind in 19..=23 {
             let wire = raftpb::Message {
                 r#type: Some(kind),
@@ -435,14 +435,14 @@ mod tests {
 
     #[test]
     fn raft_rs_extensions_are_stripped() {
-        let mut message = append();
+        let mut message = append_message();
         message.priority = 3;
         message.deprecated_priority = 3;
         message.request_snapshot = 4;
         message.commit_term = 2;
         message.mut_entries()[0].context = vec![1].into();
         message.mut_entries()[0].sync_log = true;
-        assert_eq!(message_to_wire(message), message_to_wire(append()));
+        assert_eq!(message_to_wire(message), message_to_wire(append_message()));
     }
 
     #[test]
@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn gap_between_entries_is_rejected() {
-        let mut wire = message_to_wire(append()).unwrap();
+        let mut wire = message_to_wire(append_message()).unwrap();
         wire.index = Some(3);
         assert_eq!(
             message_from_wire(wire),
@@ -480,16 +480,16 @@ mod tests {
 
     #[test]
     fn proposals_are_not_forwarded() {
-        let mut message = append();
+        let mut message = append_message();
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         assert_eq!(message_to_wire(message), None);
     }
 
     #[test]
     fn empty_snapshot_is_treated_as_absent() {
-        let mut wire = message_to_wire(append()).unwrap();
+        let mut wire = message_to_wire(append_message()).unwrap();
         wire.snapshot = Some(raftpb::Snapshot::default());
-        assert_eq!(message_from_wire(wire.clone()).unwrap(), append());
+        assert_eq!(message_from_wire(wire.clone()).unwrap(), append_message());
         wire.r#type = Some(raftpb::MessageType::MsgSnap as i32);
         assert_eq!(message_from_wire(wire), Err(ConvertError::NoSnapshot));
     }

@@ -15,8 +15,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::log::{self, LogPosition, RaftLog};
 use crate::storage::store::proposal::HistoryError;
 
-/// The interval between attempts to write to a full disk.
-pub const RETRY_AFTER: Duration = Duration::from_millis(250);
+pub const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The size of the entry cache.
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// The memory used by an entry besides its data.
@@ -57,7 +56,6 @@ pub trait LogStore: Send + 'static {
     fn term(&self, index: u64) -> Result<u64, DiskError>;
     /// Returns the entries of `[low, high)` that fit into `bytes_max`, and at least one.
     fn entries(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, DiskError>;
-    /// Returns the stored hard state.
     fn hard_state(&self) -> HardState;
     /// Writes entries and the hard state atomically and durably, replacing any conflicting suffix.
     /// A change of only the commit index may stay in memory until the next write.
@@ -68,7 +66,7 @@ pub trait LogStore: Send + 'static {
     fn compact(&mut self, index: u64) -> Result<(), DiskError>;
     /// Durably drops all entries and restarts the log after an installed snapshot.
     fn reset(&mut self, index: u64, term: u64) -> Result<(), DiskError>;
-    /// Returns the space of dropped entries to the file system.
+    /// Frees the disk space of dropped entries.
     fn purge(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
@@ -78,11 +76,10 @@ pub trait LogStore: Send + 'static {
     fn reseal(&mut self, _ring: &DekRing, _targets: &[u64]) -> Result<Option<u64>, DiskError> {
         Ok(Some(0))
     }
-    /// Returns the position up to which this member lost acknowledged entries; index 0 if none.
+    /// Returns the position up to which a disk rollback lost acknowledged entries; index 0 if none.
     fn lost_position(&self) -> Result<LogPosition, DiskError>;
     /// Durably sets [`LogStore::lost_position`].
     fn set_lost_position(&mut self, lost: LogPosition) -> Result<(), DiskError>;
-    /// Returns the stored term starts.
     fn term_starts(&self) -> Result<TermStarts, DiskError>;
     /// Durably sets [`LogStore::term_starts`].
     fn set_term_starts(&mut self, starts: &TermStarts) -> Result<(), DiskError>;
@@ -203,7 +200,7 @@ fn raft_id_prefix(log: &RaftLog) -> String {
 /// The cause of a failed log read. raft-rs then panics, and this text replaces the panic message.
 pub type ReadFailure = Arc<Mutex<Option<String>>>;
 
-/// The indexes and data of the normal entries up to index `through`.
+/// The indexes and data of the non-empty normal entries in a log range that ends at `through`.
 pub struct HistoryPart {
     pub requests: Vec<(u64, Vec<u8>)>,
     pub through: u64,
@@ -358,8 +355,9 @@ impl<L: LogStore> LogView<L> {
         self.log.entries(low, high.min(cached_from), bytes_max)
     }
 
-    /// Records a failed read that started at `index`, or returns the error if that entry is not
-    /// applied. If the corrupt entry is a later one, the read may fail again after compaction.
+    /// Saves the error of a read from `index` for `take_corruption`, so that a compaction follows.
+    /// Returns it instead if the disk is full or that entry is unapplied. If the corrupt entry is a
+    /// later one, the read may fail again after the compaction.
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
@@ -372,7 +370,7 @@ impl<L: LogStore> LogView<L> {
         }
     }
 
-    fn fail(&self, operation: String, error: DiskError) -> Error {
+    fn record_fatal(&self, operation: String, error: DiskError) -> Error {
         let reason = format!("{operation}: {error}");
         *self.failure.lock() = Some(reason.clone());
         Error::Store(StorageError::Other(reason.into()))
@@ -405,7 +403,9 @@ impl<L: LogStore> raft::Storage for LogView<L> {
         self.read(low, high, bytes_max)
             .map_err(|error| match self.schedule_repair(low, error) {
                 Ok(()) => Error::Store(StorageError::LogTemporarilyUnavailable),
-                Err(error) => self.fail(format!("reading entries {low} to {}", high - 1), error),
+                Err(error) => {
+                    self.record_fatal(format!("reading entries {low} to {}", high - 1), error)
+                }
             })
     }
 
@@ -423,7 +423,9 @@ impl<L: LogStore> raft::Storage for LogView<L> {
             .term(index)
             .map_err(|error| match self.schedule_repair(index, error) {
                 Ok(()) => Error::Store(StorageError::Compacted),
-                Err(error) => self.fail(format!("reading the term of entry {index}"), error),
+                Err(error) => {
+                    self.record_fatal(format!("reading the term of entry {index}"), error)
+                }
             })
     }
 
@@ -461,7 +463,7 @@ impl Cache {
         self.entries.front().map(|entry| entry.index)
     }
 
-    /// Returns the position of an index, if it is cached.
+    /// Returns the offset in `entries` of the entry at log index `index`, if it is cached.
     fn position(&self, index: u64) -> Option<usize> {
         let position = index.checked_sub(self.first()?)?;
         usize::try_from(position)

@@ -324,7 +324,7 @@ fn reseal_step(
 ) -> Result<bool, StoreError> {
     let _applier = store.inner.applier.lock();
     let db = store.db();
-    if db.sealer().current_key() != scan.key {
+    if db.sealer().current_key_id() != scan.key {
         // A snapshot install replaced the database, so start over.
         set_keys(&db, scan.ring)?;
         *scan = RowScan::new(scan.ring, scan.key);

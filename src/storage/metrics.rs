@@ -82,7 +82,7 @@ pub(crate) fn histogram(name: &str, help: &str) -> Option<Histogram> {
     registered(prometheus::register_histogram!(name, help))
 }
 
-/// Logs and discards a registration error; a missing metric is not fatal.
+/// Returns the metric, or logs why its registration failed. A missing metric is not fatal.
 pub fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
     metric
         .inspect_err(|error| tracing::warn!(%error, "cannot register metric"))

@@ -38,7 +38,7 @@ impl TestStore {
         store
     }
 
-    /// Creates an empty store that applies transactions directly, without versioning.
+    /// Creates an empty store that applies transactions directly, without setting object versions.
     pub fn without_proposer() -> TestStore {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("db");
@@ -64,7 +64,7 @@ impl TestStore {
     pub fn reopen(self) -> TestStore {
         let (last_index, history, term) = {
             let state = self.proposer.state.lock();
-            let last_index = state.last_index - state.waiting.len() as u64 * INDEX_STEP;
+            let last_index = state.last_index - state.held.len() as u64 * INDEX_STEP;
             (last_index, state.history.clone(), state.term.unwrap_or(0))
         };
         let TestStore {
@@ -92,7 +92,7 @@ impl TestStore {
         &self.proposer
     }
 
-    /// Returns the number of read-only or failed transactions waiting on pending ones.
+    /// Returns the number of read-only or failed transactions that wait for a pending one.
     pub fn dependents(&self) -> usize {
         self.store.inner.pipeline.lock().dependents()
     }
@@ -154,8 +154,7 @@ struct State {
     term: Option<u64>,
     last_index: u64,
     is_holding: bool,
-    /// The held proposals.
-    waiting: VecDeque<CommittedEntry>,
+    held: VecDeque<CommittedEntry>,
     history: Vec<(u64, Vec<u8>)>,
     /// The last compacted index.
     compacted: u64,
@@ -174,14 +173,13 @@ impl TestProposer {
         self.state.lock().rejection = error;
     }
 
-    /// Returns the number of held proposals.
-    pub fn waiting(&self) -> usize {
-        self.state.lock().waiting.len()
+    pub fn held_count(&self) -> usize {
+        self.state.lock().held.len()
     }
 
     /// Removes the held proposals and returns them as entries.
-    pub fn take_waiting(&self) -> Vec<CommittedEntry> {
-        std::mem::take(&mut self.state.lock().waiting).into()
+    pub fn take_held(&self) -> Vec<CommittedEntry> {
+        std::mem::take(&mut self.state.lock().held).into()
     }
 
     /// Compacts the log up to and including `through`.
@@ -195,7 +193,7 @@ impl TestProposer {
     }
 
     /// Adds another leader's entries to the history without applying them.
-    pub fn record(&self, entries: Vec<CommittedEntry>) {
+    pub fn add_to_history(&self, entries: Vec<CommittedEntry>) {
         let mut state = self.state.lock();
         for entry in entries {
             state.last_index = state.last_index.max(entry.index);
@@ -217,7 +215,7 @@ impl TestProposer {
             let mut state = self.state.lock();
             state.term = None;
             state.is_holding = false;
-            std::mem::take(&mut state.waiting).into()
+            std::mem::take(&mut state.held).into()
         };
         if let Some(store) = self.store() {
             store.end_term(ProposeError::LostLeadership);
@@ -229,7 +227,7 @@ impl TestProposer {
         let entries: Vec<CommittedEntry> = {
             let mut state = self.state.lock();
             state.is_holding = false;
-            std::mem::take(&mut state.waiting).into()
+            std::mem::take(&mut state.held).into()
         };
         self.commit(entries);
     }
@@ -266,7 +264,7 @@ impl Proposer for TestProposer {
                 payload: Payload::Request(proposal.data.into()),
             };
             if state.is_holding {
-                state.waiting.push_back(entry);
+                state.held.push_back(entry);
                 return Ok(());
             }
             entry
@@ -277,10 +275,10 @@ impl Proposer for TestProposer {
 
     fn position(&self) -> Option<Position> {
         let state = self.state.lock();
-        let waiting = state.waiting.len() as u64 * INDEX_STEP;
+        let held = state.held.len() as u64 * INDEX_STEP;
         Some(Position {
             leader_term: state.term,
-            commit: state.last_index - waiting,
+            commit: state.last_index - held,
             last: state.last_index,
         })
     }

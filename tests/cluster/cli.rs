@@ -31,7 +31,7 @@ fn invalid_flag_is_named_in_error() {
 }
 
 #[test]
-fn unknown_objects_and_invalid_specs() {
+fn unknown_objects_and_invalid_specs_print_one_line_errors() {
     let node = Swarmd::start(&["--executor", "none"]);
     for (args, expected) in [
         (
@@ -69,7 +69,7 @@ fn unknown_objects_and_invalid_specs() {
     ]);
     let again = node.ctl_output(&["service", "create", "-d", "--name", "web", "host", "true"]);
     assert_one_line_error(&again, "name conflicts");
-    // Requesting the current state succeeds.
+    // An update that changes nothing succeeds.
     node.ctl(&["service", "update", "web"]);
     node.ctl(&["node", "activate", "self"]);
 
@@ -98,7 +98,7 @@ async fn configs_can_be_listed_without_data() {
 }
 
 #[test]
-fn state_directory_of_another_user_names_its_owner() {
+fn renew_certs_as_wrong_user_names_the_directory_owner() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     node.kill();
     if std::os::unix::fs::chown(node.state_dir(), Some(4242), None).is_err() {
@@ -125,8 +125,8 @@ fn lists_print_tables_and_json() {
 // The token is validated before connecting. Nothing listens on this address.
 #[test]
 fn malformed_join_token_fails_immediately() {
-    let node_id = "pvkmaoxxdp1knrp7qhrb1a6cj";
-    let node = Swarmd::prepare(&["--join-addr", "192.0.2.1", "--join-token", node_id]);
+    let not_a_token = "pvkmaoxxdp1knrp7qhrb1a6cj";
+    let node = Swarmd::prepare(&["--join-addr", "192.0.2.1", "--join-token", not_a_token]);
     let started = std::time::Instant::now();
     let output = node.command().output().expect("swarmd runs");
     assert_within(started.elapsed(), std::time::Duration::from_secs(4));
@@ -136,7 +136,7 @@ fn malformed_join_token_fails_immediately() {
         assert!(text.contains(part), "{text}");
     }
     assert!(
-        !text.contains(node_id),
+        !text.contains(not_a_token),
         "the error echoes the token: {text}"
     );
 }

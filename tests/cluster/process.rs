@@ -1,4 +1,4 @@
-//! The `swarmd` process: shutdown, directory locking, file permissions and flags.
+//! The `swarmd` process: shutdown, directory locking, file permissions, flags and host tasks.
 
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, assert_within, wait_for};
@@ -57,7 +57,7 @@ fn node_advertises_generic_resources() {
 #[test]
 fn a_second_process_on_the_same_directory_is_refused() {
     let node = Swarmd::start(&["--executor", "none"]);
-    let time_rejection = |_| {
+    let time_failed_start = |_| {
         let started = Instant::now();
         let output = node
             .command()
@@ -71,7 +71,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
         elapsed
     };
     // Take the fastest run, to exclude machine load and a cold page cache.
-    let fastest = (0..5).map(time_rejection).min().expect("an error");
+    let fastest = (0..5).map(time_failed_start).min().expect("five runs");
     assert_within(fastest, Duration::from_secs(2));
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }
@@ -96,7 +96,7 @@ fn state_is_readable_only_by_owner() {
 }
 
 #[test]
-fn exited_task_is_replaced_after_restart_delay() {
+fn failed_task_is_replaced_and_reports_its_exit_code() {
     let node = Swarmd::start(&[]);
     node.ctl(&[
         "service",
@@ -144,7 +144,7 @@ fn a_container_image_is_not_run_by_the_process_executor() {
         "1",
         "nginx:1",
     ]);
-    wait_for("the task says what it needs", TIMEOUT, || {
+    wait_for("the task reports its error", TIMEOUT, || {
         let tasks = node.ctl_json(&["service", "ps", "web"]);
         if tasks[0]["error"]
             .as_str()

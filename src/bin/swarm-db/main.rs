@@ -74,7 +74,7 @@ enum Command {
     /// List the objects in a table
     Ls(objects::ListArgs),
     /// Print one object, with secrets hidden
-    Get(objects::Get),
+    Get(objects::GetArgs),
     /// List raft log entries
     Log(log::Arguments),
     /// Back up a stopped node
@@ -85,7 +85,7 @@ enum Command {
     ImportDocker(import::Arguments),
     /// Compare surviving managers after quorum loss and choose one to recover from
     Recover(recover::Arguments),
-    /// Let a recovery flag of swarmd that has already acted act once more
+    /// Allow a one-shot swarmd flag, such as --force-new-cluster, to take effect again
     Rearm(rearm::Arguments),
     /// Renew a stopped manager's certificate offline
     RenewCerts(renew_certs::Arguments),
@@ -94,9 +94,9 @@ enum Command {
     /// Compare the objects in two directories
     Diff(diff::Arguments),
     /// Export the state as an unencrypted SwarmKit snapshot
-    Export(export::Export),
+    Export(export::ExportArgs),
     /// Export the state and the raft log, unencrypted
-    Decrypt(export::Decrypt),
+    Decrypt(export::DecryptArgs),
     /// Print a completion script for a shell
     Completion { shell: clap_complete::Shell },
     /// Write the man pages into a directory

@@ -12,8 +12,8 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::storage::{files, state_dir};
 
 const STAGING: &str = ".importing";
-/// The entries of an imported directory.
-const PARTS: [&str; 4] = ["certificates", "state.json", "node.json", "raft"];
+/// The top-level files and directories that an import creates.
+const ENTRY_NAMES: [&str; 4] = ["certificates", "state.json", "node.json", "raft"];
 
 /// An import in progress. Dropping it before [`Staging::commit`] removes all that it has written.
 pub struct Staging {
@@ -32,7 +32,7 @@ impl Staging {
         let interrupted = target.join(STAGING).exists();
         for entry in entries {
             let name = entry?.file_name();
-            let is_ours = name == STAGING || PARTS.iter().any(|part| name == *part);
+            let is_ours = name == STAGING || ENTRY_NAMES.iter().any(|part| name == *part);
             ensure!(
                 name == "lost+found" || (interrupted && is_ours),
                 "{} is not empty (it contains {}); move it away, or choose another directory",
@@ -43,6 +43,7 @@ impl Staging {
         Ok(())
     }
 
+    /// Creates and locks `target`, and removes the remains of an interrupted import.
     pub fn begin(target: &Path) -> anyhow::Result<Staging> {
         let created_target = !target.exists();
         state_dir::create_dir(target)?;
@@ -70,7 +71,10 @@ impl Staging {
 
     /// Durably moves the state into place.
     pub fn commit(self) -> io::Result<()> {
-        for part in PARTS.iter().filter(|part| self.path().join(part).exists()) {
+        for part in ENTRY_NAMES
+            .iter()
+            .filter(|part| self.path().join(part).exists())
+        {
             fs::rename(self.path().join(part), self.target.join(part))?;
         }
         files::sync_directory(&self.target)?;
@@ -83,7 +87,7 @@ impl Staging {
         if !self.path().exists() {
             return Ok(());
         }
-        for path in PARTS.map(|part| self.target.join(part)) {
+        for path in ENTRY_NAMES.map(|part| self.target.join(part)) {
             if path.is_file() {
                 fs::remove_file(&path)?;
             }

@@ -32,7 +32,7 @@ use swarm_manager::api::types::node_spec::Availability;
 use swarm_manager::cli::output::{error_chain, print_completion};
 use swarm_manager::identity::CaPassphrases;
 use swarm_manager::identity::enroll::start::StartError;
-use swarm_manager::node::addresses::{advertise, all_addresses, parse_listen};
+use swarm_manager::node::addresses::{advertise, all_addresses, parse_socket_addr};
 use swarm_manager::node::daemon::{ApiSocket, Daemon, DaemonConfig, disarm_force_new_cluster};
 use swarm_manager::node::{NodeConfig, NodeError, NodeKeys};
 use swarm_manager::services::admin::backups::{BackupOptions, read_passphrase};
@@ -267,7 +267,7 @@ fn node_config(flags: NodeFlags) -> anyhow::Result<NodeConfig> {
         )
     });
     let control_group = flags.control_group.as_deref().map(group_id).transpose()?;
-    let listen_remote = parse_listen("--listen-addr", &flags.listen_addr)?;
+    let listen_remote = parse_socket_addr("--listen-addr", &flags.listen_addr)?;
     if let Some(address) = &flags.advertise_addr {
         // A worker would otherwise find the mistake only when it is promoted.
         advertise(Some(address), listen_remote, &all_addresses()?)?;

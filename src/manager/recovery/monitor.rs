@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Rounds between probes of former members, most of which never return.
 const FORMER_MEMBER_ROUNDS: u64 = 5;
-/// Leaderless rounds before a successor epoch is considered, so an election can finish first.
+/// Leaderless rounds before probe results may stop the manager, so an election can finish first.
 const LEADERLESS_ROUNDS: u64 = 4;
 /// Rounds between repeated log lines for a raised alarm.
 const ALARM_LOG_ROUNDS: u64 = 60;
@@ -55,7 +55,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Keeps the split-brain alarm current until the manager has to stop.
+    /// Updates peer addresses and the split-brain alarm until a finding stops the manager.
     pub async fn run(self) -> Finding {
         let (mut round, mut leaderless_rounds) = (0, 0);
         // Addresses reported by peers. They are used for raft only after a probe confirms them.
@@ -123,7 +123,7 @@ impl Monitor {
         targets
     }
 
-    /// Applies the startup rules to the running member.
+    /// Returns a finding if a restart now would rejoin, or fail because the node was removed.
     fn evaluate(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
         let log = LocalLog {
             epoch: self.directory.epoch().id,

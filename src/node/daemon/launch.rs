@@ -11,7 +11,7 @@ use crate::docker_api::lifecycle::{ClusterOptions, NodeOptions};
 use crate::docker_api::{Error, Result};
 use crate::identity::JoinToken;
 use crate::node::NodeConfig;
-use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_listen};
+use crate::node::addresses::{self, AddressError, DEFAULT_REMOTE_PORT, parse_socket_addr};
 use crate::storage::safety::OneShotFlag;
 use crate::storage::state_dir::StateDir;
 
@@ -116,7 +116,7 @@ impl Launch {
                 "invalid ListenAddr \"\": invalid empty address",
             ));
         }
-        let listen_addr = parse_listen("ListenAddr", &node.listen_addr).map_err(|_| {
+        let listen_addr = parse_socket_addr("ListenAddr", &node.listen_addr).map_err(|_| {
             Error::invalid(
                 "listen address must be an IP address or network interface (with optional port \
                  number)",
@@ -167,7 +167,7 @@ impl Launch {
 }
 
 fn check_data_path_addr(text: &str) -> Result<()> {
-    match parse_listen("DataPathAddr", text) {
+    match parse_socket_addr("DataPathAddr", text) {
         Ok(addr) if !addr.ip().is_unspecified() && !addresses::has_port(text) => Ok(()),
         _ => Err(Error::invalid(
             "data path address must be a non-zero IP address or network interface (without a port \

@@ -14,7 +14,7 @@ use crate::docker_api::lifecycle::{Outcome, PAIRING_FAILED, Reply};
 use crate::docker_api::{Error, LocalNode, NodeState};
 use crate::node::Node;
 use crate::node::NodeConfig;
-use crate::node::addresses::parse_listen;
+use crate::node::addresses::parse_socket_addr;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between pairing checks, which detect an Engine that was made to leave through its
@@ -50,7 +50,7 @@ impl Monitor<'_> {
         let (mut manager, mut remotes) = (self.node.watch_manager(), self.node.watch_remotes());
         let mut credentials = self.node.security().subscribe();
         let advertise = self.config.advertise_remote.as_deref();
-        let advertise = advertise.and_then(|addr| parse_listen("address", addr).ok());
+        let advertise = advertise.and_then(|addr| parse_socket_addr("address", addr).ok());
         loop {
             let role = credentials.borrow_and_update().role();
             let (state, addr) = match (manager.borrow_and_update().as_ref(), role) {

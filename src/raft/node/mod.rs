@@ -32,7 +32,7 @@ use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
 use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
 use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITES};
-use super::storage::{DiskError, LogStore, LogView, RETRY_AFTER};
+use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
@@ -554,7 +554,7 @@ impl<L: LogStore> Node<L> {
                 Stage::Append => return self.advance(pending.ready),
             };
         }
-        pending.retry_at = now + RETRY_AFTER;
+        pending.retry_at = now + DISK_FULL_RETRY_INTERVAL;
         self.pending = Some(pending);
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::raft::apply::{Applier, ApplyStep, StateMachine, StoreMachine};
 use crate::raft::config::{Config, OnFatal};
 use crate::raft::error::{Fatal, RaftError};
 use crate::raft::handle::{ExitStatus, Handle};
-use crate::raft::storage::{LogStore, LogView, RETRY_AFTER, ReadFailure};
+use crate::raft::storage::{DISK_FULL_RETRY_INTERVAL, LogStore, LogView, ReadFailure};
 use crate::raft::transport::Outbox;
 use crate::storage::Store;
 use crate::storage::log::RaftLog;
@@ -93,7 +93,7 @@ fn run_applier<M: StateMachine>(applier: &mut Applier<M>) -> Result<(), Fatal> {
         match applier.step()? {
             ApplyStep::Progressed => {}
             ApplyStep::Idle => applier.wait()?,
-            ApplyStep::DiskFull => std::thread::sleep(RETRY_AFTER),
+            ApplyStep::DiskFull => std::thread::sleep(DISK_FULL_RETRY_INTERVAL),
             ApplyStep::Stopped => return Ok(()),
         }
     }

@@ -40,9 +40,7 @@ use crate::storage::{
 
 /// A source of secrets and configs.
 pub trait DependencySource {
-    /// Looks up a secret by ID.
     fn secret(&self, id: &str) -> Result<Option<Arc<Secret>>, StoreError>;
-    /// Looks up a config by ID.
     fn config(&self, id: &str) -> Result<Option<Arc<Config>>, StoreError>;
 }
 
@@ -150,7 +148,7 @@ impl AssignmentSet {
         true
     }
 
-    /// Makes `tasks` the content of the set.
+    /// Replaces the set's tasks with `tasks`, and queues the differences.
     pub fn resync(
         &mut self,
         tasks: &[Arc<Task>],
@@ -171,7 +169,7 @@ impl AssignmentSet {
         Ok(())
     }
 
-    /// Drains the pending changes into a message. The first is complete, the rest incremental.
+    /// Drains the pending changes into a message: `COMPLETE` the first time, then `INCREMENTAL`.
     pub fn take_message(&mut self) -> AssignmentsMessage {
         let (kind, applies_to) = match self.sequence {
             0 => (MessageType::Complete, String::new()),
@@ -430,7 +428,7 @@ impl AssignmentStream {
         };
         let is_on_node = task.node_id.as_str() == &*self.node_id;
         match change.action {
-            // Tasks are never created as assigned.
+            // A new task is not yet in state `ASSIGNED`, even if it already names a node.
             Action::Create => Ok(false),
             Action::Update if is_on_node => Ok(self.set.update(task, &self.active.store)?),
             Action::Update | Action::Remove => Ok(self.set.remove(&task.id)),
@@ -454,11 +452,11 @@ impl AssignmentStream {
         self.batching.reset();
         let mut message = self.set.take_message();
         let drivers = &self.active.settings.secret_drivers;
-        let in_use = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
+        let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
         // Boxed, so that thousands of idle streams do not each hold space for a plugin call.
         Box::pin(
             self.driver_secrets
-                .resolve(&mut message.changes, in_use, drivers),
+                .resolve(&mut message.changes, users_of, drivers),
         )
         .await;
         let mut deferred = if message.r#type() == MessageType::Complete {
@@ -481,11 +479,11 @@ impl AssignmentStream {
         }
     }
 
-    /// Reduces a complete set that an old Engine would reject to the tasks that the node has
-    /// accepted, and returns the other changes.
+    /// Shrinks a complete set if it is too large for the node's Engine (before 20.10). Keeps only
+    /// the tasks that the node has accepted, and returns the other changes, to be sent next.
     ///
     /// An agent drops everything that a complete set lacks, which can fail a task that is just
-    /// starting. All other agents accept 2 GiB, so their set is never split.
+    /// starting. The set is therefore never split for other agents, which accept 2 GiB.
     fn shrink_complete_set(&self, message: &mut AssignmentsMessage) -> Vec<AssignmentChange> {
         let bytes = message.encoded_len();
         if bytes > MESSAGE_BYTES_MAX
@@ -542,13 +540,13 @@ async fn load(
     .await
 }
 
-/// Returns true if a task has stopped for good, so its agent has nothing left to do.
-fn is_history(task: &Task) -> bool {
+/// Returns true if the agent has nothing left to do for a task.
+fn has_stopped_for_good(task: &Task) -> bool {
     is_completed_job_task(task) || (is_terminal(task) && !is_runnable(task))
 }
 
-/// Returns a node's tasks without the oldest history beyond [`HISTORY_BYTES_MAX`]. Keeps all tasks
-/// that are in `sent`, since removing them would delete their containers and logs.
+/// Returns a node's tasks, but only the newest [`HISTORY_BYTES_MAX`] of stopped ones. Keeps all
+/// tasks in `sent`, since removing them would delete their containers and logs.
 fn tasks_to_assign(
     tx: &ReadTx,
     node_id: String,
@@ -558,7 +556,7 @@ fn tasks_to_assign(
     let mut history = BTreeMap::new();
     let mut history_bytes = 0;
     tx.each::<Task>(By::NodeId(node_id), |task| {
-        if !is_history(task) {
+        if !has_stopped_for_good(task) {
             tasks.push(Arc::clone(task));
             return;
         }
@@ -628,7 +626,7 @@ mod tests {
         TaskState::Orphaned,
     ];
 
-    /// Contains every ID that does not start with `missing`.
+    /// A source that has a secret and a config for every ID that does not start with `missing`.
     struct FakeSource;
 
     impl DependencySource for FakeSource {
@@ -908,7 +906,7 @@ mod tests {
     }
 
     #[test]
-    fn status_change_is_not_sent() {
+    fn status_change_does_not_resend_task() {
         let mut set = AssignmentSet::default();
         let assigned = task(
             "t1",
@@ -931,7 +929,7 @@ mod tests {
     }
 
     #[test]
-    fn terminal_task_without_dependencies_is_not_sent() {
+    fn failure_of_task_without_dependencies_queues_no_change() {
         let mut set = AssignmentSet::default();
         let running = plain_task("t1", TaskState::Running);
         update(&mut set, &running);

@@ -28,7 +28,7 @@ pub enum DispatcherError {
     TooManyRegistrations(String),
     #[error("cannot update a task not assigned this node")]
     ForeignTask,
-    /// Repeats the check and message of the authorization layer, as defence in depth.
+    /// The caller has no certificate. Repeats the authorization layer's check, as defence in depth.
     #[error(
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = no client certificates in request"
     )]
@@ -36,7 +36,7 @@ pub enum DispatcherError {
     #[error("session of node {node_id} already has {open} open streams")]
     TooManyStreams { node_id: String, open: usize },
     #[error("cluster volumes are not supported")]
-    NoVolumes,
+    VolumesUnsupported,
     #[error("status of task {task_id} has unknown state {state}")]
     UnknownTaskState { task_id: String, state: i32 },
     #[error("{what} is too large: {bytes} bytes, limit {bytes_max}")]
@@ -48,7 +48,7 @@ pub enum DispatcherError {
     #[error("timed out writing {0}: the manager is busy; try again")]
     Busy(String),
     #[error("manager addresses are not known yet; try again")]
-    NoManagers,
+    ManagersUnknown,
     #[error("store error: {0}")]
     Store(#[from] StoreError),
 }
@@ -64,10 +64,10 @@ impl DispatcherError {
             | DispatcherError::TooLarge { .. } => Code::InvalidArgument,
             DispatcherError::TooManyRegistrations(_)
             | DispatcherError::Busy(_)
-            | DispatcherError::NoManagers => Code::Unavailable,
+            | DispatcherError::ManagersUnknown => Code::Unavailable,
             DispatcherError::ForeignTask | DispatcherError::Anonymous => Code::PermissionDenied,
             DispatcherError::TooManyStreams { .. } => Code::ResourceExhausted,
-            DispatcherError::NoVolumes => Code::Unimplemented,
+            DispatcherError::VolumesUnsupported => Code::Unimplemented,
             DispatcherError::Store(StoreError::Closed) => Code::Aborted,
             DispatcherError::Store(_) => Code::Internal,
         }

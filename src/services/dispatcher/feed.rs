@@ -24,14 +24,13 @@ pub struct Outbox<T> {
     reason: Arc<OnceLock<DispatcherError>>,
 }
 
-/// The receiving half, polled by the transport.
+/// The receiving half, which tonic polls as the response stream.
 pub struct Feed<T> {
     queue: mpsc::Receiver<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
     ended: bool,
 }
 
-/// Creates a channel.
 pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let reason = Arc::new(OnceLock::new());
@@ -64,7 +63,7 @@ impl<T> Outbox<T> {
         let _ = self.reason.set(reason);
     }
 
-    /// Ends the stream with a final message and an error.
+    /// Ends the stream with an error, preceded by `last` if the queue has space.
     pub fn end_with(self, last: T, reason: DispatcherError) {
         // A reader with a full queue is too far behind to need the message.
         let _ = self.queue.try_send(Box::new(last));

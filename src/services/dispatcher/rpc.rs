@@ -187,7 +187,7 @@ impl DispatcherApi for Dispatcher {
             .registry
             .lock()
             .session(&caller.node_id, session_id)?;
-        Err(DispatcherError::NoVolumes.into())
+        Err(DispatcherError::VolumesUnsupported.into())
     }
 
     async fn tasks(

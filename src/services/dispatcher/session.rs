@@ -38,9 +38,11 @@ pub async fn start(
         biased;
         reason = session.ended() => return Err(reason.error()),
         result = managers.wait_for(|managers| !usable_managers(managers).is_empty()) => {
-            result.map_err(|_| DispatcherError::NoManagers)?;
+            result.map_err(|_| DispatcherError::ManagersUnknown)?;
         }
-        () = tokio::time::sleep(active.settings.write_wait_max) => return Err(DispatcherError::NoManagers),
+        () = tokio::time::sleep(active.settings.write_wait_max) => {
+            return Err(DispatcherError::ManagersUnknown);
+        }
     }
     let (node, events) = read_and_watch_node(&active.store, &session.node_id)?;
     let mut cluster_changes = active.cluster_info.subscribe();

@@ -684,7 +684,7 @@ mod tests {
                 create(&store, (0..500).map(|n| format!("s{entry}-{n}"))).await;
             }));
         }
-        while fixture.store.proposer().waiting() < entries.len() {
+        while fixture.store.proposer().held_count() < entries.len() {
             tokio::task::yield_now().await;
         }
         fixture.store.release();
@@ -716,7 +716,7 @@ mod tests {
         let store = fixture.store.store();
         let created =
             tokio::spawn(async move { create(&store, std::iter::once("s".to_owned())).await });
-        while fixture.store.proposer().waiting() == 0 {
+        while fixture.store.proposer().held_count() == 0 {
             tokio::task::yield_now().await;
         }
         // The reconciler's write for the new service is never committed.

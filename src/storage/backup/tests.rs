@@ -64,7 +64,7 @@ async fn create_nodes(store: &TestStore, from: usize, to: usize) {
         store
             .update(|tx| tx.create(node))
             .await
-            .expect("a transaction");
+            .expect("the node is created");
     }
 }
 
@@ -74,8 +74,8 @@ fn back_up(
     passphrase: Option<&Passphrase>,
 ) -> Result<CompletedBackup, BackupError> {
     let staging = tempfile::tempdir().unwrap();
-    let copy = staging.path().join("1");
-    store.checkpoint(&copy)?;
+    let checkpoint = staging.path().join("1");
+    store.checkpoint(&checkpoint)?;
     prepare_directory(directory)?;
     remove_partials(directory, NODE)?;
     let plan = Plan {
@@ -87,7 +87,7 @@ fn back_up(
         &plan,
         &source_info(),
         &small_files(),
-        &copy,
+        &checkpoint,
         &ring(),
         &mut ignore_progress(),
     )
@@ -138,6 +138,7 @@ async fn backup_round_trips() {
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
+        // Only `certificates`, `raft` and `state.json`: no staging directory is left.
         assert_eq!(names.len(), 3, "{names:?}");
         assert_eq!(mode(&target.join("certificates/swarm-node.crt")), 0o644);
         let dir = StateDir::open(&target).unwrap();
@@ -175,6 +176,7 @@ async fn the_largest_object_is_restored() {
     let max = crate::storage::store::proposal::MAX_REQUEST_BYTES;
     let result = store.update::<_, StoreError>(|tx| tx.create(object(max)).map(drop));
     assert!(result.await.is_err());
+    // Leave 200 bytes for the rest of the request.
     let large = object(max - 200);
     let created = store.update::<_, StoreError>(|tx| tx.create(large)).await;
     let created = created.unwrap();
@@ -189,7 +191,7 @@ async fn the_largest_object_is_restored() {
 }
 
 #[tokio::test]
-async fn corrupt_or_missing_file_fails_restore_by_name() {
+async fn restore_error_names_the_corrupt_or_missing_file() {
     let temp = tempfile::tempdir().unwrap();
     let target = temp.path().join("state");
     for passphrase in [None, Some(Passphrase::new(b"correct horse").unwrap())] {
@@ -276,7 +278,7 @@ async fn sealed_backup_hides_data_and_rejects_foreign_files() {
 }
 
 #[tokio::test]
-async fn restore_requires_empty_directory() {
+async fn restore_requires_empty_directory_and_matching_data_key() {
     let temp = tempfile::tempdir().unwrap();
     let store = TestStore::new();
     create_nodes(&store, 0, 1).await;
@@ -308,7 +310,8 @@ async fn restore_requires_empty_directory() {
     assert!(!second.exists());
 }
 
-/// A second restore completes while the first is still verifying.
+/// A second restore completes while the first is still verifying. The first must then fail without
+/// damaging the restored directory.
 #[tokio::test]
 async fn concurrent_restore_is_rejected_harmlessly() {
     let temp = tempfile::tempdir().unwrap();
@@ -336,8 +339,8 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     let store = TestStore::new();
     create_nodes(&store, 0, 3).await;
     let staging = tempfile::tempdir().unwrap();
-    let copy = staging.path().join("1");
-    store.checkpoint(&copy).unwrap();
+    let checkpoint = staging.path().join("1");
+    store.checkpoint(&checkpoint).unwrap();
     let plan = Plan {
         directory: temp.path(),
         passphrase: None,
@@ -355,7 +358,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
             &plan,
             &source_info(),
             &small_files(),
-            &copy,
+            &checkpoint,
             &ring(),
             &mut stop,
         );
@@ -440,7 +443,7 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
         prune(temp.path(), NODE, 2, &completed[3]).unwrap(),
         Pruned::default()
     );
-    // The newest is kept even if a clock change makes it look the oldest.
+    // The backup passed as the newest is kept even if its name is older, as after a clock change.
     prune(temp.path(), NODE, 0, &completed[2]).unwrap();
     assert!(completed[2].exists() && !completed[3].exists());
 }

@@ -6,7 +6,7 @@
 //!
 //! The associated data binds each value to its location (column family and key, or an entry's raft
 //! group, index, term and type) and covers the header, so swapped or modified values are detected.
-//! Sizes are in bytes:
+//! A sealed value has this layout, with sizes in bytes:
 //!
 //! ```text
 //! format 1 | key ID 4 | generation 4 | caller's header n | nonce 12 | ciphertext | tag 16
@@ -39,9 +39,8 @@ pub(crate) const INDEX_HASH_BYTES: usize = 16;
 /// Bytes that sealing adds to an uncompressed value, without the caller's header.
 pub(crate) const SEAL_OVERHEAD_BYTES: usize = FIXED_HEADER_BYTES + NONCE_LEN + MAX_TAG_LEN;
 
-/// Body is uncompressed.
-const FORMAT_PLAIN: u8 = 1;
-/// Body is an LZ4 block with its plain length, little endian, in the first 4 bytes.
+const FORMAT_UNCOMPRESSED: u8 = 1;
+/// The body is the uncompressed length (4 bytes, little endian), followed by an LZ4 block.
 const FORMAT_LZ4: u8 = 2;
 /// Format byte, key ID, generation.
 const FIXED_HEADER_BYTES: usize = 1 + 4 + 4;
@@ -255,6 +254,7 @@ type DerivedKeyId = ([u8; 4], [u8; 4]);
 /// The key that new values are sealed with.
 struct ActiveKey {
     id: DerivedKeyId,
+    /// Exactly one key; a slice, so that `candidate_keys` can return it without allocating.
     key: Arc<[LessSafeKey]>,
     /// Values sealed with it so far.
     seals: AtomicU64,
@@ -331,7 +331,7 @@ impl Sealer {
         header_bytes: usize,
         sealed: &[u8],
     ) -> Result<Option<Vec<u8>>, SealError> {
-        if Sealer::peek(header_bytes, sealed)?.key_id == self.current_key() {
+        if Sealer::peek(header_bytes, sealed)?.key_id == self.current_key_id() {
             return Ok(None);
         }
         let opened = self.open(context, header_bytes, sealed)?;
@@ -339,12 +339,12 @@ impl Sealer {
     }
 
     /// Returns the ID of the data key that seals new values.
-    pub(crate) fn current_key(&self) -> KeyId {
+    pub(crate) fn current_key_id(&self) -> KeyId {
         KeyId(self.active.load().id.0)
     }
 
-    /// Seals `body`. The same `context` is required to open it. `header` is stored unencrypted but
-    /// authenticated.
+    /// Seals `body`. `context` names its location and is required to open it. `header` is stored
+    /// unencrypted but authenticated.
     pub fn seal(
         &self,
         context: &[&[u8]],
@@ -361,7 +361,7 @@ impl Sealer {
         let compressed = compress(body);
         let (format, stored) = match &compressed {
             Some(block) => (FORMAT_LZ4, block.as_slice()),
-            None => (FORMAT_PLAIN, body),
+            None => (FORMAT_UNCOMPRESSED, body),
         };
         let nonce = self.nonces.lock().next()?;
         let mut sealed = Vec::with_capacity(SEAL_OVERHEAD_BYTES + header.len() + stored.len());
@@ -471,7 +471,7 @@ impl Sealer {
 
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sealer({}, key {})", self.label, self.current_key())
+        write!(f, "Sealer({}, key {})", self.label, self.current_key_id())
     }
 }
 
@@ -497,7 +497,7 @@ impl<'a> SealedParts<'a> {
             )));
         }
         let format = sealed[0];
-        if format != FORMAT_PLAIN && format != FORMAT_LZ4 {
+        if format != FORMAT_UNCOMPRESSED && format != FORMAT_LZ4 {
             return Err(SealError::Format(format!(
                 "unknown format {format}: corrupt or written by a newer release"
             )));
@@ -544,7 +544,7 @@ fn derive_key(
     Ok(LessSafeKey::new(key))
 }
 
-/// Concatenates the context parts with length prefixes, which makes the encoding unambiguous.
+/// Concatenates the context parts and the header. Length prefixes keep the parts unambiguous.
 fn associated_data(context: &[&[u8]], full_header: &[u8]) -> Vec<u8> {
     let bytes: usize = context.iter().map(|part| part.len() + 4).sum();
     let mut aad = Vec::with_capacity(bytes + full_header.len());
@@ -567,15 +567,15 @@ fn compress(body: &[u8]) -> Option<Vec<u8>> {
 
 fn decompress(block: &[u8]) -> Result<Vec<u8>, SealError> {
     let corrupt = |reason: String| SealError::Format(format!("compressed body: {reason}"));
-    let (plain_bytes, block) =
+    let (body_bytes, block) =
         lz4_flex::block::uncompressed_size(block).map_err(|error| corrupt(error.to_string()))?;
-    if plain_bytes > BODY_BYTES_MAX {
+    if body_bytes > BODY_BYTES_MAX {
         return Err(SealError::TooLarge {
-            bytes: plain_bytes,
+            bytes: body_bytes,
             max: BODY_BYTES_MAX,
         });
     }
-    lz4_flex::block::decompress(block, plain_bytes).map_err(|error| corrupt(error.to_string()))
+    lz4_flex::block::decompress(block, body_bytes).map_err(|error| corrupt(error.to_string()))
 }
 
 /// A keyed hash for user-supplied strings in index keys. It supports exact lookups without

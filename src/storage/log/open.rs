@@ -55,7 +55,7 @@ impl<F: FileSystem> RaftLog<F> {
     fn load(&mut self, ring: &DekRing) -> Result<(), LogError> {
         self.identity = self.record::<Identity>(key::IDENTITY)?;
         if self.identity.is_none() {
-            return self.load_unclaimed(ring);
+            return self.init_unclaimed(ring);
         }
         let format: records::Format = self.required_record(key::FORMAT)?;
         if format.version != records::FORMAT_VERSION {
@@ -72,11 +72,11 @@ impl<F: FileSystem> RaftLog<F> {
         self.hard_state = self.required_record(key::HARD_STATE)?;
         self.truncated = self.required_record(key::TRUNCATED)?;
         self.last = self.truncated;
-        self.load_entries()
+        self.load_last_position()
     }
 
-    /// Initializes a log without an identity, which must be empty.
-    fn load_unclaimed(&mut self, ring: &DekRing) -> Result<(), LogError> {
+    /// Generates the salt of a log that has no member identity yet. Fails if the log holds data.
+    fn init_unclaimed(&mut self, ring: &DekRing) -> Result<(), LogError> {
         let has_data = self.engine.last_index(GROUP).is_some()
             || self.engine.get(GROUP, key::HARD_STATE).is_some();
         if has_data {
@@ -88,14 +88,14 @@ impl<F: FileSystem> RaftLog<F> {
         Ok(())
     }
 
-    fn load_entries(&mut self) -> Result<(), LogError> {
+    fn load_last_position(&mut self) -> Result<(), LogError> {
         let first = self.first_index();
         if self
             .engine
             .first_index(GROUP)
             .is_some_and(|index| index < first)
         {
-            // The truncated state is authoritative; drop any older entries.
+            // The recorded compaction point is authoritative; drop any entries up to it.
             let mut batch = LogBatch::default();
             batch.add_command(GROUP, Command::Compact { index: first });
             self.engine.write(&mut batch, true).map_err(|error| {
@@ -156,7 +156,7 @@ impl<F: FileSystem> RaftLog<F> {
         let mut next = from.max(self.first_index());
         while next <= self.last_index() {
             let entries = self
-                .entries(next, self.last_index() + 1, VERIFY_BYTES)
+                .entries(next, self.last_index() + 1, VERIFY_BATCH_BYTES)
                 .map_err(|error| (self.first_unreadable(next), error))?;
             next += entries.len() as u64;
         }
@@ -173,8 +173,7 @@ impl<F: FileSystem> RaftLog<F> {
 
 const ADVICE_LOCKED: &str = "wait for it to be closed";
 
-/// Bytes read per batch during verification.
-const VERIFY_BYTES: u64 = 4 << 20;
+const VERIFY_BATCH_BYTES: u64 = 4 << 20;
 
 fn sealer(dir: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, LogError> {
     Sealer::new(ring.clone(), salt, "log").map_err(|error: SealError| LogError::Engine {

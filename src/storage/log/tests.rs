@@ -125,12 +125,13 @@ fn appends_survive_reopen() {
 }
 
 #[test]
-fn reads_are_limited_but_make_progress() {
+fn size_limited_read_returns_at_least_one_entry() {
     let fixture = Fixture::new();
     let log = fixture.log_with_entries(9);
     assert_eq!(log.entries(3, 7, 0).unwrap(), entries(3..=3, 1));
     assert_eq!(log.entries(3, 7, u64::MAX).unwrap(), entries(3..=6, 1));
     assert_eq!(log.entries(3, 3, 0).unwrap(), []);
+    // 200 bytes hold several of the nine entries, but not all.
     let limited = log.entries(1, 10, 200).unwrap();
     assert!((2..9).contains(&limited.len()), "{}", limited.len());
     assert!(matches!(
@@ -308,7 +309,7 @@ fn reset_restarts_log_after_snapshot() {
 }
 
 #[test]
-fn entry_moved_to_another_index_or_term_does_not_open() {
+fn entry_moved_to_another_index_or_term_fails_authentication() {
     let fixture = Fixture::new();
     let log = fixture.log_with_entries(3);
     for (index, term) in [(4, 1), (3, 2)] {
@@ -362,6 +363,7 @@ fn purging_bounds_the_directory() {
     };
     let mut log = fixture.log_with_entries(1);
     let total = scaled(1_000_000);
+    // Twice `purge_bytes`, because the log keeps growing between purges.
     let bound = 6 * (1 << 20) + 2 * (1 << 20);
     let mut next = 2;
     while next < total {
@@ -490,6 +492,7 @@ mod failpoints {
     }
 }
 
+/// raft-engine's per-thread block cache must not serve one log's entry to another log.
 #[test]
 fn logs_with_the_same_layout_return_their_own_entries() {
     for term in [1, 2] {

@@ -41,13 +41,13 @@ pub use read_only::{ReadOnlyStores, missing_log_reason};
 pub use validate::ValidationError;
 
 /// The text before the version number in `FORMAT`.
-const FORMAT_TEXT: &str = "swarm-manager raft data, format ";
+const FORMAT_PREFIX: &str = "swarm-manager raft data, format ";
 /// Disk space needed to open the database and log: a 9 MiB WAL, 2 MiB of raft log and small files.
 pub(crate) const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
 /// Bound on repair iterations. Each kind of loss occurs at most once.
-const LOSS_ROUNDS_MAX: usize = 8;
+const REPAIR_ROUNDS_MAX: usize = 8;
 
 /// Options for [`RaftStores::open`].
 #[derive(Debug, Clone, Default)]
@@ -81,7 +81,7 @@ pub enum OpenError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// Opening writes to disk, and RocksDB and raft-engine cannot handle running out of space then.
+    /// RocksDB and raft-engine write while they open, and cannot handle a full disk at that point.
     #[error(
         "cannot open the raft data in {dir}: {free_mib} MiB are free on its file system and \
          {needed_mib} MiB are needed; nothing was changed, free some space"
@@ -173,8 +173,8 @@ impl RaftStores {
             None => {
                 // The watermark is created after the database, so it proves that a database
                 // existed. That database's files must not be overwritten.
-                let is_used = log.identity().is_some() || dir.raft_watermark().exists();
-                Arc::new(create_db(dir, ring, options, is_used)?)
+                let had_database = log.identity().is_some() || dir.raft_watermark().exists();
+                Arc::new(create_db(dir, ring, options, had_database)?)
             }
         };
         check_owner(dir, &db, &log, &watermark, options)?;
@@ -182,7 +182,7 @@ impl RaftStores {
             Some(_) => reconcile(dir, &db, &mut log, watermark, options, &mut loss)?,
             None => Applied::default(),
         };
-        let log = rewrite_files(dir, log, ring, options)?;
+        let log = remove_old_key_log_files(dir, log, ring, options)?;
         Ok(RaftStores {
             db,
             log,
@@ -192,8 +192,8 @@ impl RaftStores {
     }
 }
 
-/// Opens the log and its watermark. With `accept_log_loss`, truncates the log until its last entry
-/// is readable.
+/// Opens the log, and returns it with the watermark or the reason why that is unusable. With
+/// `accept_log_loss`, truncates the log until its last entry is readable.
 fn open_log(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
@@ -257,9 +257,9 @@ fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Removes log files that still hold data sealed with a previous data key. Deferred to a later
-/// start if disk space is short.
-fn rewrite_files(
+/// Copies the log to a new file after a key rotation, and removes the files that hold data sealed
+/// with the previous key. Deferred to a later start if space is short or the log is too large.
+fn remove_old_key_log_files(
     dir: &StateDir,
     mut log: RaftLog,
     ring: &DekRing,
@@ -306,7 +306,7 @@ fn reconcile(
     loss: &mut LogLoss,
 ) -> Result<Applied, OpenError> {
     let mut disk = read_disk_state(db, log, watermark, options)?;
-    for _ in 0..LOSS_ROUNDS_MAX {
+    for _ in 0..REPAIR_ROUNDS_MAX {
         let applied = disk.applied;
         match validate(&disk) {
             RecoveryAction::Start { commit } => {
@@ -336,7 +336,7 @@ fn reconcile(
     )))
 }
 
-/// Verifies every unapplied entry.
+/// Verifies every unapplied entry. With `accept_log_loss`, truncates at the first unreadable one.
 fn verify_unapplied(
     dir: &StateDir,
     db: &Arc<Db>,
@@ -355,7 +355,7 @@ fn verify_unapplied(
     }
 }
 
-/// Fails unless `accept_log_loss` is set, can repair `rejection`, and this is the only voter.
+/// Fails unless `accept_log_loss` is set, `rejection` is a log loss, and there is no other voter.
 fn check_loss_allowed(
     dir: &StateDir,
     db: Option<&Arc<Db>>,
@@ -395,7 +395,6 @@ fn clear_install_marker(db: &Db, disk: &DiskState) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Reads the inputs for validation.
 fn read_disk_state<F: FileSystem>(
     db: &Db,
     log: &RaftLog<F>,
@@ -501,7 +500,7 @@ fn prepare_raft_dir(dir: &StateDir) -> Result<(), OpenError> {
 
 /// Returns the contents of `FORMAT`.
 pub(super) fn format_text() -> String {
-    format!("{FORMAT_TEXT}{FORMAT_VERSION}\n")
+    format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n")
 }
 
 /// Rejects an unsupported format version.
@@ -511,7 +510,7 @@ fn check_format(dir: &StateDir) -> Result<(), OpenError> {
     let text = String::from_utf8_lossy(&text);
     let version = text
         .trim_end()
-        .strip_prefix(FORMAT_TEXT)
+        .strip_prefix(FORMAT_PREFIX)
         .and_then(|number| number.parse::<u32>().ok());
     let reason = match version {
         Some(FORMAT_VERSION) => return Ok(()),
@@ -574,14 +573,14 @@ fn open_db(
     Ok(db)
 }
 
-/// Creates the first database, removing partial attempts. Fails if the log is already in use.
+/// Creates the first database, removing partial attempts. Fails if there was one before.
 fn create_db(
     dir: &StateDir,
     ring: &DekRing,
     options: &RaftStoreOptions,
-    is_used: bool,
+    had_database: bool,
 ) -> Result<Db, OpenError> {
-    if is_used {
+    if had_database {
         return Err(validation_error(
             dir,
             ValidationError::NoDatabase("no such file".into()),

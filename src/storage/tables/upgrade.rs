@@ -2,8 +2,8 @@
 //!
 //! Layout 2 has the same rows, but more index entries per task. This release ignores the extra
 //! entries, so a layout 2 database can be inspected as it is. Before the first write, the database
-//! is marked with the current layout, because a release that relies on the entries must not open it
-//! once they are stale.
+//! is marked with the current layout, because version 0.1 must not open it once the extra entries
+//! are stale.
 
 use super::keys::{Index, ValueBuilder};
 use super::object::Table;
@@ -16,7 +16,7 @@ const TASK_DIGEST: u8 = 0x80;
 
 const DELETES_PER_BATCH: usize = 10_000;
 
-/// The key prefixes in `idx` that only layout 2 uses.
+/// The key prefixes in the index column family that only layout 2 uses.
 static OBSOLETE_PREFIXES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let index = |index| ValueBuilder::new(Table::Task, index);
     vec![
@@ -31,7 +31,7 @@ static OBSOLETE_PREFIXES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     ]
 });
 
-/// Returns true if a key of `idx` is left over from layout 2.
+/// Returns true if an index key is left over from layout 2.
 pub fn is_obsolete(key: &[u8]) -> bool {
     OBSOLETE_PREFIXES
         .iter()

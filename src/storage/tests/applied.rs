@@ -79,7 +79,7 @@ async fn foreign_entry_fails_pending_transactions() {
         Err(StoreError::Propose(ProposeError::LostLeadership))
     ));
     // The late entry now has a name conflict and is discarded.
-    let mut late = store.proposer().take_waiting();
+    let mut late = store.proposer().take_held();
     late[0].index = 4;
     store.apply(late).unwrap();
     assert_eq!(ids::<Service>(&store, By::All), ["b"]);

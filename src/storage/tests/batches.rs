@@ -238,7 +238,7 @@ async fn idle_batch_does_not_delay_other_writers() {
             create.await
         }
     });
-    while store.proposer().waiting() < 2 {
+    while store.proposer().held_count() < 2 {
         tokio::task::yield_now().await;
     }
     store.release();
@@ -264,7 +264,7 @@ async fn batch_fails_with_the_transactions_it_depends_on() {
     changed.await.unwrap();
     store.end_term(ProposeError::DiskFull("full".into()));
     assert!(pending.await.unwrap().is_err());
-    assert_eq!(store.proposer().take_waiting().len(), 1);
+    assert_eq!(store.proposer().take_held().len(), 1);
     store.release();
     store.lead(1);
     // Reporting lost leadership here would make a control loop wait for the term to end.

@@ -200,7 +200,7 @@ async fn inject_fault(store: &TestStore, random: &mut StdRng, term: &mut u64) {
                     [(CREATE, Target::Service(service(&id, &name)))],
                 ));
             }
-            store.proposer().record(entries.clone());
+            store.proposer().add_to_history(entries.clone());
             store.apply(entries).unwrap();
             *term += 1;
             store.lead(*term);

@@ -103,7 +103,7 @@ pub async fn start_uncommitted_create(
     let shared = store.store();
     let creating =
         tokio::spawn(async move { shared.update::<_, StoreError>(|tx| tx.create(new)).await });
-    while store.proposer().waiting() < 1 {
+    while store.proposer().held_count() < 1 {
         tokio::task::yield_now().await;
     }
     creating

@@ -95,7 +95,7 @@ async fn transaction_sees_uncommitted_predecessor() {
                 .await
         }
     });
-    while store.proposer().waiting() < 2 {
+    while store.proposer().held_count() < 2 {
         tokio::task::yield_now().await;
     }
     assert_eq!(store.len(Table::Service), 0);
@@ -175,7 +175,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     let store = store.reopen();
 
     let pending_create = start_uncommitted_create(&store, service("a", "web")).await;
-    let mut entries = store.proposer().take_waiting();
+    let mut entries = store.proposer().take_held();
     let local_entry = entries[0].clone();
     let corrupt = Target::Service(service("corrupt", "corrupt"));
     entries.push(entry(local_entry.index + 1, [(REMOVE, corrupt)]));

@@ -174,7 +174,7 @@ async fn replay_contains_only_effective_changes() {
     let same_name = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
     late[0].index = 12;
-    store.proposer().record(late.clone());
+    store.proposer().add_to_history(late.clone());
     store.apply(late).unwrap();
     assert_eq!(store.apply_errors().count(), 1);
 

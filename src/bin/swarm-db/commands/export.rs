@@ -21,13 +21,13 @@ use swarm_manager::storage::files::{parent_of, sync_directory};
 use swarm_manager::storage::inspect::Inspection;
 
 /// File names in the output of `decrypt`.
-const SNAPSHOT: &str = "snapshot.pb";
-const ENTRIES: &str = "entries.pb";
+const SNAPSHOT_FILE: &str = "snapshot.pb";
+const ENTRIES_FILE: &str = "entries.pb";
 /// Plaintext output is accessible to the owner only.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
-const WARNING: &str =
+const PLAINTEXT_WARNING: &str =
     "warning: the output is clear text: it holds the keys, tokens and secrets of the cluster";
 
 const EXPORT_EXAMPLES: &str = "\
@@ -50,7 +50,7 @@ Exit status: 0 on success, 2 if unreadable log entries were omitted, 1 on any ot
 
 #[derive(clap::Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
-pub struct Export {
+pub struct ExportArgs {
     /// State directory of a stopped node
     dir: PathBuf,
     /// File to write; must not exist
@@ -63,7 +63,7 @@ pub struct Export {
 
 #[derive(clap::Args)]
 #[command(after_help = DECRYPT_EXAMPLES)]
-pub struct Decrypt {
+pub struct DecryptArgs {
     /// State directory of a stopped node
     dir: PathBuf,
     /// Directory to create; must not exist
@@ -97,10 +97,10 @@ struct LogSummary {
 }
 
 /// Writes a snapshot to a file.
-pub fn export(arguments: &Export) -> anyhow::Result<Outcome> {
+pub fn export(arguments: &ExportArgs) -> anyhow::Result<Outcome> {
     validate_output_path(&arguments.dir, &arguments.file)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
-    eprintln!("{WARNING}");
+    eprintln!("{PLAINTEXT_WARNING}");
     let path = &arguments.file;
     let context = || format!("cannot write {}", path.display());
     let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).with_context(context)?;
@@ -112,10 +112,10 @@ pub fn export(arguments: &Export) -> anyhow::Result<Outcome> {
 }
 
 /// Writes a snapshot and the log to a directory. Reports corruption if entries were omitted.
-pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<Outcome> {
+pub fn decrypt(arguments: &DecryptArgs) -> anyhow::Result<Outcome> {
     validate_output_path(&arguments.dir, &arguments.out)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
-    eprintln!("{WARNING}");
+    eprintln!("{PLAINTEXT_WARNING}");
     let out = &arguments.out;
     let context = || format!("cannot write {}", out.display());
     let parent = parent_of(out);
@@ -125,9 +125,9 @@ pub fn decrypt(arguments: &Decrypt) -> anyhow::Result<Outcome> {
         .permissions(fs::Permissions::from_mode(DIR_MODE))
         .tempdir_in(parent)
         .with_context(context)?;
-    let mut file = create(&staged.path().join(SNAPSHOT)).with_context(context)?;
+    let mut file = create(&staged.path().join(SNAPSHOT_FILE)).with_context(context)?;
     let mut summary = write_snapshot(&inspection, &mut file, out)?;
-    let file = create(&staged.path().join(ENTRIES)).with_context(context)?;
+    let file = create(&staged.path().join(ENTRIES_FILE)).with_context(context)?;
     let log = write_entries(&inspection, file, summary.applied)?;
     sync_directory(staged.path()).with_context(context)?;
     // If the target appeared meanwhile, this fails unless it is an empty directory.
@@ -166,7 +166,7 @@ fn create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Writes the snapshot and syncs the file.
+/// Writes the snapshot to `file` and syncs it. `path` is used only in messages.
 fn write_snapshot(
     inspection: &Inspection,
     file: &mut File,

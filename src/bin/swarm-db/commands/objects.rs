@@ -18,7 +18,7 @@ use swarm_manager::storage::{AnyObject, StoreError, Table};
 pub const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
 
 #[derive(clap::Args)]
-pub struct Common {
+pub struct CommonArgs {
     /// State directory of a stopped node
     dir: PathBuf,
     /// cluster, config, extension, network, node, resource, secret, service, task or volume
@@ -44,7 +44,7 @@ Exit status: 0 if every row asked for could be read, 2 if not, 1 if the director
 #[command(after_help = LIST_EXAMPLES)]
 pub struct ListArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Only the object with this ID
     #[arg(long, conflicts_with_all = ["name", "prefix", "index"])]
     id: Option<String>,
@@ -58,15 +58,15 @@ pub struct ListArgs {
     /// config, slot, nodeid, desiredstate, taskstate, volumeattachment, volumegroup or driver
     #[arg(long)]
     index: Option<String>,
-    /// Only this value of the index
+    /// Only objects that have this value in --index
     #[arg(long, requires = "index")]
     value: Option<String>,
 }
 
 #[derive(clap::Args)]
-pub struct Get {
+pub struct GetArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// ID or name of the object
     object: String,
     /// Print secrets, keys and tokens too
@@ -81,7 +81,7 @@ fn parse_table(name: &str) -> Result<Table, String> {
     })
 }
 
-impl Common {
+impl CommonArgs {
     fn open(&self) -> anyhow::Result<Directory> {
         let inspection = Directory::open(&self.dir, &self.unlock.read()?)?;
         inspection
@@ -135,7 +135,7 @@ fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
     object.id().starts_with(prefix) || name.starts_with(prefix)
 }
 
-/// Prints the list. Succeeds if all rows were readable.
+/// Prints the list. Unreadable rows are reported and make the outcome `Corrupt`.
 pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
     if let Some(index) = &arguments.index {
         let index = index_of_name(index)?;
@@ -164,7 +164,7 @@ pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
 }
 
 /// Prints one object. An ID takes precedence over a name; an ambiguous name is an error.
-pub fn get(arguments: &Get) -> anyhow::Result<Outcome> {
+pub fn get(arguments: &GetArgs) -> anyhow::Result<Outcome> {
     let inspection = arguments.common.open()?;
     let object = find(&inspection, arguments.common.table, &arguments.object)?;
     let json = object_json(&object, arguments.show_secrets)?;

@@ -43,14 +43,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let key = backup.small_file(KEY_FILE)?;
     let name = arguments.backup.join(KEY_FILE).display().to_string();
     let created = time::rfc3339_secs(backup.label().created_unix_s);
-    let mut valid_when = format!("at {created}, when the backup was made");
+    let mut unlock_key_hint = format!("at {created}, when the backup was made");
     if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
         let _ = write!(
-            valid_when,
+            unlock_key_hint,
             " (fingerprint {fingerprint}, from `printf %s KEY | sha256sum`)"
         );
     }
-    let ring = parse_node_keys(&key, &name, &valid_when, &arguments.unlock.read()?)?.ring;
+    let ring = parse_node_keys(&key, &name, &unlock_key_hint, &arguments.unlock.read()?)?.ring;
     warn_if_ca_passphrase_missing(backup.manifest());
     let progress = ByteProgress::start();
     let restored = backup::restore(&backup, &arguments.dir, &ring, &mut |update| {

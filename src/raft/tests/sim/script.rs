@@ -9,9 +9,9 @@
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
 //! | `demote`, `renumber` HOST... | Request removal; restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
-//! | `fill_log`, `fill_store`, `free`, `corrupt` HOST... | Inject or end a disk fault |
+//! | `fill_log`, `fill_store`, `free`, `corrupt` HOST... | Fill the log's or the store's disk; free it; corrupt an applied entry |
 //! | `save`, `roll_back` HOST | Copy the disk; kill the host and restore that copy |
-//! | `write` HOST... | Write through the host's leader and print the outcome |
+//! | `write` HOST... | Write through the host's leader, run for 500 ms and print the outcome |
 //! | `run` DURATION | Advance virtual time |
 //! | `status` | Print the state of all hosts |
 
@@ -26,7 +26,7 @@ use crate::raft::membership::start_mode::Request;
 
 struct Script {
     cluster: Cluster,
-    saved: Data,
+    saved_disk: Data,
 }
 
 fn host_named(text: &str) -> Result<usize, &'static str> {
@@ -60,8 +60,8 @@ impl Script {
             "fill_store" => disk.lock().fault = Some(Fault::StoreFull),
             "free" => disk.lock().fault = None,
             "corrupt" => cluster.corrupt(host),
-            "save" => self.saved = disk.lock().data.clone(),
-            "roll_back" => cluster.roll_back(host, self.saved.clone()),
+            "save" => self.saved_disk = disk.lock().data.clone(),
+            "roll_back" => cluster.roll_back(host, self.saved_disk.clone()),
             "write" => {
                 let leader = cluster.leader_for(host, Some(cluster.epoch(host)));
                 let write = leader.and_then(|leader| cluster.write(leader));
@@ -113,7 +113,7 @@ fn golden_scripts() {
         let path = entry.unwrap().path();
         let mut script = Script {
             cluster: Cluster::new(0, None),
-            saved: Data::default(),
+            saved_disk: Data::default(),
         };
         goldenscript::run(&mut script, &path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
     }

@@ -531,7 +531,7 @@ async fn orphaning_is_retried_after_transient_errors() {
     let proposer = env.store.proposer();
     env.store.hold();
     let reject_first_batch = async {
-        while proposer.waiting() == 0 {
+        while proposer.held_count() == 0 {
             tokio::task::yield_now().await;
         }
         proposer.refuse(Some(ProposeError::Busy));

@@ -182,7 +182,7 @@ async fn write_completes_after_caller_is_cancelled() {
         });
         Control::create_service(&control, request).await
     });
-    while env.store.proposer().waiting() == 0 {
+    while env.store.proposer().held_count() == 0 {
         tokio::task::yield_now().await;
     }
     create.abort();

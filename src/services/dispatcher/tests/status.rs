@@ -94,14 +94,14 @@ async fn repeated_reports_cost_no_write() {
         .await
         .unwrap();
     wait_for_flush().await;
-    let first = harness.log_entries() - before;
+    let entries = harness.log_entries() - before;
     assert!(
-        (5..=6).contains(&first),
-        "1000 changes in entries of 200: {first}"
+        (5..=6).contains(&entries),
+        "1000 changes took {entries} log entries, at up to 200 per entry"
     );
     harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
-    assert_eq!(harness.log_entries() - before, first);
+    assert_eq!(harness.log_entries() - before, entries);
     assert_eq!(harness.dispatcher.totals().task_reports, 2000);
 }
 
@@ -160,6 +160,7 @@ async fn long_error_is_truncated() {
     wait_for_flush().await;
     let status = harness.get::<Task>("t1").status.clone().unwrap();
     assert_eq!(status.state(), TaskState::Rejected);
+    // The limit falls inside a two-byte character, which is dropped whole.
     assert_eq!(status.err.len(), settings::STATUS_TEXT_BYTES_MAX - 1);
     assert!(reason.starts_with(&status.err));
 }
@@ -184,7 +185,7 @@ async fn full_queue_blocks_reporters() {
     };
     harness.store.hold();
     report(&["t1"]).await.unwrap();
-    // The first is being written; these two fill the queue.
+    // Let the writer take t1 and block on the held store. Then t2 and t3 fill the queue.
     tokio::time::sleep(millis(150)).await;
     report(&["t2", "t3"]).await.unwrap();
     let start = Instant::now();
@@ -245,6 +246,7 @@ async fn oversized_task_does_not_block_others() {
         harness.create(task(id, "n1", TaskState::Assigned)).await;
     }
     let (session_id, _feed) = harness.register("n1").await;
+    // The status is valid on its own, but makes the task too large for a log entry.
     let mut oversized = update("large", TaskState::Running);
     oversized.status.as_mut().unwrap().err = "x".repeat(200_000);
     let updates = vec![
