@@ -30,7 +30,7 @@ pub enum ManagerError {
         "the raft data belongs to node {0}, not to the node in the certificate; put the matching \
          certificates back, or start with --rejoin"
     )]
-    OtherNode(String),
+    DataOfOtherNode(String),
     #[error("cannot open the store: {0}")]
     Store(#[from] StoreError),
     #[error("cannot read the data key of the raft log: {0}")]
@@ -88,7 +88,9 @@ impl ManagerError {
                 Some(error.kind())
             }
             // The database and the log have opened, so it is their content that is unusable.
-            ManagerError::Force(_) | ManagerError::OtherNode(_) => Some(FailureKind::Corruption),
+            ManagerError::Force(_) | ManagerError::DataOfOtherNode(_) => {
+                Some(FailureKind::Corruption)
+            }
             _ => None,
         }
     }

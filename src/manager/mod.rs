@@ -54,7 +54,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The reason why a running manager must stop.
 #[derive(Debug, Clone)]
 enum Failure {
-    Peers(Finding),
+    Membership(Finding),
     RestartRequired,
     Other(String),
 }
@@ -66,7 +66,7 @@ pub struct Manager {
     rekey: Rekey,
     backups: Backups,
     checkpoints: CheckpointKeeper,
-    state_hashes: StateHasher,
+    state_hasher: StateHasher,
     control_socket: PathBuf,
     proxy: Arc<Proxy>,
     reader: Arc<DirectReader>,
@@ -141,7 +141,7 @@ impl Manager {
             store: store.clone(),
             member: member.clone(),
         });
-        let (state_hashes, hasher) = StateHashes::start(&store);
+        let (state_hashes, state_hasher) = StateHashes::start(&store);
         let stop_terms = CancellationToken::new();
         let remote_health = HealthService::with_liveness(liveness.clone());
         remote_health.set_serving(health::RAFT, true);
@@ -234,7 +234,7 @@ impl Manager {
         };
         tokio::spawn(autolock.run(stop_serving.clone()));
 
-        // Start the tasks whose findings stop the manager.
+        // Start the tasks that can fail the manager.
         let update_address = join::update_address(
             member.clone(),
             config.security.clone(),
@@ -248,7 +248,7 @@ impl Manager {
                 address_failure.send_replace(Some(Failure::Other(error.to_string())));
             }
         });
-        let monitor = Monitor {
+        let peer_monitor = Monitor {
             security: config.security.clone(),
             member: member.clone(),
             directory,
@@ -257,7 +257,7 @@ impl Manager {
         };
         let monitor_failure = failure.clone();
         spawn_until(&stop_serving, async move {
-            monitor_failure.send_replace(Some(Failure::Peers(monitor.run().await)));
+            monitor_failure.send_replace(Some(Failure::Membership(peer_monitor.run().await)));
         });
         watch_member(member.clone(), failure, stop_serving.clone());
         Ok(Manager {
@@ -268,7 +268,7 @@ impl Manager {
             rekey,
             backups,
             checkpoints,
-            state_hashes: hasher,
+            state_hasher,
             control_socket: config.control_socket,
             proxy,
             reader,
@@ -280,7 +280,6 @@ impl Manager {
         })
     }
 
-    /// Returns the replicated store.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -290,7 +289,6 @@ impl Manager {
         Arc::downgrade(&self.reader)
     }
 
-    /// Returns the raft member.
     pub fn member(&self) -> &Handle {
         &self.member
     }
@@ -308,11 +306,11 @@ impl Manager {
             Err(_) => None,
         };
         match failure {
-            Some(Failure::Peers(Finding::NodeRemoved(addr))) => {
+            Some(Failure::Membership(Finding::NodeRemoved(addr))) => {
                 StartError::NodeRemoved(addr).into()
             }
-            Some(Failure::Peers(Finding::Superseded(addr))) => ManagerError::Superseded(addr),
-            Some(Failure::Peers(Finding::MemberRemoved)) => ManagerError::Removed,
+            Some(Failure::Membership(Finding::Superseded(addr))) => ManagerError::Superseded(addr),
+            Some(Failure::Membership(Finding::MemberRemoved)) => ManagerError::Removed,
             Some(Failure::RestartRequired) => ManagerError::RestartRequired,
             Some(Failure::Other(reason)) => ManagerError::Ended("the manager", reason),
             None => ManagerError::Ended("the manager", "all tasks exited".to_owned()),
@@ -334,10 +332,10 @@ impl Manager {
     /// may be shutting down.
     fn warn_if_quorum_lost(&self) {
         let status = self.member.status();
-        let others = status.members.iter().filter(|member| !member.learner);
-        let others = others.map(|other| other.reachable && other.raft_id != status.raft_id);
-        let remaining = QuorumStatus::of(others);
-        if remaining.members > 1 && !remaining.holds() {
+        let voters = status.members.iter().filter(|member| !member.learner);
+        let stays_up = voters.map(|voter| voter.reachable && voter.raft_id != status.raft_id);
+        let remaining = QuorumStatus::of(stays_up);
+        if remaining.voters > 1 && !remaining.holds() {
             tracing::warn!("stopping this manager loses the quorum ({remaining})");
         }
     }
@@ -354,7 +352,7 @@ impl Manager {
         self.rekey.stop();
         self.backups.stop().await;
         self.checkpoints.stop().await;
-        self.state_hashes.stop().await;
+        self.state_hasher.stop().await;
         if let Err(error) = self.terms.await {
             tracing::error!(%error, "term loop panicked");
         }
@@ -395,7 +393,7 @@ fn watch_member(
         let exit_status = member.ended().await;
         if !stopping.is_cancelled() {
             let reason = match exit_status {
-                Err(RaftError::MemberRemoved) => Failure::Peers(Finding::MemberRemoved),
+                Err(RaftError::MemberRemoved) => Failure::Membership(Finding::MemberRemoved),
                 Err(RaftError::RestartRequired) => Failure::RestartRequired,
                 Ok(()) => Failure::Other("the raft member ended".to_owned()),
                 Err(error) => Failure::Other(format!("the raft member: {error}")),

@@ -172,7 +172,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
             .identity()
             .filter(|owner| owner.node_id != credentials.node_id())
         {
-            return Err(ManagerError::OtherNode(owner.node_id.clone()));
+            return Err(ManagerError::DataOfOtherNode(owner.node_id.clone()));
         }
         let store = Store::load(db, &Default::default())?;
         let members = members_at(&log, &store.membership(), store.applied(), log.last_index())?;

@@ -39,7 +39,7 @@ use crate::storage::state_dir::StateDir;
 
 /// The time to wait for each of two certificate renewals after removal from the group.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
-/// The delay after a renewal with the old role, in case the role change is about to commit.
+/// The delay after a renewal that failed or kept the old role, which may be about to change.
 const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The time the group has to confirm a removal after the worker certificate has arrived.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,6 @@ pub struct RunningManager {
 }
 
 impl RunningManager {
-    /// Returns the manager's store.
     pub fn store(&self) -> &Store {
         &self.store
     }
@@ -120,27 +119,27 @@ impl Supervisor {
 
     /// Starts the manager when the node starts, unless the node turns out to be demoted.
     pub async fn start_initial_manager(&self) -> Result<Option<Manager>, NodeError> {
-        match self.start_or_rejoin(true, None).await {
+        match self.start_handling_removal(true, None).await {
             Err(NodeError::Demoted) => Ok(None),
             result => result.map(Some),
         }
     }
 
     /// Starts the manager. A member that was removed while it was down joins again.
-    async fn start_or_rejoin(
+    async fn start_handling_removal(
         &self,
-        is_first: bool,
-        successor: Option<String>,
+        is_node_start: bool,
+        recovered_addr: Option<String>,
     ) -> Result<Manager, NodeError> {
-        let mut result = self.start(is_first, successor).await;
+        let mut result = self.start(is_node_start, recovered_addr).await;
         if let Err(NodeError::Manager(ManagerError::Removed)) = result {
             tracing::info!("removed from the raft group; joining again");
-            self.quarantine_raft_data().await?;
+            self.quarantine_after_removal().await?;
             result = self.start(false, None).await;
         }
         match result {
             Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
-                self.quarantine_raft_data().await?;
+                self.quarantine_after_removal().await?;
                 Err(NodeError::Demoted)
             }
             Err(NodeError::Manager(ManagerError::Rejoin(JoinGroupError::Demoted))) => {
@@ -150,9 +149,13 @@ impl Supervisor {
         }
     }
 
-    /// Starts the manager. Only a node's first start may bootstrap a group. `successor` is the
-    /// address of a manager whose forced recovery has superseded this member's group.
-    async fn start(&self, is_first: bool, successor: Option<String>) -> Result<Manager, NodeError> {
+    /// Starts the manager. Bootstrapping and one-shot flags apply only if `is_node_start`.
+    /// `recovered_addr` names a manager whose forced recovery has superseded this member's group.
+    async fn start(
+        &self,
+        is_node_start: bool,
+        recovered_addr: Option<String>,
+    ) -> Result<Manager, NodeError> {
         let config = &self.config;
         // Reject an ambiguous address before binding.
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
@@ -166,10 +169,10 @@ impl Supervisor {
             tracing::warn!("{hint}");
         }
         let mut managers = self.other_managers();
-        managers.extend(successor);
+        managers.extend(recovered_addr);
         // The node that created the cluster holds the CA key until the cluster object is stored.
         let can_bootstrap =
-            is_first && managers.is_empty() && self.security.current().root().can_sign();
+            is_node_start && managers.is_empty() && self.security.current().root().can_sign();
         let manager = Manager::start(ManagerConfig {
             state_dir: self.state_dir.clone(),
             security: self.security.clone(),
@@ -190,15 +193,15 @@ impl Supervisor {
             join_addr: config
                 .join_addr
                 .as_deref()
-                .filter(|_| is_first)
+                .filter(|_| is_node_start)
                 .map(addresses::with_default_port),
-            accept_log_loss: config.accept_log_loss && is_first,
+            accept_log_loss: config.accept_log_loss && is_node_start,
             allow_engine_managers: config.allow_engine_managers,
             gossip: config.gossip,
             backups: config.backups.clone(),
-            force_new_cluster: config.force_new_cluster && is_first,
+            force_new_cluster: config.force_new_cluster && is_node_start,
             discard_uncommitted: config.discard_uncommitted,
-            rejoin: config.rejoin && is_first,
+            rejoin: config.rejoin && is_node_start,
             autolock: config.keys.autolock,
             renew: self.renew.clone(),
             stop: self.cancel.clone(),
@@ -232,18 +235,21 @@ impl Supervisor {
             .collect()
     }
 
-    /// Follows the node's role until the node stops or the manager fails.
+    /// Starts and stops the manager as the role changes, until the node stops or the manager fails.
     pub async fn run(self, mut first: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-        let mut successor = None;
+        let mut recovered_addr = None;
         while self.wait_for_role(Role::Manager).await {
             let manager = match first.take() {
                 Some(manager) => manager,
-                None => match self.start_or_rejoin(false, successor.take()).await {
+                None => match self
+                    .start_handling_removal(false, recovered_addr.take())
+                    .await
+                {
                     Ok(manager) => manager,
                     Err(_) if self.cancel.is_cancelled() => return Ok(()),
                     Err(NodeError::Demoted) => {
-                        if self.wait_for_demotion().await {
+                        if self.confirm_demotion().await {
                             self.quarantine_raft_data_if_worker().await?;
                         }
                         continue;
@@ -271,7 +277,7 @@ impl Supervisor {
             let stopped = manager.stop().await;
             match reason {
                 StopReason::Shutdown => return Ok(stopped?),
-                StopReason::Failed(ManagerError::Superseded(addr)) => successor = Some(addr),
+                StopReason::Failed(ManagerError::Superseded(addr)) => recovered_addr = Some(addr),
                 StopReason::Failed(error) => {
                     if let Err(error) = stopped {
                         tracing::warn!(%error, "failed manager did not stop cleanly");
@@ -285,8 +291,8 @@ impl Supervisor {
                 }
                 StopReason::Removed => {
                     tracing::warn!("removed from the raft group");
-                    self.quarantine_raft_data().await?;
-                    if self.wait_for_demotion().await {
+                    self.quarantine_after_removal().await?;
+                    if self.confirm_demotion().await {
                         self.quarantine_raft_data_if_worker().await?;
                     }
                 }
@@ -332,9 +338,9 @@ impl Supervisor {
         }
     }
 
-    /// Returns whether the node gets a worker certificate after its removal. If two renewals keep
-    /// the manager role, the node was not demoted or was promoted again.
-    async fn wait_for_demotion(&self) -> bool {
+    /// Renews the certificate up to twice, and returns whether that yields the worker role. False
+    /// means that the node is still (or again) a manager, cannot renew, or is stopping.
+    async fn confirm_demotion(&self) -> bool {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();
             let before = renewals.borrow_and_update().renewed;
@@ -362,7 +368,7 @@ impl Supervisor {
     /// Quarantines the raft data of a member that its group has removed. If the member has detected
     /// a disk rollback, the group may lack some of its committed entries, so the copy is kept even
     /// after a demotion.
-    async fn quarantine_raft_data(&self) -> Result<(), NodeError> {
+    async fn quarantine_after_removal(&self) -> Result<(), NodeError> {
         let (state_dir, security) = (self.state_dir.clone(), self.security.clone());
         blocking(move || {
             let kind = match read_log(&state_dir, &security, |log| log.marker(ROLLBACK_MARKER)) {

@@ -550,7 +550,7 @@ pub fn replay<F: FileSystem>(log: &RaftLog<F>, store: &Store) -> Result<u64, Rep
             let mut membership = None;
             if entry.get_entry_type() != EntryType::EntryNormal && !entry.data.is_empty() {
                 let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)?;
-                members.process(kind, &change);
+                members.apply_change(kind, &change);
                 membership = Some(members.to_membership());
             }
             batch.push(ApplyEntry { entry, membership }.to_committed());

@@ -50,7 +50,7 @@ pub use membership::quorum;
 pub(crate) use membership::recovery::ForceError;
 pub use membership::recovery::ForcePlan;
 pub use membership::survivors::RecoveryPlan;
-pub(crate) use membership::{QuorumStatus, Shortage, check_removal};
+pub(crate) use membership::{QuorumShortage, QuorumStatus, check_removal};
 pub use node::start::start;
 pub(crate) use node::watchdog::TRANSFER_BACKOFF;
 pub(crate) use storage::ROLLBACK_MARKER;

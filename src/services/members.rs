@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use crate::api::naming::is_docker_engine;
 use crate::api::types::raft_member_status::Reachability;
 use crate::api::types::{ManagerStatus, Node};
-use crate::raft::{self, Shortage};
+use crate::raft::{self, QuorumShortage};
 use crate::storage::ProposeError;
 
 /// Response metadata of reads: `leader` or `local`, see [`ReadFrom`].
@@ -66,7 +66,7 @@ pub trait MembershipView: Send + Sync + 'static {
 }
 
 /// Checks that a quorum would remain after removing the member.
-pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), Shortage> {
+pub fn check_removal(members: &[Member], raft_id: u64) -> Result<(), QuorumShortage> {
     let voters = members
         .iter()
         .filter(|member| !member.learner)

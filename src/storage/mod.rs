@@ -57,7 +57,7 @@ pub use membership::Membership;
 pub use recovery::{OpenError, RaftStoreOptions, RaftStores};
 pub use store::apply::{CommittedEntry, Payload};
 pub use store::batch::BATCH_CHANGES_MAX;
-pub(crate) use store::history::{ResumeError, Resumption};
+pub(crate) use store::history::{ResumeError, ResumedWatch};
 pub(crate) use store::proposal::{Position, Proposal, Proposer};
 pub(crate) use store::{Batch, ReadTx, Tx};
 pub use store::{Store, StoreOptions};

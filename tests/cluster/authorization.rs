@@ -25,7 +25,6 @@ use tonic::{Code, Request, Status};
 
 /// Exceeds the test CA's 90-day certificate lifetime.
 const BEYOND_LIFETIME: Duration = Duration::from_secs(100 * 86_400);
-/// The number of idle connections.
 const IDLE_CLIENTS: usize = 100;
 /// The latency that the idle connections may add for another client.
 const ADDED_LATENCY_MAX: Duration = Duration::from_millis(100);
@@ -44,7 +43,7 @@ struct Manager {
     node: Swarmd,
     authority: Authority,
     /// The applied index before any unauthorized call.
-    applied: u64,
+    idle_index: u64,
 }
 
 impl Manager {
@@ -65,7 +64,7 @@ impl Manager {
         let mut manager = Manager {
             node,
             authority,
-            applied: 0,
+            idle_index: 0,
         };
         manager.wait_idle().await;
         manager
@@ -73,7 +72,7 @@ impl Manager {
 
     /// Records the applied index once the background services have stopped writing.
     async fn wait_idle(&mut self) {
-        self.applied = eventually("the manager is idle", || async {
+        self.idle_index = eventually("the manager is idle", || async {
             let before = self.applied().await;
             tokio::time::sleep(QUIET_PERIOD).await;
             let after = self.applied().await;
@@ -86,7 +85,7 @@ impl Manager {
 
     async fn applied(&self) -> u64 {
         let status = self.node.admin().await.status(StatusRequest {}).await;
-        status.expect("a status").into_inner().applied_index
+        status.expect("get the status").into_inner().applied_index
     }
 
     async fn dial(&self, identity: Option<&Identity>) -> Channel {
@@ -104,7 +103,11 @@ impl Manager {
 
     /// Asserts that nothing was written and that authorized callers are still served.
     async fn assert_undisturbed(&self) {
-        assert_eq!(self.applied().await, self.applied, "something was written");
+        assert_eq!(
+            self.applied().await,
+            self.idle_index,
+            "something was written"
+        );
         let manager = self.authority.issue(Role::Manager);
         let nodes = ControlClient::new(self.dial(Some(&manager)).await)
             .list_nodes(ListNodesRequest::default())
@@ -117,7 +120,7 @@ impl Manager {
 /// Calls a method with an empty request. Authorization does not depend on the body.
 async fn call(channel: &Channel, path: &'static str) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel.clone());
-    client.ready().await.expect("a connection");
+    client.ready().await.expect("connect");
     let codec = tonic_prost::ProstCodec::<(), ()>::default();
     let path = http::uri::PathAndQuery::from_static(path);
     client
@@ -133,7 +136,7 @@ fn assert_denied(result: Result<(), Status>, text: &str, case: &str) {
 }
 
 /// Returns the message that denies a direct call, as opposed to one forwarded by a manager.
-fn unauthorized(reason: &str) -> String {
+fn denial_message(reason: &str) -> String {
     let nested = format!("rpc error: code = PermissionDenied desc = {reason}");
     format!("Permission denied: unauthorized peer role: {nested}")
 }
@@ -153,17 +156,17 @@ async fn every_method_rejects_unauthorized_callers() {
         .filter(|method| !method.insecure)
         .collect();
     for method in &protected {
-        let text = unauthorized(NO_CERTIFICATE);
+        let text = denial_message(NO_CERTIFICATE);
         assert_denied(call(&anonymous, method.path).await, &text, method.path);
         if !method.allows(Some(Role::Worker)) {
-            let text = unauthorized(NOT_A_MANAGER);
+            let text = denial_message(NOT_A_MANAGER);
             assert_denied(call(&worker, method.path).await, &text, method.path);
         }
     }
     assert!(protected.len() > 50, "only {} methods", protected.len());
     // The log records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
-    let line = manager.node.log_lines.last().expect("a line");
+    let line = manager.node.log_lines.last().expect("non-empty log");
     for part in [protected[0].path, "127.0.0.1", NO_CERTIFICATE] {
         assert!(line.contains(part), "{part}: {line}");
     }
@@ -180,7 +183,7 @@ async fn every_method_rejects_unauthorized_callers() {
         format!("Permission denied: remote certificate not part of organization: {cluster_id}");
     assert_denied(
         refused.map(|_| ()),
-        &unauthorized(&reason),
+        &denial_message(&reason),
         "another cluster",
     );
 
@@ -207,14 +210,14 @@ async fn only_managers_may_forward_calls() {
             ("forwarded_cert_ou", "swarm-manager"),
             ("remote_addr", "192.0.2.1:2377"),
         ] {
-            metadata.insert(key, value.parse().expect("plain text"));
+            metadata.insert(key, value.parse().expect("ASCII value"));
         }
         request
     };
     for (identity, reason) in [(Some(&worker), NOT_A_MANAGER), (None, NO_CERTIFICATE)] {
         let mut control = ControlClient::new(manager.dial(identity).await);
         let result = control.list_nodes(forged()).await.map(|_| ());
-        let text = unauthorized(reason).replace("peer", "forwarder");
+        let text = denial_message(reason).replace("peer", "forwarder");
         assert_denied(result, &text, "a forged forward");
     }
     manager.assert_undisturbed().await;
@@ -302,15 +305,19 @@ fn send_client_hello(remote: &str, version: [u8; 2]) -> Vec<u8> {
     let mut record = vec![HANDSHAKE, 3, 1, 0, message.len() as u8];
     record.extend(message);
 
-    let mut stream = TcpStream::connect(remote).expect("a connection");
+    let mut stream = TcpStream::connect(remote).expect("connect");
     let limit = Some(CLOSED_WITHIN);
-    stream.set_read_timeout(limit).expect("a read timeout");
-    stream.write_all(&record).expect("a write");
+    stream
+        .set_read_timeout(limit)
+        .expect("set the read timeout");
+    stream.write_all(&record).expect("write");
     let mut response = vec![0; 5];
-    stream.read_exact(&mut response).expect("a record");
+    stream.read_exact(&mut response).expect("read a TLS record");
     let length = usize::from(response[3]) << 8 | usize::from(response[4]);
     response.resize(5 + length, 0);
-    stream.read_exact(&mut response[5..]).expect("a record");
+    stream
+        .read_exact(&mut response[5..])
+        .expect("read a TLS record");
     response
 }
 
@@ -319,7 +326,7 @@ async fn removed_node_is_denied() {
     let mut manager = Manager::start().await;
     let (node_id, _) = join(&manager, &manager.node.token("worker"))
         .await
-        .expect("a node");
+        .expect("join");
     let now = SystemTime::now();
     let authority = &manager.authority;
     let identities = [Role::Worker, Role::Manager]
@@ -339,7 +346,7 @@ async fn removed_node_is_denied() {
     manager.node.ctl(&["node", "rm", "--force", &node_id]);
     manager.wait_idle().await;
     let reason = format!("Permission denied: node {node_id} was removed from swarm");
-    let text = unauthorized(&reason);
+    let text = denial_message(&reason);
     for channel in channels {
         // Both existing and new connections are denied.
         let path = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
@@ -354,8 +361,8 @@ async fn removed_node_is_denied() {
 
 /// Requests a certificate with a join token, as a new node does.
 async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Status> {
-    let key = PrivateKey::generate().expect("a key");
-    let csr = signing_request(&key).expect("a request");
+    let key = PrivateKey::generate().expect("generate a key");
+    let csr = signing_request(&key).expect("create a CSR");
     let request = IssueNodeCertificateRequest {
         csr: csr.clone(),
         token: token.to_owned(),
@@ -372,7 +379,7 @@ async fn wrong_tokens_are_rejected_and_rate_limited() {
     let manager = Manager::start().await;
     let valid = manager.node.token("manager");
     let mut wrong = valid.clone();
-    let last = wrong.pop().expect("a token");
+    let last = wrong.pop().expect("non-empty token");
     wrong.push(if last == '0' { '1' } else { '0' });
     for token in [wrong.as_str(), "", "SWMTKN-1-x-y"]
         .iter()
@@ -419,7 +426,7 @@ async fn oversized_message_is_rejected() {
     let worker = manager.authority.issue(Role::Worker);
     let mut control = ControlClient::new(manager.dial(Some(&worker)).await);
     let result = control.create_config(request()).await.map(|_| ());
-    assert_denied(result, &unauthorized(NOT_A_MANAGER), "a worker");
+    assert_denied(result, &denial_message(NOT_A_MANAGER), "a worker");
     manager.assert_undisturbed().await;
 }
 
@@ -431,10 +438,10 @@ async fn idle_connections_time_out_without_delaying_others() {
     let started = Instant::now();
     let idle_streams: Vec<TcpStream> = (0..IDLE_CLIENTS)
         .map(|number| {
-            let mut stream = TcpStream::connect(manager.node.remote()).expect("a connection");
+            let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
             if number % 2 == 0 {
                 // Half of the clients stall in mid-handshake.
-                stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("a write");
+                stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
             }
             stream
         })
@@ -446,7 +453,7 @@ async fn idle_connections_time_out_without_delaying_others() {
             short_or_full(crate::harness::TIMEOUT, CLOSED_WITHIN).saturating_sub(started.elapsed());
         stream
             .set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
-            .expect("a read timeout");
+            .expect("set the read timeout");
         let mut response = Vec::new();
         let result = stream.read_to_end(&mut response);
         let is_closed = match &result {

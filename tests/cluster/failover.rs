@@ -72,11 +72,11 @@ pub async fn config_names(node: &Swarmd) -> BTreeSet<String> {
         .collect()
 }
 
-/// Writes through one control socket, reconnecting as needed.
+/// A background task that creates configs through one control socket, reconnecting as needed.
 pub struct Writer {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<(Vec<String>, Vec<String>)>,
-    /// Time of the last acknowledgement, in milliseconds since the start.
+    /// Time of the last acknowledgement, in milliseconds since `started`.
     last_ack_ms: Arc<AtomicU64>,
 }
 
@@ -124,12 +124,13 @@ impl Writer {
     /// Stops writing and returns the acknowledged names and the errors.
     pub async fn finish(self) -> (Vec<String>, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("a writer")
+        self.task.await.expect("join the writer task")
     }
 }
 
-/// Waits for a write acknowledged after `since`, and returns the delay.
-pub async fn next_write(writer: &Writer, started: Instant, since: Instant) -> Duration {
+/// Waits for a write acknowledged after `since`, and returns the delay. `started` must be the
+/// instant that was passed to `Writer::start`.
+pub async fn wait_next_write(writer: &Writer, started: Instant, since: Instant) -> Duration {
     let since_ms = since.duration_since(started).as_millis() as u64;
     loop {
         let last = writer.last_ack_ms.load(Ordering::Relaxed);
@@ -161,17 +162,19 @@ async fn killed_members_lose_nothing() {
             2 => (leader + 1) % 3,
             _ => leader,
         };
-        let witness = (victim + 1) % 3;
+        let survivor = (victim + 1) % 3;
         let killed = Instant::now();
         nodes[victim].kill();
-        write_gaps.push(next_write(&writers[witness], started, killed).await);
+        write_gaps.push(wait_next_write(&writers[survivor], started, killed).await);
         nodes[victim].restart_manager();
-        wait_for("it is a member again", TIMEOUT, || {
-            match nodes.iter().map(reachable_voters).collect::<Vec<_>>() {
+        wait_for(
+            "the restarted manager is reachable",
+            TIMEOUT,
+            || match nodes.iter().map(reachable_voters).collect::<Vec<_>>() {
                 up if up == [3, 3, 3] => Ok(()),
                 up => Err(format!("{up:?}")),
-            }
-        });
+            },
+        );
     }
     let mut acknowledged = Vec::new();
     for writer in writers {
@@ -189,7 +192,7 @@ async fn killed_members_lose_nothing() {
             .collect();
         assert!(lost.is_empty(), "lost: {lost:?}");
     }
-    let slowest = write_gaps.iter().max().expect("a round");
+    let slowest = write_gaps.iter().max().expect("at least one round");
     assert_within(*slowest, Duration::from_secs(6));
 }
 
@@ -202,13 +205,13 @@ async fn graceful_leader_shutdown_fails_no_write() {
         .filter(|index| *index != leader)
         .map(|index| Writer::start(&nodes[index], &format!("w{index}"), started))
         .collect();
-    next_write(&others[0], started, started).await;
+    wait_next_write(&others[0], started, started).await;
     let (status, elapsed) = nodes[leader].stop();
     assert!(status.success(), "{status}");
     assert_within(elapsed, Duration::from_secs(10));
     let stopped = Instant::now();
     for writer in &others {
-        next_write(writer, started, stopped).await;
+        wait_next_write(writer, started, stopped).await;
     }
     for writer in others {
         let (written, failures) = writer.finish().await;
@@ -291,13 +294,13 @@ async fn last_survivor_forces_new_cluster() {
     for index in 0..20 {
         try_create_config(&mut control, &format!("kept-{index}"))
             .await
-            .expect("a write");
+            .expect("create a config");
     }
     let worker = join_worker(&nodes[leader], &[]);
     create_sleep_service(&nodes[leader], "3");
     let tasks = ["service", "ps", "web", "--quiet"];
     let before = nodes[leader].ctl(&tasks);
-    // The other two form a quorum, so the survivor may lag.
+    // The other two form a quorum, so the survivor may lag. Let it catch up.
     wait_acknowledged(&nodes);
     let mut survivor = nodes.remove((leader + 1) % 3);
     survivor.freeze();
@@ -309,7 +312,7 @@ async fn last_survivor_forces_new_cluster() {
     let mut control = survivor.control().await;
     try_create_config(&mut control, "after")
         .await
-        .expect("a write");
+        .expect("create a config");
     assert_within(started.elapsed(), Duration::from_secs(20));
     let found = config_names(&survivor).await;
     assert_eq!(found.len(), 21, "{found:?}");

@@ -13,7 +13,7 @@ use swarm_manager::api::types::*;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// Crashes in `make soak`, divided evenly among the write, rotation and backup failpoints.
+/// Total crashes in `make soak`, divided evenly among the write, rotation and backup failpoints.
 const ROUNDS: usize = 200;
 /// Callers that create configs until the manager dies.
 const CALLERS: usize = 8;
@@ -22,12 +22,12 @@ const CREATES_MAX: usize = 5_000;
 /// A failpoint's name, the latest hit at which a round may crash, and its trigger.
 type Failpoint = (&'static str, usize, Trigger);
 const WRITE_POINTS: [Failpoint; 6] = [
-    ("log::before_append", 150, Trigger::Nothing),
-    ("log::after_append", 150, Trigger::Nothing),
-    ("db::before_write", 150, Trigger::Nothing),
-    ("db::after_write", 150, Trigger::Nothing),
-    ("log::before_compact", 3, Trigger::Nothing),
-    ("log::after_compact", 3, Trigger::Nothing),
+    ("log::before_append", 150, Trigger::WritesOnly),
+    ("log::after_append", 150, Trigger::WritesOnly),
+    ("db::before_write", 150, Trigger::WritesOnly),
+    ("db::after_write", 150, Trigger::WritesOnly),
+    ("log::before_compact", 3, Trigger::WritesOnly),
+    ("log::after_compact", 3, Trigger::WritesOnly),
 ];
 const ROTATION_POINTS: [Failpoint; 6] = [
     ("rotation::pending", 1, Trigger::Rotate),
@@ -56,7 +56,7 @@ const INSTALL_POINTS: [&str; 5] = [
 /// The action that triggers a failpoint, in addition to the write load.
 #[derive(Debug, Clone, Copy)]
 enum Trigger {
-    Nothing,
+    WritesOnly,
     Rotate,
     BackUp,
 }
@@ -98,7 +98,7 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
         .await
         .list_configs(ListConfigsRequest::default())
         .await
-        .expect("a list")
+        .expect("list configs")
         .into_inner()
         .configs;
     let name = |config: Config| config.spec.unwrap().annotations.unwrap().name;
@@ -141,7 +141,7 @@ async fn kill_at_each(points: &[Failpoint]) {
     for first in (0..rounds).step_by(points.len()) {
         let mut target = CrashTarget::start().await;
         for (offset, point) in points.iter().enumerate() {
-            target.round(first + offset, point).await;
+            target.crash_and_check(first + offset, point).await;
         }
     }
 }
@@ -160,7 +160,8 @@ impl CrashTarget {
         CrashTarget { node, acknowledged }
     }
 
-    async fn round(&mut self, round: usize, (point, max_hits, trigger): &Failpoint) {
+    async fn crash_and_check(&mut self, round: usize, (point, max_hits, trigger): &Failpoint) {
+        // The prime factor spreads the rounds over `1..=max_hits`.
         let hit = 1 + round * 37 % max_hits;
         let context = format!("round {round}, {point} at hit {hit}");
         self.node.kill();
@@ -170,9 +171,9 @@ impl CrashTarget {
         if self.node.wait_ready_or_exit()
             && let Ok(channel) = self.node.try_channel().await
         {
-            let load = self.load(round, ControlClient::new(channel));
+            let callers = self.spawn_callers(round, ControlClient::new(channel));
             self.trigger(*trigger).await;
-            for caller in load {
+            for caller in callers {
                 caller.await.unwrap();
             }
         }
@@ -192,7 +193,7 @@ impl CrashTarget {
         assert!(lost.is_none(), "{context}: {lost:?} is lost");
     }
 
-    fn load(&self, round: usize, client: ControlClient<Channel>) -> Vec<JoinHandle<()>> {
+    fn spawn_callers(&self, round: usize, client: ControlClient<Channel>) -> Vec<JoinHandle<()>> {
         let callers = (0..CALLERS).map(|caller| {
             tokio::spawn(create_until_error(
                 client.clone(),
@@ -207,7 +208,7 @@ impl CrashTarget {
     /// Triggers the failpoint. The crash may drop the response.
     async fn trigger(&self, trigger: Trigger) {
         match trigger {
-            Trigger::Nothing => {}
+            Trigger::WritesOnly => {}
             Trigger::Rotate => {
                 let request = RotateDataKeyRequest {};
                 let _ = self.node.admin().await.rotate_data_key(request).await;

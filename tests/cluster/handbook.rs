@@ -22,7 +22,7 @@ fn commands(name: &str) -> String {
         .unwrap_or_else(|| panic!("no recipe {name}"))
 }
 
-/// Returns a node's flags, without its state directory.
+/// Returns the recipes' `$FLAGS` for a node. The state directory is passed as `$STATE`.
 fn flags(node: &Swarmd, with_address: bool) -> String {
     let socket = node.socket();
     let mut flags = vec![
@@ -240,7 +240,7 @@ async fn restore_a_backup_at_a_new_address() {
     create_config(&nodes[0], "later").await;
     kill_together(&mut nodes);
     let machine = Swarmd::prepare(&[]);
-    let backup = only_entry(&backups);
+    let backup = only_backup(&backups);
     let variables = [("BACKUP", backup.display().to_string())];
     let _running = run_recipe("restore", &machine, &variables);
     assert_eq!(config_count(&machine).await, 1);
@@ -264,14 +264,14 @@ fn change_passphrase_and_show_unlock_key() {
         ("SWARM_ROOT_CA_PASSPHRASE_PREV_FILE", "previous", ""),
     ] {
         let path = secrets.join(file);
-        std::fs::write(&path, content).expect("a file");
+        std::fs::write(&path, content).expect("write a passphrase file");
         let entry = (variable.to_owned(), path.display().to_string());
         node.env.push(entry);
     }
     node.spawn();
     node.wait_ready();
-    let state = || node.ctl_json(&["cluster", "status"])["rootKey"].clone();
-    assert_eq!(state()["protection"], "current");
+    let root_key = || node.ctl_json(&["cluster", "status"])["rootKey"].clone();
+    assert_eq!(root_key()["protection"], "current");
     let new = [
         ("NEW", "two".to_owned()),
         ("SECRETS", secrets.display().to_string()),
@@ -282,18 +282,18 @@ fn change_passphrase_and_show_unlock_key() {
         output.contains("re-encrypted") && output.contains("under the passphrase"),
         "{output}"
     );
-    std::fs::write(secrets.join("previous"), "").expect("a file");
+    std::fs::write(secrets.join("previous"), "").expect("write a passphrase file");
     let output = run_recipe("passphrase", &node, &[]).output.clone();
     assert!(output.contains("is unchanged"), "{output}");
-    assert_eq!(state()["protection"], "current");
+    assert_eq!(root_key()["protection"], "current");
 
     node.ctl(&["cluster", "update", "--autolock"]);
     let output = run_recipe("lost-key", &node, &[]).output.clone();
     assert!(output.contains("Unlock key: SWMKEY-1-"), "{output}");
 }
 
-fn only_entry(dir: &Path) -> PathBuf {
-    let entries = std::fs::read_dir(dir).expect("a directory").flatten();
+fn only_backup(dir: &Path) -> PathBuf {
+    let entries = std::fs::read_dir(dir).expect("list the backups").flatten();
     let found: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     let is_backup = |path: &&PathBuf| path.join("BACKUP").exists();
     let mut backups = found.iter().filter(is_backup);
@@ -304,7 +304,7 @@ fn only_entry(dir: &Path) -> PathBuf {
 
 /// Runs the README's failover example, with free ports in place of the printed ones.
 #[test]
-fn three_managers_on_one_machine_as_typed() {
+fn readme_failover_example_works() {
     let (_, section) = README
         .split_once("## Three managers on one machine")
         .expect("the section");

@@ -44,9 +44,11 @@ fn healthz(address: &str) -> Result<String, String> {
 }
 
 fn wait_healthy(address: &str) {
-    wait_for("it is healthy", TIMEOUT, || match healthz(address)? {
-        response if response.starts_with("HTTP/1.1 200") => Ok(()),
-        response => Err(response),
+    wait_for("the manager is healthy", TIMEOUT, || {
+        match healthz(address)? {
+            response if response.starts_with("HTTP/1.1 200") => Ok(()),
+            response => Err(response),
+        }
     });
 }
 
@@ -55,7 +57,7 @@ async fn serving_status(node: &Swarmd) -> ServingStatus {
         service: "ControlAPI".to_owned(),
     };
     let response = HealthClient::new(node.channel().await).check(request).await;
-    response.expect("a response").into_inner().status()
+    response.expect("health check").into_inner().status()
 }
 
 /// Blocks the leader at a failpoint. `component` is the component it should report as stalled.
@@ -69,6 +71,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
             let join = ["--join-addr", &address, "--join-token", &token];
             node.flags.extend(join.map(str::to_owned));
         }
+        // Configure the failpoint, but let threads pass it until `hold` below.
         node.hold_at(point);
         node.release();
         node.restart();
@@ -115,7 +118,7 @@ async fn check_stalled_leader(point: &str, component: &str) {
     stuck.abort();
 
     let prefix = format!("{component}: ");
-    let response = healthz(metrics).expect("a response");
+    let response = healthz(metrics).expect("health check");
     assert!(response.starts_with("HTTP/1.1 503"), "{response}");
     assert!(response.contains(&prefix), "{response}");
     assert_eq!(serving_status(&nodes[0]).await, ServingStatus::NotServing);

@@ -1,6 +1,6 @@
 //! Random kills, cold starts, overload and rolling restarts.
 
-use super::failover::{Writer, config_names, next_write, try_create_config};
+use super::failover::{Writer, config_names, try_create_config, wait_next_write};
 use super::linearizability::assert_linearizable;
 use crate::harness::group::Group;
 use crate::harness::history::Load;
@@ -146,7 +146,7 @@ async fn rolling_restart_fails_no_write() {
             .map(|other| Writer::start(&group.nodes[other], &format!("r{index}-{other}"), started))
             .collect();
         for writer in &others {
-            next_write(writer, started, started).await;
+            wait_next_write(writer, started, started).await;
         }
         let node = &mut group.nodes[index];
         let (status, elapsed) = tokio::task::block_in_place(|| node.stop());

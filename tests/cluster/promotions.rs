@@ -1,6 +1,6 @@
 //! Concurrent promotions, including unreachable nodes.
 
-use crate::failover::{Writer, next_write};
+use crate::failover::{Writer, wait_next_write};
 use crate::harness::members::{
     NO_EXECUTOR, create_config, id_of, leader_of, start_managers, status, wait_converged,
 };
@@ -62,7 +62,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     });
     let started = Instant::now();
     let writer = Writer::start(&voters[0], "alone", started);
-    next_write(&writer, started, started).await;
+    wait_next_write(&writer, started, started).await;
     let (written, failures) = writer.finish().await;
     assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
 }

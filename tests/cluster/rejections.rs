@@ -15,10 +15,10 @@ fn garbage_on_the_port_is_harmless() {
         &[0u8; 4096][..],
         &b"\x16\x03\x01\xff\xff"[..],
     ] {
-        let mut stream = TcpStream::connect(node.remote()).expect("a connection");
+        let mut stream = TcpStream::connect(node.remote()).expect("connect");
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
-            .expect("a read timeout");
+            .expect("set the read timeout");
         let _ = stream.write_all(bytes);
         let mut response = Vec::new();
         let _ = stream.read_to_end(&mut response);
@@ -47,7 +47,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
         .expect_err("it is too large");
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
 
-    // This one passes the gRPC limit, but does not fit into a raft entry.
+    // This request is within the gRPC limit, but exceeds the 1.5 MiB limit of a raft entry.
     let annotations = Annotations {
         name: "labelled".to_string(),
         labels: [("big".to_string(), "x".repeat(2 << 20))].into(),
@@ -70,7 +70,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
     let secrets = control
         .list_secrets(ListSecretsRequest::default())
         .await
-        .expect("a list")
+        .expect("list secrets")
         .into_inner();
     assert!(secrets.secrets.is_empty());
 }
@@ -79,7 +79,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
 fn a_worker_with_a_wrong_token_is_refused_and_leaves_no_node() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let valid = manager.token("worker");
-    let (prefix, secret) = valid.rsplit_once('-').expect("a token");
+    let (prefix, secret) = valid.rsplit_once('-').expect("split the token");
     let wrong = format!("{prefix}-{}", secret.chars().rev().collect::<String>());
     let mut worker = Swarmd::prepare(&["--join-addr", &manager.remote(), "--join-token", &wrong]);
     worker.spawn();

@@ -44,7 +44,7 @@ pub async fn find_engines(
     collect_within(timeout, probes.collect()).await
 }
 
-/// Runs `probes` concurrently, and returns the values that they find within `timeout`.
+/// Runs `probes` concurrently, and returns the `Some` results that arrive within `timeout`.
 pub async fn collect_within<T>(
     timeout: Duration,
     probes: Vec<impl Future<Output = Option<T>>>,
@@ -68,6 +68,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         .await
     {
         Ok(response) => response.into_inner(),
+        // The only error that yields a report is the denial of a removed node.
         Err(status) => {
             return Some(PeerReport {
                 addr: addr.to_owned(),

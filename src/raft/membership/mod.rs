@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// Applies a committed change. Applying it twice has no further effect.
-    pub fn process(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
+    pub fn apply_change(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
             return ChangeOutcome::Unchanged;
@@ -204,7 +204,7 @@ pub const fn quorum(voters: usize) -> usize {
 /// The number of voters, and how many of them are reachable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QuorumStatus {
-    pub members: usize,
+    pub voters: usize,
     pub reachable: usize,
 }
 
@@ -213,21 +213,21 @@ impl QuorumStatus {
     pub fn of(voters: impl IntoIterator<Item = bool>) -> QuorumStatus {
         voters
             .into_iter()
-            .fold(QuorumStatus::default(), QuorumStatus::with)
+            .fold(QuorumStatus::default(), QuorumStatus::with_voter)
     }
 
     /// Returns the status with one more voter.
     #[must_use]
-    pub fn with(self, reachable: bool) -> QuorumStatus {
+    pub fn with_voter(self, reachable: bool) -> QuorumStatus {
         QuorumStatus {
-            members: self.members + 1,
+            voters: self.voters + 1,
             reachable: self.reachable + usize::from(reachable),
         }
     }
 
     /// Returns the size of a quorum.
     pub const fn needed(self) -> usize {
-        quorum(self.members)
+        quorum(self.voters)
     }
 
     /// Returns whether a quorum is reachable.
@@ -238,10 +238,10 @@ impl QuorumStatus {
 
 impl fmt::Display for QuorumStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let QuorumStatus { members, reachable } = self;
+        let QuorumStatus { voters, reachable } = self;
         write!(
             f,
-            "{members} managers, {reachable} reachable, {} needed",
+            "{voters} managers, {reachable} reachable, {} needed",
             self.needed()
         )
     }
@@ -250,7 +250,7 @@ impl fmt::Display for QuorumStatus {
 /// A removal that would leave no reachable quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("without it {reachable} managers are reachable, {needed} are needed")]
-pub struct Shortage {
+pub struct QuorumShortage {
     /// The reachable voters that would remain.
     pub reachable: usize,
     /// The size of a quorum after the removal.
@@ -262,13 +262,13 @@ pub struct Shortage {
 pub fn check_removal(
     voters: impl IntoIterator<Item = (u64, bool)>,
     raft_id: u64,
-) -> Result<(), Shortage> {
+) -> Result<(), QuorumShortage> {
     let remaining = voters.into_iter().filter(|(id, _)| *id != raft_id);
     let remaining = QuorumStatus::of(remaining.map(|(_, reachable)| reachable));
     if remaining.holds() {
         return Ok(());
     }
-    Err(Shortage {
+    Err(QuorumShortage {
         reachable: remaining.reachable,
         needed: remaining.needed(),
     })
@@ -304,8 +304,11 @@ mod tests {
             (Add, &old, ChangeOutcome::Unchanged),
         ] {
             let change = conf_change(0, kind, member);
-            assert_eq!(members.process(kind, &change), outcome);
-            assert_eq!(members.process(kind, &change), ChangeOutcome::Unchanged);
+            assert_eq!(members.apply_change(kind, &change), outcome);
+            assert_eq!(
+                members.apply_change(kind, &change),
+                ChangeOutcome::Unchanged
+            );
             assert_eq!(Members::from(&members.to_membership()), members);
         }
     }
@@ -313,7 +316,7 @@ mod tests {
     #[test]
     fn invalid_changes_are_rejected() {
         let mut members = Members::new(vec![member(1, "voter", "a:1")], vec![3]);
-        members.process(
+        members.apply_change(
             AddLearner,
             &conf_change(0, AddLearner, &member(2, "learner", "b:1")),
         );
@@ -379,15 +382,16 @@ mod tests {
                         "{count}, {up} up, without {removed}"
                     );
                 }
-                for joiner in [false, true] {
-                    let majority = 2 * (up + u64::from(joiner)) > count + 1;
-                    let result = status.with(joiner).holds();
-                    assert_eq!(result, majority, "{count}, {up} up, {joiner}");
-                    assert!(result || !joiner || !status.holds());
+                for joiner_is_up in [false, true] {
+                    let majority = 2 * (up + u64::from(joiner_is_up)) > count + 1;
+                    let result = status.with_voter(joiner_is_up).holds();
+                    assert_eq!(result, majority, "{count}, {up} up, {joiner_is_up}");
+                    // Adding a reachable voter never costs the quorum.
+                    assert!(result || !joiner_is_up || !status.holds());
                 }
             }
         }
-        let after = QuorumStatus::of([true, true, false]).with(true);
+        let after = QuorumStatus::of([true, true, false]).with_voter(true);
         assert_eq!(after.to_string(), "4 managers, 3 reachable, 3 needed");
     }
 }

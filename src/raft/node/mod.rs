@@ -690,7 +690,7 @@ impl<L: LogStore> Node<L> {
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
         let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
             .map_err(|error| unsupported(entry, error))?;
-        let outcome = self.members.process(kind, &change);
+        let outcome = self.members.apply_change(kind, &change);
         tracing::debug!(index = entry.index, ?outcome, "raft configuration change");
         // The first entry only adds the manager that created the cluster.
         if entry.index > 1 {

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 /// The most terms that `RollbackGuard::term_starts` keeps.
 const TERMS_MAX: usize = 256;
-/// The lost position of a member whose log contradicts its group's. No log ever reaches it.
+/// The value of `RollbackGuard::lost` once the log contradicts the group's. No log ever reaches it.
 const DIVERGED: LogPosition = LogPosition {
     index: u64::MAX,
     term: u64::MAX,
@@ -28,8 +28,8 @@ const DIVERGED: LogPosition = LogPosition {
 #[derive(Default)]
 pub(super) struct RollbackGuard {
     /// The highest committed index that this member acknowledged and no longer has, and the term of
-    /// the leader that revealed the loss. A log that ends in an earlier term may have other
-    /// entries.
+    /// the leader that revealed the loss. Zero if nothing is lost. The term matters because a log
+    /// that reaches the index in an earlier term may hold different entries.
     lost: LogPosition,
     /// The value of `lost` that was last written to disk.
     stored_lost: LogPosition,
@@ -57,7 +57,7 @@ impl RollbackGuard {
         })
     }
 
-    /// Records that the entry at `index` is committed in `term`.
+    /// Records that the entry with this index and term is committed.
     pub fn observe_commit(&mut self, index: u64, term: u64) {
         if self
             .term_starts
@@ -126,7 +126,8 @@ impl RollbackGuard {
         }
     }
 
-    /// Returns whether a member whose log ends at `last_index` may step the message.
+    /// Returns whether a member whose log ends at `last_index` may step the message. Also records
+    /// the loss if the message reveals one.
     pub fn allows(&mut self, message: &Message, last_index: u64, now: Instant) -> bool {
         let allowed = match message.get_msg_type() {
             _ if self.lost == DIVERGED => false,
@@ -150,7 +151,8 @@ impl RollbackGuard {
         allowed
     }
 
-    /// Writes any changed state to the log. After a full disk, the next call retries.
+    /// Lifts the restriction if the log has caught up, and writes any changed state to the log. A
+    /// full disk is not an error: the next call retries.
     pub fn persist(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
         if self.lost.index != 0
             && log.last_index() >= self.lost.index
@@ -195,7 +197,7 @@ impl RollbackGuard {
     }
 }
 
-/// Returns whether this member has committed an entry of another term than `term` at `index`.
+/// Returns whether this member has committed an entry at `index` whose term is not `term`.
 fn term_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, index: u64, term: u64) -> bool {
     let log = &raft.raft_log;
     if index > log.committed {

@@ -66,7 +66,7 @@ fn removal_requires_a_remaining_quorum() {
 
     // With one follower down, the other cannot be removed.
     let saved_data = group.crash(others[0]);
-    // The crashed member's last responses may still be in flight.
+    // This must hold even if the crashed member's last responses are still in flight.
     let result = block_on(leader.remove_member(others[1]));
     assert_eq!(result, Err(RaftError::CannotRemoveMember));
     assert_eq!(voter_ids(&leader).len(), 3);
@@ -171,8 +171,8 @@ fn repeated_transfers_lose_no_write() {
         acknowledged.push(group.write(&format!("{round}")).0);
         assert!(begin.elapsed() < Duration::from_secs(3), "round {round}");
         block_on(leader.transfer_leadership()).unwrap();
-        let (_, next, _) = group.leader(|id| id != old_leader_id);
-        assert!(next > term);
+        let (_, next_term, _) = group.leader(|id| id != old_leader_id);
+        assert!(next_term > term);
     }
     // Other tests in this process also increment the counter.
     assert!(changes() - before >= u64::from(rounds));
@@ -214,15 +214,15 @@ fn wedged_leader_transfers_leadership() {
         term,
     };
     leader.propose(proposal).unwrap();
-    let (_, next, _) = group.leader(|id| id != old_leader_id);
-    assert!(next > term);
+    let (_, next_term, _) = group.leader(|id| id != old_leader_id);
+    assert!(next_term > term);
     group.write("after");
     machine.0.with(|recording| recording.blocked = false);
     group.check_history(&[b"stuck".to_vec()]);
     group.stop();
 }
 
-// This lets a joiner that restarts with an empty log keep its raft ID.
+// A joiner that restarts with an empty log can keep its raft ID if it has acknowledged nothing.
 #[test]
 fn new_learner_has_acknowledged_nothing() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
@@ -241,7 +241,7 @@ fn new_learner_has_acknowledged_nothing() {
         if let Some(found) = status.members.iter().find(|m| m.raft_id == 2) {
             break found.clone();
         }
-        assert!(std::time::Instant::now() < deadline, "it is not shown");
+        assert!(std::time::Instant::now() < deadline, "no learner in status");
         std::thread::sleep(TICK);
     };
     assert_eq!((learner.match_index, learner.max_acked_index), (0, 0));

@@ -32,7 +32,7 @@ use crate::api::types::{Object, Version, WatchMessage, WatchRequest, object, wat
 use crate::services::control::METADATA_APPLIED_INDEX;
 use crate::storage::metrics::registered;
 use crate::storage::store::proposal::HistoryError;
-use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, Resumption, Store};
+use crate::storage::{Action, AnyObject, Change, RecvError, ResumeError, ResumedWatch, Store};
 
 /// Maximum filters (`WatchEntry`) per request. Every change is compared with each of them.
 const ENTRIES_MAX: usize = 1024;
@@ -127,7 +127,7 @@ impl Watch for WatchService {
 }
 
 struct Watcher {
-    changes: Resumption,
+    changes: ResumedWatch,
     filters: Vec<Filter>,
     include_old: bool,
     /// Index up to which all matching changes have been delivered.

@@ -41,6 +41,7 @@ impl<'a> ProgressMeter<'a> {
         ProgressMeter { observe, progress }
     }
 
+    /// Reports `bytes` more bytes as done. Fails if the observer cancels the operation.
     pub fn advance(&mut self, bytes: usize) -> Result<(), BackupError> {
         self.progress.bytes_done += bytes as u64;
         let flow = (self.observe)(self.progress);
@@ -59,7 +60,7 @@ pub struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Durably writes one file and adds it to the manifest.
+    /// Durably writes one file and lists it in `files`. `mode` is only recorded, for the restore.
     pub fn add(
         &mut self,
         path: &str,

@@ -31,7 +31,7 @@ pub struct Report {
     pub objects: TableCounts,
     /// Total number of index entries.
     pub index_entries: u64,
-    /// The first faults.
+    /// The first `LISTED_FAULTS_MAX` faults.
     pub faults: Vec<Fault>,
     /// Total number of faults.
     pub fault_count: u64,
@@ -141,8 +141,8 @@ impl Store {
 pub fn check(view: &View) -> Result<Report, StoreError> {
     let empty = DerivedData::default();
     let mut report = Report::default();
-    let expected = read_objects(view, empty.clone(), &mut report)?;
-    let actual = read_entries(view, empty, &mut report)?;
+    let expected = compute_expected(view, empty.clone(), &mut report)?;
+    let actual = read_stored(view, empty, &mut report)?;
     compare_counts(&expected, &actual, &mut report);
     compare_service_tasks(&expected, &actual, &mut report);
     compare_resource_names(&expected, &actual, &mut report);
@@ -161,8 +161,7 @@ pub fn check(view: &View) -> Result<Report, StoreError> {
     Ok(report)
 }
 
-/// Computes the expected derived data from the objects.
-fn read_objects(
+fn compute_expected(
     view: &View,
     mut data: DerivedData,
     report: &mut Report,
@@ -183,8 +182,7 @@ fn read_objects(
     Ok(data)
 }
 
-/// Reads the stored derived data.
-fn read_entries(
+fn read_stored(
     view: &View,
     mut data: DerivedData,
     report: &mut Report,
@@ -364,15 +362,15 @@ pub(super) fn locate_faults(
     let mut entries = view.rows_with_prefix(family, &[table_number, kind])?;
     while let Some((key, value)) = entries.next_row()? {
         let id = entry_owner(family, kind, key, value);
-        if !is_obsolete(key) && !is_derived(view, table, &id, family, key)? {
+        if !is_obsolete(key) && !is_expected_entry(view, table, &id, family, key)? {
             report.add(table, &id, name, FaultKind::Unexpected);
         }
     }
     Ok(())
 }
 
-/// Returns true if the object exists and should have this entry.
-fn is_derived(
+/// Returns true if the object exists and either should have this entry or is unreadable.
+fn is_expected_entry(
     view: &View,
     table: Table,
     id: &str,
@@ -390,7 +388,7 @@ fn is_derived(
     let derived_entries = derived_entries(view, &object)?;
     Ok(derived_entries
         .iter()
-        .any(|(other, name, _)| *other == family && name == key))
+        .any(|(entry_family, entry_key, _)| *entry_family == family && entry_key == key))
 }
 
 fn try_decode_row(view: &View, row: &[u8], sealed: &[u8]) -> Option<AnyObject> {
@@ -426,13 +424,13 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
         return records::id_offset(kind);
     };
     let value = key.get(keys::INDEX_HEAD_BYTES..).unwrap_or_default();
-    let text = || take_text(value).map_or(0, |(_, rest)| value.len() - rest.len());
+    let text_bytes = || take_text(value).map_or(0, |(_, rest)| value.len() - rest.len());
     keys::INDEX_HEAD_BYTES
         + match (index.form(), index) {
             (Form::Hashed, _) => INDEX_HASH_BYTES,
             (Form::Reference, _) => keys::reference_bytes(value),
-            (Form::Clear, Index::ServiceSlot) => text() + size_of::<u64>(),
-            (Form::Clear, Index::Node) => text(),
+            (Form::Clear, Index::ServiceSlot) => text_bytes() + size_of::<u64>(),
+            (Form::Clear, Index::Node) => text_bytes(),
             (Form::Clear, _) => size_of::<i32>(),
         }
 }

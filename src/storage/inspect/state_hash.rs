@@ -83,8 +83,7 @@ pub struct HashResult {
     pub hash: Result<StateHash, String>,
 }
 
-/// Number of recent results kept.
-const HISTORY_LEN: usize = 4;
+const RESULTS_KEPT: usize = 4;
 
 /// A cheaply cloneable handle to the most recent state hashes.
 #[derive(Clone)]
@@ -117,7 +116,7 @@ impl StateHashes {
         self.wait(timeout, |result| result.index > index).await
     }
 
-    /// Waits up to `timeout` for the result at `index`. Returns `None` if that index was skipped.
+    /// Waits up to `timeout` for the result at `index`. Returns `None` if it was not hashed.
     pub async fn at(&self, index: u64, timeout: Duration) -> Option<HashResult> {
         let result = self.wait(timeout, |result| result.index >= index).await;
         result.filter(|result| result.index == index)
@@ -160,7 +159,7 @@ async fn hash_loop(
         }
         results.send_modify(|history| {
             history.push_back(HashResult { index, hash });
-            let excess = history.len().saturating_sub(HISTORY_LEN);
+            let excess = history.len().saturating_sub(RESULTS_KEPT);
             history.drain(..excess);
         });
     }
@@ -233,7 +232,7 @@ pub(crate) mod tests {
         }
         assert_eq!(
             results[0].index, 4,
-            "the first entry of a term marks nothing"
+            "the first entry of a term is not a marker"
         );
         assert!(results[0].hash.is_ok());
         assert!(results.iter().all(|one| *one == results[0]), "{results:?}");

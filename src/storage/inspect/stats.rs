@@ -212,7 +212,7 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
     while let Some((key, sealed)) = cursor.next_row()? {
         stats.rows += 1;
         stats.sealed_bytes += (key.len() + sealed.len()) as u64;
-        match rows::plain_bytes(sealed) {
+        match rows::payload_len(sealed) {
             Some(bytes) => {
                 stats.live_bytes += bytes;
                 stats.largest_bytes = stats.largest_bytes.max(bytes);

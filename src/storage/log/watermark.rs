@@ -67,7 +67,7 @@ fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Watermark
 pub struct WatermarkFile {
     path: PathBuf,
     file: File,
-    /// Number of the last write; its slot is the number modulo two.
+    /// The sequence number of the last write, which went to slot `sequence % 2`.
     sequence: u64,
     watermark: Watermark,
 }

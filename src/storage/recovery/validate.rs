@@ -6,7 +6,7 @@
 //! | Condition | Result |
 //! |---|---|
 //! | A < T | error: the database lost compacted entries |
-//! | A is an unfinished snapshot install | reset the log to A |
+//! | a snapshot install at A is unfinished | reset the log to A |
 //! | L < max(A, C, watermark) | error: the log lost its tail |
 //! | the term at A or at the watermark differs | error: the log has a different history |
 //! | the watermark is unreadable, or the hard state has too low a term | error: records were lost |
@@ -66,7 +66,7 @@ pub enum ValidationError {
         last: u64,
         /// The highest index known to have existed.
         expected: u64,
-        /// The evidence for `expected`.
+        /// How that is known: the entry was "applied", "committed" or "written and synced".
         evidence: &'static str,
     },
     #[error(
@@ -88,7 +88,7 @@ pub enum ValidationError {
         "the database ends at entry {applied}, but the log is compacted up to entry \
          {truncated}; {ADVICE_RESTORE}"
     )]
-    StateBehind { applied: u64, truncated: u64 },
+    DatabaseBehind { applied: u64, truncated: u64 },
     #[error(
         "the log has no member identity, but data is present; {ADVICE_RESTORE}. \
          --accept-log-loss cannot replace a missing log: on a single manager, restore the output \
@@ -138,7 +138,7 @@ pub fn validate(disk: &DiskState) -> RecoveryAction {
         term: disk.applied.term,
     };
     if disk.applied.index < disk.truncated.index {
-        return RecoveryAction::Refuse(ValidationError::StateBehind {
+        return RecoveryAction::Refuse(ValidationError::DatabaseBehind {
             applied: disk.applied.index,
             truncated: disk.truncated.index,
         });
@@ -154,7 +154,7 @@ pub fn validate(disk: &DiskState) -> RecoveryAction {
     }
 }
 
-/// Returns the first evidence that the log is incomplete.
+/// Returns the first evidence that the log is incomplete or has a different history.
 fn find_loss(disk: &DiskState) -> Option<ValidationError> {
     let watermark = match &disk.watermark {
         Ok(watermark) => watermark,
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn term_mismatch_is_rejected() {
+    fn term_mismatch_lost_term_and_missing_watermark_are_rejected() {
         assert!(matches!(
             rejection(|disk| disk.term_at_applied = Some(1)),
             ValidationError::TermMismatch {
@@ -315,7 +315,7 @@ mod tests {
         let rejection = rejection(|disk| disk.applied = Applied { index: 9, term: 1 });
         assert_eq!(
             rejection,
-            ValidationError::StateBehind {
+            ValidationError::DatabaseBehind {
                 applied: 9,
                 truncated: 10
             }

@@ -40,20 +40,20 @@ impl From<StoreError> for ResumeError {
 }
 
 /// A stream of [`EventBatch`]es that begins in the past; dropping it unsubscribes.
-pub struct Resumption {
+pub struct ResumedWatch {
     store: Store,
     interests: Vec<Interest>,
     /// Batches read from the log but not yet delivered.
     replayed: VecDeque<EventBatch>,
     /// Everything up to this entry has been read from the log.
-    read_index: u64,
+    last_read: u64,
     phase: Phase,
 }
 
 enum Phase {
     /// Too far behind to subscribe yet.
     Behind,
-    /// Subscribed after index `until`, and still replaying up to it.
+    /// Replaying the log up to index `until`, while `live` queues the later changes.
     CatchingUp {
         until: u64,
         live: Subscription,
@@ -68,24 +68,24 @@ impl Store {
         &self,
         version: u64,
         interests: &[Interest],
-    ) -> Result<Resumption, ResumeError> {
+    ) -> Result<ResumedWatch, ResumeError> {
         let proposer = self.history_source()?;
         let position = proposer.position().ok_or(HistoryError::NoVersion)?;
         let applied = self.applied();
         if version > position.commit.max(applied) {
             return Err(HistoryError::OutOfBounds.into());
         }
-        let mut resumption = Resumption {
+        let mut watch = ResumedWatch {
             store: self.clone(),
             interests: interests.to_vec(),
             replayed: VecDeque::new(),
-            read_index: version,
+            last_read: version,
             phase: Phase::Behind,
         };
-        resumption.advance_phase();
+        watch.advance_phase();
         // Read the first chunk now, to fail early if the version is compacted.
-        resumption.read_chunk().await?;
-        Ok(resumption)
+        watch.read_chunk().await?;
+        Ok(watch)
     }
 
     fn history_source(&self) -> Result<Arc<dyn Proposer>, HistoryError> {
@@ -94,7 +94,7 @@ impl Store {
     }
 }
 
-impl Resumption {
+impl ResumedWatch {
     /// Waits for the next batch. An error ends the subscription.
     pub async fn recv(&mut self) -> Result<EventBatch, ResumeError> {
         loop {
@@ -116,16 +116,16 @@ impl Resumption {
 
     fn advance_phase(&mut self) {
         if let Phase::Behind = self.phase
-            && self.store.applied().saturating_sub(self.read_index) <= OVERLAP_ENTRIES
+            && self.store.applied().saturating_sub(self.last_read) <= OVERLAP_ENTRIES
         {
             let interests = &self.interests;
             let (until, mut live) = self.store.view_and_watch(interests, |tx| tx.applied());
             // The version may be one that is committed but not applied here yet.
-            live.skip_through(until.max(self.read_index));
+            live.skip_through(until.max(self.last_read));
             self.phase = Phase::CatchingUp { until, live };
         }
         let caught_up = match &self.phase {
-            Phase::CatchingUp { until, .. } => self.read_index >= *until,
+            Phase::CatchingUp { until, .. } => self.last_read >= *until,
             _ => false,
         };
         if caught_up
@@ -143,7 +143,7 @@ impl Resumption {
             Phase::CatchingUp { until, .. } => *until,
             Phase::Behind => self.store.applied(),
         };
-        let (from, to) = (self.read_index, end.min(self.read_index + CHUNK_ENTRIES));
+        let (from, to) = (self.last_read, end.min(self.last_read + CHUNK_ENTRIES));
         if from >= to {
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl Resumption {
         let interests = self.interests.clone();
         let batches = blocking(move || read_batches(&store, from, to, &interests)).await?;
         self.replayed.extend(batches);
-        self.read_index = to;
+        self.last_read = to;
         self.advance_phase();
         Ok(())
     }

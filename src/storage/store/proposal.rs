@@ -143,7 +143,7 @@ fn action_bytes(table: Table, payload_bytes: usize) -> usize {
         + payload_bytes
 }
 
-/// Returns the encoded size of one change.
+/// Returns the encoded size of one change: a `StoreAction` with its field key and length prefix.
 pub(crate) fn change_bytes(table: Table, payload_bytes: usize) -> usize {
     let action = action_bytes(table, payload_bytes);
     key_len(FIELD_ACTION) + encoded_len_varint(action as u64) + action
@@ -152,10 +152,10 @@ pub(crate) fn change_bytes(table: Table, payload_bytes: usize) -> usize {
 /// Encodes a request of known size.
 pub fn encode<'a>(
     id: u64,
-    bytes: usize,
+    encoded_len: usize,
     changes: impl Iterator<Item = (Action, Table, &'a Bytes)>,
 ) -> Vec<u8> {
-    let mut out = Vec::with_capacity(bytes);
+    let mut out = Vec::with_capacity(encoded_len);
     if id != 0 {
         encode_key(FIELD_ID, WireType::Varint, &mut out);
         encode_varint(id, &mut out);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_and_broken_requests() {
+    fn unknown_action_decodes_but_truncated_request_fails() {
         // An action with kind 9 and an unknown target field 99.
         let mut action = Vec::new();
         encode_key(1, WireType::Varint, &mut action);

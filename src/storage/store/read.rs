@@ -82,7 +82,7 @@ impl State {
     /// Returns the suffixes of the index keys under a plain `T I value` prefix, in order.
     fn suffixes(&self, value_prefix: &[u8]) -> Result<Vec<Key>, StoreError> {
         let mut suffixes = Vec::new();
-        rows::each_suffix(&self.view, value_prefix, |suffix| {
+        rows::for_each_index_suffix(&self.view, value_prefix, |suffix| {
             suffixes.push(Key::from(suffix));
             Ok(())
         })?;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::storage::StoreError;
 use crate::storage::db::{Db, Rows, View};
 use crate::storage::tables::object::{AnyObject, Table};
-use crate::storage::tables::rows::{self, OpenRow};
+use crate::storage::tables::rows::{self, DecryptedRow};
 
 /// An object that differs between the two sides.
 #[derive(Debug, Clone, PartialEq)]
@@ -128,7 +128,7 @@ pub(in crate::storage) fn diff_table(
     }
 }
 
-type KeyedRow = Option<(Vec<u8>, Result<OpenRow, StoreError>)>;
+type KeyedRow = Option<(Vec<u8>, Result<DecryptedRow, StoreError>)>;
 
 /// Compares the two rows of one ID.
 fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {

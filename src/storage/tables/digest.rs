@@ -1,6 +1,6 @@
 //! Compact summaries of tasks and tables.
 //!
-//! The counts are stored, in the same batch as the objects that they describe.
+//! The counts are written in the same batch as the objects that they describe.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use super::object::Table;
 use crate::api::types::{Task, TaskState};
 use crate::storage::codec::Record;
 
-/// Maximum length of `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
+/// The most entries in `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
 /// service's tasks.
 pub const SERVICE_NAMES_MAX: usize = 32;
 /// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn records_round_trip_and_stay_small() {
+    fn discarded_record_stays_within_its_size_limit() {
         let mut discarded = Discarded::default();
         for index in 0..5000 {
             discarded.record(u64::MAX - 5000 + index);

@@ -18,16 +18,15 @@ use crate::storage::tables::object::{AnyObject, Table};
 /// Size of a row header: u64be entry index and u32be payload length.
 pub const HEADER_BYTES: usize = 12;
 
-/// A decrypted row.
-pub struct OpenRow {
+pub struct DecryptedRow {
     /// The index of the log entry that wrote the row.
     pub index: u64,
     /// The object's protobuf bytes.
     pub payload: Vec<u8>,
 }
 
-impl OpenRow {
-    /// Decodes the object of the row with this key.
+impl DecryptedRow {
+    /// Decodes the object. `key` is the row's key, which determines the table.
     pub fn decode(&self, key: &[u8]) -> Result<AnyObject, StoreError> {
         let decode_error = |reason: String| {
             StoreError::corrupt(format!(
@@ -90,7 +89,7 @@ pub fn put(
 }
 
 /// Authenticates and decrypts a row.
-pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
+pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreError> {
     let family = family_of_row(key);
     let corrupt = |reason: String| {
         StoreError::corrupt(format!(
@@ -109,14 +108,14 @@ pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<OpenRow, StoreError> {
     if opened.body.len() != length as usize {
         return Err(corrupt("length does not match the header".into()));
     }
-    Ok(OpenRow {
+    Ok(DecryptedRow {
         index,
         payload: opened.body,
     })
 }
 
 /// Returns the payload length from a row's header, without authenticating it.
-pub fn plain_bytes(sealed: &[u8]) -> Option<u64> {
+pub fn payload_len(sealed: &[u8]) -> Option<u64> {
     let peek = Sealer::peek(HEADER_BYTES, sealed).ok()?;
     let length = peek.header.get(8..)?.try_into().ok()?;
     Some(u64::from(u32::from_be_bytes(length)))
@@ -124,7 +123,7 @@ pub fn plain_bytes(sealed: &[u8]) -> Option<u64> {
 
 /// Calls `f`, in order, with the suffix of each index key under `value_prefix`, which consists of
 /// the table byte, the index byte and the unhashed value.
-pub fn each_suffix(
+pub fn for_each_index_suffix(
     view: &View,
     value_prefix: &[u8],
     mut f: impl FnMut(&[u8]) -> Result<(), StoreError>,

@@ -105,7 +105,8 @@ impl EngineState {
     }
 }
 
-/// Imports the directory and prints the next steps. Never returns `false`: corruption is an error.
+/// Imports the directory and prints the next steps. Returns whether the source is intact, which is
+/// always true because corruption is an error.
 pub fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let summary = import(arguments)?;

@@ -53,7 +53,7 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-/// Prints the report. Succeeds if no corruption was found.
+/// Verifies the directory and prints the report.
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let inspection = match Directory::open(&arguments.dir, &keys) {
@@ -63,6 +63,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
             return Ok(Outcome::Corrupt);
         }
         Err(error) if arguments.format.format == Format::Table => return Err(error),
+        // Corruption in an Engine's directory already fails `open`. Report it in the chosen format.
         Err(error) => {
             let Corruption {
                 file,

@@ -82,7 +82,7 @@ impl Data {
             if entry.index > self.state.applied.index && entry.entry_type != EntryType::EntryNormal
             {
                 let (kind, change) = convert::decode_conf_change(0, &entry.data).unwrap();
-                members.process(kind, &change);
+                members.apply_change(kind, &change);
             }
         }
         members

@@ -474,7 +474,7 @@ impl RowVerifier {
                     let text = error.to_string();
                     let (file, offset) = parse_location(&text);
                     let resume_key = match (&file, offset) {
-                        (Some(file), Some(offset)) => table_file::end_of_block(file, offset),
+                        (Some(file), Some(offset)) => table_file::key_after_block(file, offset),
                         _ => None,
                     };
                     let location = file.clone().zip(offset);

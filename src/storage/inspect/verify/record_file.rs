@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::table_file::{CorruptRegion, masked};
+use super::table_file::{CorruptRegion, mask_crc};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -107,5 +107,5 @@ fn record_bytes(bytes: &[u8]) -> Option<usize> {
     let length = usize::from(u16::from_le_bytes([low, high])) + number_bytes;
     let data = rest.get(..length)?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), data);
-    (u32::from_le_bytes([c0, c1, c2, c3]) == masked(crc)).then_some(HEADER_BYTES + length)
+    (u32::from_le_bytes([c0, c1, c2, c3]) == mask_crc(crc)).then_some(HEADER_BYTES + length)
 }

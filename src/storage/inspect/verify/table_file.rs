@@ -11,18 +11,18 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const FOOTER_BYTES: usize = 53;
-const HANDLES_BYTES: usize = 40;
+const FOOTER_HANDLES_BYTES: usize = 40;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 /// The compression byte and checksum after each block.
 const TRAILER_BYTES: usize = 5;
 /// Largest block that is read; the filter of an 8 MiB file takes about 20 KiB.
 const BLOCK_BYTES_MAX: u64 = 256 << 20;
-/// Kinds of checksums.
+// RocksDB's `ChecksumType`.
 const CHECKSUM_NONE: u8 = 0;
 const CHECKSUM_CRC32C: u8 = 1;
 const CHECKSUM_XXH3: u8 = 4;
 
-/// Kinds of compression.
+// RocksDB's `CompressionType`.
 const COMPRESSION_NONE: u8 = 0;
 const COMPRESSION_LZ4: u8 = 4;
 const COMPRESSION_ZSTD: u8 = 7;
@@ -53,7 +53,7 @@ pub fn verify(path: &Path) -> io::Result<BlockReport> {
 }
 
 /// Returns a key that separates the block at `offset` from the next, if the index is readable.
-pub fn end_of_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
+pub fn key_after_block(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let file = File::open(path).ok()?;
     let footer_offset = file
         .metadata()
@@ -94,7 +94,7 @@ fn decompress(compression: u8, block: Vec<u8>) -> Option<Vec<u8>> {
 
 /// A block's location, excluding its trailer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Handle {
+struct BlockHandle {
     offset: u64,
     bytes: u64,
 }
@@ -118,7 +118,7 @@ fn verify_blocks(
         Err(error) => return Ok(Err(error)),
     };
     result.intact_blocks += 1;
-    let Some(meta_blocks) = handles_in(&metaindex_bytes) else {
+    let Some(meta_blocks) = metaindex_handles(&metaindex_bytes) else {
         return Ok(corrupt(metaindex.offset, "corrupt metaindex block"));
     };
     let blocks = match read_index(file, footer_offset, index, checksum_type)? {
@@ -128,6 +128,7 @@ fn verify_blocks(
             Vec::new()
         }
     };
+    // Count the index block itself, if it was readable.
     result.intact_blocks += u64::from(!blocks.is_empty());
     for handle in meta_blocks.into_iter().chain(blocks) {
         match read_block(file, footer_offset, handle, checksum_type)? {
@@ -139,12 +140,12 @@ fn verify_blocks(
 }
 
 /// The separator key and location of each data block.
-type Index = Vec<(Vec<u8>, Handle)>;
+type Index = Vec<(Vec<u8>, BlockHandle)>;
 
 fn read_index(
     file: &File,
     footer_offset: u64,
-    index: Handle,
+    index: BlockHandle,
     checksum_type: u8,
 ) -> io::Result<Result<Index, CorruptRegion>> {
     let block = match read_block(file, footer_offset, index, checksum_type)? {
@@ -161,7 +162,7 @@ fn read_index(
 }
 
 fn index_entries(block: &[u8]) -> Option<Index> {
-    let mut entries = entries_in(block)?;
+    let mut entries = strip_restart_points(block)?;
     let mut result = Vec::new();
     while !entries.is_empty() {
         let shared = take_varint(&mut entries)?;
@@ -185,14 +186,14 @@ fn corrupt<T>(offset: u64, reason: &str) -> Result<T, CorruptRegion> {
 }
 
 /// Returns the checksum type and the metaindex and index handles.
-fn parse_footer(footer: &[u8; FOOTER_BYTES]) -> Option<(u8, Handle, Handle)> {
+fn parse_footer(footer: &[u8; FOOTER_BYTES]) -> Option<(u8, BlockHandle, BlockHandle)> {
     let (body, magic) = footer.split_last_chunk::<8>()?;
     let (body, version) = body.split_last_chunk::<4>()?;
     if u64::from_le_bytes(*magic) != MAGIC || !(1..=5).contains(&u32::from_le_bytes(*version)) {
         return None;
     }
     let (checksum_type, mut handles) = body.split_first()?;
-    debug_assert_eq!(handles.len(), HANDLES_BYTES);
+    debug_assert_eq!(handles.len(), FOOTER_HANDLES_BYTES);
     let metaindex = take_handle(&mut handles)?;
     let index = take_handle(&mut handles)?;
     let is_supported = matches!(
@@ -211,10 +212,10 @@ fn parse_footer(footer: &[u8; FOOTER_BYTES]) -> Option<(u8, Handle, Handle)> {
 fn read_block(
     file: &File,
     footer_offset: u64,
-    handle: Handle,
+    handle: BlockHandle,
     checksum_type: u8,
 ) -> io::Result<Result<Vec<u8>, CorruptRegion>> {
-    let Handle { offset, bytes } = handle;
+    let BlockHandle { offset, bytes } = handle;
     let block_end = offset
         .saturating_add(bytes)
         .saturating_add(TRAILER_BYTES as u64);
@@ -231,7 +232,7 @@ fn read_block(
     };
     let stored = u32::from_le_bytes(*stored);
     let matches = match checksum_type {
-        CHECKSUM_CRC32C => stored == masked(crc32c::crc32c(body)),
+        CHECKSUM_CRC32C => stored == mask_crc(crc32c::crc32c(body)),
         CHECKSUM_XXH3 => stored == xxh3(body),
         _ => true,
     };
@@ -243,7 +244,7 @@ fn read_block(
 }
 
 /// Applies RocksDB's CRC mask, which keeps checksums over embedded CRCs strong.
-pub fn masked(crc: u32) -> u32 {
+pub fn mask_crc(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
@@ -254,9 +255,8 @@ fn xxh3(body: &[u8]) -> u32 {
     hash ^ u32::from(*compression).wrapping_mul(0x6b90_83d9)
 }
 
-/// Parses the block handles from a metaindex block.
-fn handles_in(block: &[u8]) -> Option<Vec<Handle>> {
-    let mut entries = entries_in(block)?;
+fn metaindex_handles(block: &[u8]) -> Option<Vec<BlockHandle>> {
+    let mut entries = strip_restart_points(block)?;
     let mut handles = Vec::new();
     while !entries.is_empty() {
         let _shared = take_varint(&mut entries)?;
@@ -270,15 +270,14 @@ fn handles_in(block: &[u8]) -> Option<Vec<Handle>> {
     Some(handles)
 }
 
-/// Strips the restart point array from a block.
-fn entries_in(block: &[u8]) -> Option<&[u8]> {
+fn strip_restart_points(block: &[u8]) -> Option<&[u8]> {
     let (body, restarts) = block.split_last_chunk::<4>()?;
     let restarts = usize::try_from(u32::from_le_bytes(*restarts)).ok()?;
     body.get(..body.len().checked_sub(restarts.checked_mul(4)?)?)
 }
 
-fn take_handle(bytes: &mut &[u8]) -> Option<Handle> {
-    Some(Handle {
+fn take_handle(bytes: &mut &[u8]) -> Option<BlockHandle> {
+    Some(BlockHandle {
         offset: take_varint(bytes)?,
         bytes: take_varint(bytes)?,
     })

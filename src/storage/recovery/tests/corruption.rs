@@ -4,6 +4,9 @@
 use super::*;
 use crate::storage::tests::support::scaled;
 
+/// An offset within a log batch that is past the header, in the entry data.
+const INSIDE_ENTRY: usize = 30;
+
 #[test]
 fn corrupt_entry_error_names_file_and_index() {
     let temp = TempDir::new().unwrap();
@@ -14,7 +17,7 @@ fn corrupt_entry_error_names_file_and_index() {
     stores.log.update_watermark().unwrap();
     let location = scan::locate(stores.log.dir(), 8).unwrap();
     drop(stores);
-    flip_bits(&location.file, location.offset as usize + 30, 1);
+    flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
 
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     let name = location.file.file_name().unwrap().to_str().unwrap();
@@ -33,6 +36,7 @@ fn corrupt_entry_error_names_file_and_index() {
         stores.log.entries(6, 8, u64::MAX).unwrap(),
         [entry(6), entry(7)]
     );
+    // Entry 8 was replaced by an empty entry.
     assert_eq!(stores.log.last_index(), 8);
     drop(stores);
     let stores = open(temp.path(), &options()).unwrap();
@@ -53,7 +57,7 @@ fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     stores.log.close().unwrap();
     let location = scan::locate(stores.log.dir(), 9).unwrap();
     drop(stores);
-    flip_bits(&location.file, location.offset as usize + 30, 1);
+    flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("entry 9 cannot be read"), "{error}");
     assert!(error.contains("--accept-log-loss"), "{error}");
@@ -81,7 +85,7 @@ fn corrupt_entries_around_applied_index_are_discarded_on_request() {
     stores.log.update_watermark().unwrap();
     let location = scan::locate(stores.log.dir(), 7).unwrap();
     drop(stores);
-    flip_bits(&location.file, location.offset as usize + 30, 1);
+    flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
     assert!(open(temp.path(), &options()).is_err());
 
     let stores = open(temp.path(), &options_accepting_loss()).unwrap();
@@ -101,7 +105,7 @@ fn corrupt_applied_entry_at_the_watermark_is_tolerated() {
     apply(&stores, 6);
     let location = scan::locate(stores.log.dir(), 5).unwrap();
     drop(stores);
-    flip_bits(&location.file, location.offset as usize + 30, 1);
+    flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
 
     let stores = open(temp.path(), &options()).unwrap();
     assert!(stores.log.term(5).is_err());
@@ -414,7 +418,7 @@ fn corruption_in_every_applied_entry_is_tolerated() {
         assert!(log_files(temp.path()).len() > 1);
         for index in 1..=APPLIED {
             let location = scan::locate(&temp.path().join("raft/log"), index).unwrap();
-            flip_bits(&location.file, location.offset as usize + 30, 1);
+            flip_bits(&location.file, location.offset as usize + INSIDE_ENTRY, 1);
         }
 
         let before = files_below(temp.path());
