@@ -160,7 +160,7 @@ impl Manager {
         let lookup = LeaderLookup::new(
             Arc::new(diagnostics.clone()),
             config.raft_tick,
-            wiring::node_names(&store),
+            wiring::node_formatter(&store),
         );
         let services = wiring::Services::new(
             &config,

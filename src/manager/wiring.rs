@@ -69,7 +69,7 @@ pub struct Services {
     migration: MigrationService,
     node_id: String,
     member: Handle,
-    roles: Arc<RoleManager>,
+    role_manager: Arc<RoleManager>,
     root_rotation: Arc<RootRotation>,
     root_key: RootKeyService,
     scheduler: Scheduler,
@@ -165,7 +165,7 @@ impl Services {
             .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
-            roles: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
+            role_manager: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
             root_rotation: Arc::new(RootRotation(config.security.clone())),
             root_key,
             explainer: Explainer::new(store.clone(), scheduler.shared_view()),
@@ -190,14 +190,13 @@ impl Services {
             Arc::new(ReplicatedOrchestrator::default()),
             Arc::new(JobOrchestrator::default()),
             Arc::new(GlobalOrchestrator::default()),
-            self.roles.clone(),
+            self.role_manager.clone(),
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),
         ]
     }
 
-    /// Returns the collector of monitoring facts.
     pub(super) fn collector(&self) -> Arc<Collector> {
         self.collector.clone()
     }
@@ -280,7 +279,7 @@ pub(super) fn rendezvous(config: &ManagerConfig, member: &Handle, store: &Store)
     }
 }
 
-/// The raft group as the Control API sees it.
+/// The raft group as the Control API, the node GC and the role manager see it.
 struct RaftMembers(Handle);
 
 impl MembershipView for RaftMembers {
@@ -357,12 +356,11 @@ impl GroupControl for RaftMembers {
     }
 }
 
-/// The poll interval for membership changes.
-const MANAGERS_INTERVAL: Duration = Duration::from_millis(250);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while the manager list is empty. The first agent session waits for that list.
-const FIRST_MANAGER_INTERVAL: Duration = Duration::from_millis(10);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns a predicate for nodes that exist. A read error counts as existing.
+/// Returns a predicate that tests whether a node exists. It returns true on a read error.
 pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
@@ -371,8 +369,8 @@ pub(super) fn node_exists(store: &Store) -> impl Fn(&str) -> bool + Send + Sync 
     }
 }
 
-/// Returns a function that formats a node as `hostname (ID)`, or as its ID.
-pub(super) fn node_names(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
+/// Returns a function that formats a node as `hostname (ID)`, or as its ID if it has no hostname.
+pub(super) fn node_formatter(store: &Store) -> impl Fn(&str) -> String + Send + Sync + 'static {
     let store = store.clone();
     move |node_id| {
         let node = store.view(|tx| tx.get::<Node>(node_id)).ok().flatten();
@@ -412,9 +410,9 @@ pub(super) fn watch_managers(
     tokio::spawn(async move {
         loop {
             let interval = if last_members.is_empty() {
-                FIRST_MANAGER_INTERVAL
+                INITIAL_POLL_INTERVAL
             } else {
-                MANAGERS_INTERVAL
+                MEMBERSHIP_POLL_INTERVAL
             };
             tokio::select! {
                 () = list.closed() => return,

@@ -41,8 +41,8 @@ impl Managers for NodeManagers {
             return Some(Address::Unix(self.local_socket.clone()));
         }
         // The list may still include this node after its manager has stopped.
-        let others = self.remotes.select(&[&self.node_id]);
-        let remote = others.or_else(|_| self.remotes.select(&[])).ok()?;
+        let other_manager = self.remotes.select(&[&self.node_id]);
+        let remote = other_manager.or_else(|_| self.remotes.select(&[])).ok()?;
         Some(Address::tcp(&remote.addr))
     }
 

@@ -1,8 +1,8 @@
 //! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
 //! Entries that queued up during a write are applied as one batch. Other tasks, such as a sync, run
-//! in queue order between the entries. The applier waits out a full disk. Any other failure is
-//! fatal, because a member that skipped an entry would diverge from its peers.
+//! in queue order between the entries. On a full disk the applier waits for space. Any other
+//! failure is fatal, because a member that skipped an entry would diverge from its peers.
 
 use super::config::Retention;
 use super::convert;
@@ -24,8 +24,8 @@ use raft_engine::env::FileSystem;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Entries per batch. Small batches let writers proceed while the rest is applied; with large ones,
-/// the writers and the applier alternate and half the machine idles.
+/// Maximum entries per batch. Small batches let writers proceed while the rest is applied; with
+/// large ones, the writers and the applier take turns instead of running in parallel.
 const BATCH_ENTRIES_MAX: usize = 64;
 /// A batch is not extended once it holds this many bytes.
 const BATCH_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -35,8 +35,7 @@ const BACKLOG_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const BACKLOG_TASKS_MAX: usize = 960;
 /// The queue's capacity. The margin is for tasks without entries, which are rare.
 const TASKS_MAX: usize = BACKLOG_TASKS_MAX + 64;
-/// Log bytes that [`replay`] reads at a time.
-const REPLAY_BYTES: u64 = 1024 * 1024;
+const REPLAY_BATCH_BYTES: u64 = 1024 * 1024;
 /// The name of the cluster object that holds the raft settings.
 const DEFAULT_CLUSTER: &str = "default";
 
@@ -192,7 +191,7 @@ impl ApplyQueue {
                 channel,
                 inbox,
                 applied,
-                retry: None,
+                task_to_retry: None,
                 abandoned: false,
             },
         )
@@ -241,8 +240,8 @@ impl ApplyQueue {
         Ok(result)
     }
 
-    /// Records that the log now starts after the snapshot at `index`.
-    pub fn log_reset(&mut self, index: u64) -> Result<(), Fatal> {
+    /// Queues the last step of an installation. The log must already have been reset to `index`.
+    pub fn finish_install(&mut self, index: u64) -> Result<(), Fatal> {
         self.dispatched = index;
         self.send(Task::FinishInstall)
     }
@@ -285,7 +284,7 @@ pub struct Applier<M> {
     inbox: Arc<Inbox>,
     applied: u64,
     /// The task that found the disk full.
-    retry: Option<Task>,
+    task_to_retry: Option<Task>,
     /// Whether all tasks but `EndTerm` are skipped, because the store must be reopened or the
     /// member is stopping with a full disk. The next start applies the remaining entries.
     abandoned: bool,
@@ -306,9 +305,9 @@ impl<M: StateMachine> Applier<M> {
 
     /// Runs at most one task.
     pub fn step(&mut self) -> Result<ApplyStep, Fatal> {
-        let is_retry = self.retry.is_some();
+        let is_retry = self.task_to_retry.is_some();
         self.abandoned |= is_retry && self.inbox.is_stopping();
-        let Some(task) = self.retry.take().or_else(|| self.channel.pop()) else {
+        let Some(task) = self.task_to_retry.take().or_else(|| self.channel.pop()) else {
             return Ok(ApplyStep::Idle);
         };
         match self.run(&task) {
@@ -321,14 +320,14 @@ impl<M: StateMachine> Applier<M> {
             }
             Err(DiskError::NeedsReopen(reason)) => {
                 self.abandoned = true;
-                self.report_full(reason);
+                self.end_term_on_full_disk(reason);
                 self.inbox.report(|progress| progress.needs_reopen = true);
             }
             Err(DiskError::Full(reason)) => {
                 if !is_retry {
-                    self.report_full(reason);
+                    self.end_term_on_full_disk(reason);
                 }
-                self.retry = Some(task);
+                self.task_to_retry = Some(task);
                 return Ok(ApplyStep::DiskFull);
             }
         }
@@ -387,7 +386,7 @@ impl<M: StateMachine> Applier<M> {
         });
     }
 
-    fn report_full(&mut self, reason: String) {
+    fn end_term_on_full_disk(&mut self, reason: String) {
         tracing::error!(%reason, "cannot write the store; waiting for disk space");
         self.machine
             .end_term(ProposeError::DiskFull(reason.clone()));
@@ -542,7 +541,7 @@ pub fn replay<F: FileSystem>(log: &RaftLog<F>, store: &Store) -> Result<u64, Rep
     let mut next = first;
     let mut members = Members::from(&store.membership());
     while next <= log.last_index() {
-        let entries = log.entries(next, log.last_index() + 1, REPLAY_BYTES)?;
+        let entries = log.entries(next, log.last_index() + 1, REPLAY_BATCH_BYTES)?;
         let Some(last) = entries.last() else { break };
         next = last.index + 1;
         let mut batch = Vec::with_capacity(entries.len());

@@ -9,7 +9,7 @@ pub struct Membership {
     /// Voters and learners, as raft-rs needs them.
     pub conf_state: ConfState,
     pub members: Vec<RaftMember>,
-    /// Raft IDs that will never be used again.
+    /// Raft IDs of removed members. They are never reused.
     pub removed: Vec<u64>,
 }
 

@@ -23,7 +23,7 @@ fn run_ok(node: &Swarmd, line: &str) -> String {
 }
 
 #[track_caller]
-fn assert_reports(node: &Swarmd, line: &str, code: i32, expected: &str) {
+fn assert_stderr(node: &Swarmd, line: &str, code: i32, expected: &str) {
     let (_, stderr) = run(node, line, code);
     assert!(stderr.contains(expected), "{line}: {stderr}");
 }
@@ -32,9 +32,9 @@ fn assert_reports(node: &Swarmd, line: &str, code: i32, expected: &str) {
 fn misleading_input_is_rejected_or_warned_about() {
     let node = Swarmd::start(&["--executor", "none"]);
     let typo = "service create -d --name web --constraint node.label.zone==a app";
-    assert_reports(&node, typo, 0, "did you mean node.labels.zone?");
+    assert_stderr(&node, typo, 0, "did you mean node.labels.zone?");
     let typo = "service update -d --constraint-add node.hostnme==a web";
-    assert_reports(&node, typo, 0, "did you mean node.hostname?");
+    assert_stderr(&node, typo, 0, "did you mean node.hostname?");
     for (line, code, expected) in [
         ("service update --env A=1 web", 2, "use --env-add"),
         ("service update -p 80 web", 2, "use --publish-add"),
@@ -58,13 +58,13 @@ fn misleading_input_is_rejected_or_warned_about() {
         ("service ps -f desired-state=up web", 1, "desired-state"),
         ("cluster status --format {{.ID}}", 2, "invalid --format"),
     ] {
-        assert_reports(&node, line, code, expected);
+        assert_stderr(&node, line, code, expected);
     }
     assert_eq!(run_ok(&node, "service ls --format {{.Name}}"), "web");
 }
 
 #[test]
-fn requests_for_the_current_state_succeed_and_keep_the_previous_spec() {
+fn repeated_updates_succeed_and_keep_the_previous_spec() {
     let node = Swarmd::start(&["--executor", "none"]);
     run_ok(
         &node,
@@ -119,7 +119,7 @@ fn concurrent_updates_are_all_applied() {
 }
 
 #[test]
-fn waiting_names_crash_loops_blocked_tasks_and_skipped_nodes() {
+fn waiting_reports_crash_loops_blocked_tasks_and_skipped_nodes() {
     let node = Swarmd::start(&[]);
     let create = "service create --name loop --restart-delay 0s --update-monitor 1h";
     let (_, report) = run(
@@ -152,25 +152,26 @@ fn waiting_names_crash_loops_blocked_tasks_and_skipped_nodes() {
         "service create --name all --mode global --update-monitor 1ms host sleep 1000",
     );
     run_ok(&node, "node update --availability pause self");
-    assert_reports(&node, "service update --force all", 0, "(paused)");
+    assert_stderr(&node, "service update --force all", 0, "(paused)");
 }
 
 #[test]
 fn job_is_awaited_after_update_scale_and_rollback() {
     let node = Swarmd::start(&[]);
+    // Each task appends one byte to this file.
     let runs = node.dir.path().join("runs");
     let create = format!(
         "create --name job --mode replicated-job host sh -c 'echo >>{}'",
         runs.display()
     );
-    for (command, total) in [
+    for (command, total_runs) in [
         (&*create, 1),
         ("update --force job", 2),
         ("scale job=3", 5),
         ("rollback job", 6),
     ] {
         run_ok(&node, &format!("service {command}"));
-        assert_eq!(std::fs::read(&runs).unwrap().len(), total, "{command}");
+        assert_eq!(std::fs::read(&runs).unwrap().len(), total_runs, "{command}");
     }
 }
 
@@ -196,7 +197,7 @@ fn forced_removal_demotes_a_dead_manager() {
 
 #[test]
 fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
-    for (kind, list) in [("secret", "Secret"), ("config", "Config")] {
+    for (kind, capitalized) in [("secret", "Secret"), ("config", "Config")] {
         let node = Swarmd::start(&["--executor", "sim"]);
         let data = node.dir.path().join("data");
         std::fs::write(&data, "x").unwrap();
@@ -220,7 +221,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
             "service inspect -f '{}' a b c job",
-            template.replace('X', list)
+            template.replace('X', capitalized)
         );
         let assert_in_use = |versions: [&str; 4]| {
             assert_eq!(
@@ -229,18 +230,18 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
             )
         };
 
-        assert_reports(
+        assert_stderr(
             &node,
             &format!("{kind} rotate --rollback pw"),
             1,
             "no previous version",
         );
-        assert_reports(&node, &rotate, 0, "skipping job job");
+        assert_stderr(&node, &rotate, 0, "skipping job job");
         assert_in_use(["pw-v2", "pw-v2", "pw-v2", "pw"]);
 
         // With the only node paused, the first service cannot converge.
         run_ok(&node, "node pause self");
-        assert_reports(
+        assert_stderr(
             &node,
             &format!("{rotate} --wait-timeout 0s"),
             1,
@@ -263,6 +264,7 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
         );
         assert_eq!(names, "pw\npw-v2\npw-v4");
 
+        // Rotation skips a version name that is already taken.
         run_ok(&node, &format!("{kind} create pw-v5 {}", data.display()));
         assert_eq!(run_ok(&node, &rotate), "pw-v6");
     }
@@ -275,7 +277,7 @@ fn start_first_drain_waits_for_a_node_that_can_take_the_tasks() {
         &node,
         "service create --name web --update-monitor 1ms host sleep 1000",
     );
-    wait_for("the blocked task is named", TIMEOUT, || {
+    wait_for("the blocked task is reported", TIMEOUT, || {
         let (_, report) = run(&node, "node drain --start-first --timeout 0s self", 1);
         report
             .contains("web.1: no suitable node")
@@ -319,9 +321,10 @@ fn demotion_overrides_a_promotion_in_progress() {
 fn task_prune_removes_only_replaced_tasks() {
     let node = Swarmd::start(&["--executor", "sim"]);
     let task_ids = |service| run_ok(&node, &format!("service ps -q --no-trunc {service}"));
-    let [web, db, _] = [
+    let [replaced_web, replaced_db, _] = [
         ("web", ""),
         ("db", ""),
+        // Pruning skips a service that limits its restart attempts.
         ("limited", "--restart-max-attempts 3"),
     ]
     .map(|(name, flags)| {
@@ -343,7 +346,7 @@ fn task_prune_removes_only_replaced_tasks() {
         let tasks = run_ok(&node, "service ps -f desired-state=shutdown once");
         tasks.contains("Failed").then_some(()).ok_or(tasks)
     });
-    assert_eq!(run_ok(&node, "task prune --service web"), web);
-    assert_eq!(run_ok(&node, "task prune --node self"), db);
+    assert_eq!(run_ok(&node, "task prune --service web"), replaced_web);
+    assert_eq!(run_ok(&node, "task prune --node self"), replaced_db);
     assert_eq!(run_ok(&node, "task prune"), "");
 }

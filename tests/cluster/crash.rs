@@ -12,7 +12,7 @@ use swarm_manager::api::types::*;
 use tonic::transport::Channel;
 
 /// The maximum number of services created per round, shared among the callers.
-const CREATES: usize = 5_000;
+const CREATES_PER_ROUND: usize = 5_000;
 const CALLERS: usize = 64;
 
 fn spec(name: &str) -> ServiceSpec {
@@ -41,7 +41,7 @@ async fn create_until_error(
     caller: usize,
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
 ) {
-    for number in 0..CREATES / CALLERS {
+    for number in 0..CREATES_PER_ROUND / CALLERS {
         let name = format!("s-{round}-{caller}-{number}");
         let request = CreateServiceRequest {
             spec: Some(spec(&name)),
@@ -73,7 +73,7 @@ async fn acknowledged_creates_survive_a_kill() {
             })
             .collect();
         // Vary the kill point per round, by acknowledged creates rather than by time.
-        let kill_after = before + 1 + (round * 997) % (CREATES * 3 / 4);
+        let kill_after = before + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
         while acknowledged.lock().unwrap().len() < kill_after
             && callers.iter().any(|caller| !caller.is_finished())
         {
@@ -90,7 +90,7 @@ async fn acknowledged_creates_survive_a_kill() {
             .expect("swarm-db runs");
         assert!(
             output.status.success(),
-            "the indexes differ from the rows: {}{}",
+            "swarm-db check failed: {}{}",
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );

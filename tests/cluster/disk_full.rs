@@ -46,7 +46,7 @@ async fn create_until_refused(client: &mut ControlClient<Channel>, prefix: &str)
             return number;
         }
     }
-    panic!("never refused");
+    panic!("no write was refused");
 }
 
 /// Waits until writes are accepted again.
@@ -80,12 +80,12 @@ async fn writes_stop_at_the_reserve_and_resume() {
     let mut client = node.control().await;
     try_create_config(&mut client, "before")
         .await
-        .expect("a write");
+        .expect("create a config");
     try_create_config(&mut client, "obsolete")
         .await
-        .expect("a write");
+        .expect("create a config");
     // Below the reserve, only deletions are accepted.
-    disk.fill(90 << 20);
+    disk.fill_leaving(90 << 20);
     create_until_refused(&mut client, "refused").await;
     node.ctl(&["config", "rm", "obsolete"]);
     assert!(
@@ -93,7 +93,7 @@ async fn writes_stop_at_the_reserve_and_resume() {
             .await
             .contains(&"before".to_owned())
     );
-    disk.fill(0);
+    disk.fill_leaving(0);
     assert_eq!(create_until_refused(&mut client, "full").await, 0);
     assert!(
         config_names(&mut client)
@@ -118,14 +118,14 @@ async fn kill_on_a_full_disk_loses_nothing() {
     node.spawn();
     node.wait_ready();
     let mut client = node.control().await;
-    disk.fill(100 << 20);
+    disk.fill_leaving(100 << 20);
     let written = create_until_refused(&mut client, "config").await;
-    disk.fill(0);
+    disk.fill_leaving(0);
     create_until_refused(&mut client, "full").await;
     node.kill();
 
     // Startup waits for disk space, and continues once there is some.
-    disk.fill(0);
+    disk.fill_leaving(0);
     node.spawn();
     node.wait_line("waiting for disk space");
     disk.remove_filler();
@@ -153,7 +153,7 @@ fn worker_waits_for_disk_space_at_startup() {
     worker.restart();
     worker.kill();
 
-    disk.fill(0);
+    disk.fill_leaving(0);
     worker.spawn();
     worker.wait_line("waiting for disk space");
     disk.remove_filler();

@@ -47,8 +47,8 @@ impl Client {
         }
     }
 
-    /// Sends `METHOD PATH [BODY]`.
-    fn open(&self, line: &str) -> Response<Body> {
+    /// Sends `METHOD PATH [BODY]` and returns the response with its body unread.
+    fn send_streaming(&self, line: &str) -> Response<Body> {
         let mut parts = line.splitn(3, ' ');
         let request = Request::builder()
             .method(parts.next().unwrap())
@@ -68,7 +68,7 @@ impl Client {
                 TIMEOUT,
                 || {
                     let version =
-                        self.ok(&object.replace("POST", "GET"))["Version"]["Index"].take();
+                        self.send_ok(&object.replace("POST", "GET"))["Version"]["Index"].take();
                     let (status, body) = self.send(&line.replace("$VERSION", &version.to_string()));
                     let text = body.to_string();
                     if text.contains("out of sequence") {
@@ -79,7 +79,7 @@ impl Client {
                 },
             );
         }
-        let (head, body) = self.open(line).into_parts();
+        let (head, body) = self.send_streaming(line).into_parts();
         let bytes = self.runtime.block_on(body.collect()).unwrap().to_bytes();
         let body = match head.headers.get("content-type") {
             Some(kind) if kind == "application/json" => serde_json::from_slice(&bytes).unwrap(),
@@ -88,7 +88,7 @@ impl Client {
         (head.status.as_u16(), body)
     }
 
-    fn ok(&self, line: &str) -> Value {
+    fn send_ok(&self, line: &str) -> Value {
         let (status, body) = self.send(line);
         assert!(status < 300, "{line}: {body}");
         body
@@ -96,15 +96,19 @@ impl Client {
 
     fn next_event(&self, stream: &mut Body) -> Option<Value> {
         let next = async { tokio::time::timeout(TIMEOUT, stream.frame()).await };
-        let frame = self.runtime.block_on(next).expect("an event")?.unwrap();
+        let frame = self
+            .runtime
+            .block_on(next)
+            .expect("an event arrives in time")?
+            .unwrap();
         Some(serde_json::from_slice(frame.data_ref().unwrap()).unwrap())
     }
 
     /// Waits until the handler's watch on the manager is established.
-    fn wait_recording(&self) {
+    fn wait_until_recording_events(&self) {
         wait_for("a recorded event", TIMEOUT, || {
-            self.ok(r#"POST /configs/create {"Name":"probe","Data":"eA=="}"#);
-            self.ok("DELETE /configs/probe");
+            self.send_ok(r#"POST /configs/create {"Name":"probe","Data":"eA=="}"#);
+            self.send_ok("DELETE /configs/probe");
             self.next_event(&mut self.past_events("{}"))
                 .ok_or_else(String::new)
         });
@@ -113,7 +117,7 @@ impl Client {
     fn past_events(&self, filters: &str) -> Body {
         let now = swarm_manager::api::time::now();
         let until = format!("{}.{:09}", now.seconds, now.nanos);
-        self.open(&format!("GET /events?until={until}&filters={filters}"))
+        self.send_streaming(&format!("GET /events?until={until}&filters={filters}"))
             .into_body()
     }
 }
@@ -184,7 +188,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
         ),
     ] {
         client.registry_auth = header;
-        client.ok(&format!("POST /services/{route} {}", service("a:1", 1)));
+        client.send_ok(&format!("POST /services/{route} {}", service("a:1", 1)));
         let list = async {
             manager
                 .control()
@@ -206,7 +210,7 @@ fn registry_credentials_survive_updates_and_are_never_returned() {
         };
         assert_eq!(container.pull_options.unwrap().registry_auth, expected);
         for list in ["GET /services", "GET /tasks"] {
-            assert!(!client.ok(list).to_string().contains("auth-"));
+            assert!(!client.send_ok(list).to_string().contains("auth-"));
         }
     }
 }
@@ -252,10 +256,10 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
         spec: Some(spec("a:1")),
     });
     client.runtime.block_on(create).unwrap();
-    let edited = client.ok("GET /services/web")["Spec"]
+    let edited = client.send_ok("GET /services/web")["Spec"]
         .to_string()
         .replace("a:1", "a:2");
-    client.ok(&format!(
+    client.send_ok(&format!(
         "POST /services/web/update?version=$VERSION {edited}"
     ));
     let list = client
@@ -268,9 +272,9 @@ fn update_keeps_fields_that_exist_only_in_grpc() {
 fn streamed_list_contains_every_object() {
     let manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
-    client.ok(&format!("POST /services/create {}", service("a:1", 200)));
+    client.send_ok(&format!("POST /services/create {}", service("a:1", 200)));
     wait_for("200 tasks", TIMEOUT, || {
-        match client.ok("GET /tasks").as_array().unwrap().len() {
+        match client.send_ok("GET /tasks").as_array().unwrap().len() {
             200 => Ok(()),
             count => Err(count.to_string()),
         }
@@ -283,18 +287,18 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
     let mut group = runtime.block_on(Group::start(2));
     let leader = runtime.block_on(group.wait_leader());
     let client = Client::new(&group.nodes[1 - leader]);
-    client.wait_recording();
+    client.wait_until_recording_events();
 
     let filters = r#"{"type":["service"]}"#;
     let mut live = client
-        .open(&format!("GET /events?filters={filters}"))
+        .send_streaming(&format!("GET /events?filters={filters}"))
         .into_body();
-    client.ok(&format!("POST /services/create {}", service("a:1", 0)));
-    client.ok(&format!(
+    client.send_ok(&format!("POST /services/create {}", service("a:1", 0)));
+    client.send_ok(&format!(
         "POST /services/web/update?version=$VERSION {}",
         service("a:2", 1)
     ));
-    client.ok("DELETE /services/web");
+    client.send_ok("DELETE /services/web");
     let mut events = vec![client.next_event(&mut live).unwrap()];
     while events.last().unwrap()["Action"] != "remove" {
         events.push(client.next_event(&mut live).unwrap());
@@ -316,7 +320,7 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
         events
     );
 
-    assert_eq!(client.ok("GET /info")["Swarm"]["Managers"], 2);
+    assert_eq!(client.send_ok("GET /info")["Swarm"]["Managers"], 2);
     group.nodes[leader].kill();
     wait_for("the no-leader error", TIMEOUT, || {
         let (status, body) = client.send(&format!("POST /services/create {}", service("a:1", 0)));
@@ -327,31 +331,31 @@ fn follower_serves_writes_and_events_and_reports_quorum_loss() {
             Err(text)
         }
     });
-    assert_ne!(client.ok("GET /info")["Swarm"]["Error"], "");
+    assert_ne!(client.send_ok("GET /info")["Swarm"]["Error"], "");
 }
 
 #[test]
 fn past_events_survive_a_crash() {
     let mut manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
-    client.ok(&format!("POST /services/create {}", service("a:1", 0)));
-    client.ok(&format!(
+    client.send_ok(&format!("POST /services/create {}", service("a:1", 0)));
+    client.send_ok(&format!(
         "POST /services/web/update?version=$VERSION {}",
         service("a:1", 2)
     ));
-    client.ok("DELETE /services/web");
+    client.send_ok("DELETE /services/web");
     for kind in ["secrets", "configs", "networks"] {
         let field = if kind == "networks" {
             r#""Driver":"overlay""#
         } else {
             r#""Data":"eA==""#
         };
-        client.ok(&format!(r#"POST /{kind}/create {{"Name":"web",{field}}}"#));
-        client.ok(&format!("DELETE /{kind}/web"));
+        client.send_ok(&format!(r#"POST /{kind}/create {{"Name":"web",{field}}}"#));
+        client.send_ok(&format!("DELETE /{kind}/web"));
     }
     let drain = r#"{"Name":"web","Role":"manager","Availability":"drain"}"#;
-    let id = client.ok("GET /nodes")[0]["ID"].take();
-    client.ok(&format!(
+    let id = client.send_ok("GET /nodes")[0]["ID"].take();
+    client.send_ok(&format!(
         "POST /nodes/{}/update?version=$VERSION {drain}",
         id.as_str().unwrap()
     ));
@@ -359,7 +363,7 @@ fn past_events_survive_a_crash() {
     manager.restart();
 
     let client = Client::new(&manager);
-    let mut events = client.open("GET /events?since=1").into_body();
+    let mut events = client.send_streaming("GET /events?since=1").into_body();
     // The allocator and the dispatcher add further events in between.
     for (kind, action, key, value) in [
         ("service", "create", "name", "web"),
@@ -386,13 +390,13 @@ fn past_events_survive_a_crash() {
 fn event_stream_continues_across_a_manager_restart() {
     let mut manager = Swarmd::start(MANAGER_FLAGS);
     let client = Client::new(&manager);
-    client.wait_recording();
+    client.wait_until_recording_events();
     let mut live = client
-        .open(r#"GET /events?filters={"type":["secret"]}"#)
+        .send_streaming(r#"GET /events?filters={"type":["secret"]}"#)
         .into_body();
     for name in ["before", "after"] {
         let writer = Client::new(&manager);
-        writer.ok(&format!(
+        writer.send_ok(&format!(
             r#"POST /secrets/create {{"Name":"{name}","Data":"eA=="}}"#
         ));
         assert_eq!(
@@ -436,7 +440,7 @@ async fn registry(request: Request<Body>) -> Response<Body> {
 }
 
 #[test]
-fn digest_lookup_authenticates_and_distrusts_the_registry() {
+fn digest_lookup_authenticates_and_rejects_forged_or_endless_responses() {
     let manager = Swarmd::start(MANAGER_FLAGS);
     let mut client = Client::new(&manager);
     let listener = client
@@ -493,8 +497,9 @@ fn large_list_is_paged_on_leader_and_follower() {
             });
             read.map_err(|status| status.to_string())
         });
+        // Each config has 600 kB, and a page ends once it reaches 1 MiB.
         assert_eq!(page_lengths, [2, 2, 1]);
-        let configs = Client::new(node).ok("GET /configs");
+        let configs = Client::new(node).send_ok("GET /configs");
         let intact = configs
             .as_array()
             .unwrap()

@@ -31,7 +31,10 @@ async fn create_secret(control: &mut ControlClient<Channel>, name: &str) {
         ..Default::default()
     };
     let request = CreateSecretRequest { spec: Some(spec) };
-    control.create_secret(request).await.expect("a secret");
+    control
+        .create_secret(request)
+        .await
+        .expect("create a secret");
 }
 
 fn create_service(node: &Swarmd, name: &str) {
@@ -39,13 +42,13 @@ fn create_service(node: &Swarmd, name: &str) {
 }
 
 /// Counts services, secrets and configs.
-async fn counts(node: &Swarmd) -> [usize; 3] {
+async fn object_counts(node: &Swarmd) -> [usize; 3] {
     let mut control = node.control().await;
     let services = control.list_services(ListServicesRequest::default()).await;
     let secrets = control.list_secrets(ListSecretsRequest::default()).await;
     [
-        services.expect("services").into_inner().services.len(),
-        secrets.expect("secrets").into_inner().secrets.len(),
+        services.expect("list services").into_inner().services.len(),
+        secrets.expect("list secrets").into_inner().secrets.len(),
         config_count(node).await,
     ]
 }
@@ -62,7 +65,10 @@ fn dry_run(node: &Swarmd, flags: &[&str]) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{error}");
-    assert!(read_files(&node.state_dir()) == before, "a dry run wrote");
+    assert!(
+        read_files(&node.state_dir()) == before,
+        "the dry run changed files"
+    );
     text
 }
 
@@ -79,7 +85,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     wait_applied(&nodes);
     let lost_ids: Vec<String> = nodes[..2].iter().map(id_of).collect();
     kill_together(&mut nodes);
-    let mut survivor = nodes.pop().expect("a survivor");
+    let mut survivor = nodes.pop().expect("there are three nodes");
     let text = dry_run(&survivor, &[]);
     assert!(text.contains("Managers to remove: 2"), "{text}");
     assert!(
@@ -100,7 +106,7 @@ async fn recovery_at_a_new_address_survives_kills() {
     survivor.restart();
     wait_converged(std::slice::from_ref(&survivor));
     assert_within(started.elapsed(), Duration::from_secs(10));
-    assert_eq!(counts(&survivor).await, [2, 3, 1]);
+    assert_eq!(object_counts(&survivor).await, [2, 3, 1]);
     assert_eq!(status(&survivor)["members"][0]["addr"], survivor.remote());
     create_service(&survivor, "after");
 
@@ -114,7 +120,7 @@ async fn recovery_at_a_new_address_survives_kills() {
         survivor.kill();
     }
     survivor.restart();
-    assert_eq!(counts(&survivor).await, [3, 3, 1]);
+    assert_eq!(object_counts(&survivor).await, [3, 3, 1]);
     let (address, token) = (survivor.remote(), survivor.token("manager"));
     let mut flags = vec!["--join-addr", &address, "--join-token", &token];
     flags.extend_from_slice(NO_EXECUTOR);
@@ -141,7 +147,7 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
     }
     let request = CreateConfigRequest { spec: Some(spec) };
     let response = tokio::spawn(async move { control.create_config(request).await });
-    wait_for("its entry is in the log", TIMEOUT, || {
+    wait_for("the leader has an uncommitted entry", TIMEOUT, || {
         let status = status(&nodes[leader]);
         if status["lastIndex"].as_u64() > status["commitIndex"].as_u64() {
             Ok(())
@@ -150,7 +156,7 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
         }
     });
     kill_together(&mut nodes);
-    let response = response.await.expect("a caller");
+    let response = response.await.expect("join the request task");
     assert!(response.is_err(), "acknowledged without a quorum");
     let mut survivor = nodes.remove(leader);
     let text = dry_run(&survivor, &[]);
@@ -178,7 +184,7 @@ async fn uncommitted_entries_are_kept_unless_discarded() {
 }
 
 #[test]
-fn demotion_that_costs_the_quorum_needs_force() {
+fn demotion_that_breaks_quorum_needs_force() {
     let mut nodes = start_managers(4);
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     nodes[3].kill();
@@ -204,14 +210,14 @@ fn demotion_that_costs_the_quorum_needs_force() {
     );
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
     nodes[3].restart_manager();
-    let (first, second) = (nodes.remove(0), nodes.remove(2));
-    wait_converged(&[first, second]);
+    let (first, restarted) = (nodes.remove(0), nodes.remove(2));
+    wait_converged(&[first, restarted]);
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
 pub fn start_error(node: &mut Swarmd) -> String {
     node.spawn();
-    assert!(!node.wait_ready_or_exit(), "it started");
+    assert!(!node.wait_ready_or_exit(), "startup should have failed");
     assert!(!node.wait_exit().success());
     node.read_log().join("\n")
 }
@@ -227,7 +233,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     create_config(&node, "kept").await;
     node.stop();
     let file = node.state_dir().join("certificates/swarm-node.crt");
-    let certificate = || std::fs::read(&file).expect("a certificate");
+    let certificate = || std::fs::read(&file).expect("read the certificate");
     let before = certificate();
     node.set_clock(100 * DAY);
     assert!(start_error(&mut node).contains("expired"));
@@ -239,9 +245,9 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     node.set_clock(100 * DAY);
     node.restart();
     assert_eq!(config_count(&node).await, 1);
-    wait_for("another certificate", TIMEOUT, || {
+    wait_for("the certificate is renewed", TIMEOUT, || {
         if certificate() == before {
-            Err("the old one".to_owned())
+            Err("unchanged".to_owned())
         } else {
             Ok(())
         }
@@ -261,7 +267,7 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     for node in &mut nodes {
         node.flags.push(FORCE.to_owned());
     }
-    // Two managers are forced while they cannot reach each other. Both report it afterwards.
+    // Two managers each force a new cluster while out of contact. Both then report a split brain.
     nodes[0].restart_manager();
     nodes[0].freeze();
     nodes[1].restart_manager();

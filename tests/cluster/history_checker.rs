@@ -50,7 +50,7 @@ fn accepts_linearizable_histories() {
             (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
             (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
         ],
-        // One indeterminate write is observed much later, and another never.
+        // A write with an unknown outcome may take effect late (this case) or never (the next).
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Unknown, 2, u64::MAX),
@@ -93,7 +93,7 @@ fn unknown_outcomes_do_not_slow_the_check() {
     assert!(is_linearizable(&calls(&steps)));
     seen.value = 1_000;
     steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
-    assert!(!is_linearizable(&calls(&steps)), "a value came back");
+    assert!(!is_linearizable(&calls(&steps)), "accepted a stale read");
     assert_within(started.elapsed(), Duration::from_secs(5));
 }
 
@@ -138,7 +138,7 @@ fn rejects_non_linearizable_histories() {
         ],
         // A rejection without a conflict.
         &[(CREATE, OpResult::Rejected, 0, 1)],
-        // A write takes effect but is rejected as a duplicate.
+        // A write takes effect although it was reported as rejected.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Rejected, 2, 3),
@@ -175,7 +175,7 @@ fn is_linearizable_by_brute_force(calls: &[Call], object: Option<Observed>) -> b
     })
 }
 
-/// Generates overlapping calls on a linearizable object, then drops or corrupts some results.
+/// Generates overlapping calls on a linearizable object, then loses or falsifies some results.
 fn random_history(rng: &mut StdRng) -> Vec<Call> {
     let (mut object, mut calls) = (None, Vec::new());
     let mut states: Vec<Observed> = vec![Observed {
@@ -275,13 +275,13 @@ fn long_history_is_checked_quickly() {
     }
     let started = Instant::now();
     assert!(is_linearizable(&calls));
-    let last = calls.last().expect("a call").start_ns + 1_000;
+    let after_all_ns = calls.last().expect("the history is not empty").start_ns + 1_000;
     let stale = OpResult::Found(Some(FIRST));
     calls.push(Call {
         op: Op::Read,
         outcome: stale,
-        start_ns: last,
-        end_ns: last + 1,
+        start_ns: after_all_ns,
+        end_ns: after_all_ns + 1,
     });
     assert!(!is_linearizable(&calls));
     assert_within(started.elapsed(), Duration::from_secs(5));

@@ -52,7 +52,8 @@ async fn learner_without_disk_space_is_promoted_once_it_has_space() {
     let Some(disk) = SmallDisk::mount(joiner.dir.path(), "256m") else {
         return;
     };
-    disk.fill(60 << 20);
+    // Less than the 96 MiB that a manager keeps in reserve.
+    disk.fill_leaving(60 << 20);
     create_large_configs(&leader, 5);
     joiner.spawn();
     wait_for_status(&leader, "does not vote yet: out of disk space");

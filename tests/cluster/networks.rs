@@ -30,8 +30,8 @@ fn wait_json(manager: &Swarmd, command: &str, pointer: &str, expected: impl Into
     )
 }
 
-/// Waits until this many addresses of the network's first subnet are in use.
-fn wait_used(manager: &Swarmd, network: &str, used: u64) -> Value {
+/// Waits until this many addresses of the network's first subnet are in use. Returns the network.
+fn wait_addresses_used(manager: &Swarmd, network: &str, used: u64) -> Value {
     wait_json(
         manager,
         &format!("network inspect --raw {network}"),
@@ -51,7 +51,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
         "service create --name web --network app -p 80 --update-monitor=1ms x",
     ));
     // Network, broadcast, gateway, VIP, task and node addresses.
-    wait_used(&manager, "app", 6);
+    wait_addresses_used(&manager, "app", 6);
     let state = |manager: &Swarmd| {
         let endpoint = manager.ctl_json(&words("service inspect --raw web"))["endpoint"].take();
         (endpoint, manager.ctl_json(&words("network ls")))
@@ -65,7 +65,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
 
     manager.kill();
     manager.restart();
-    wait_used(&manager, "app", 6);
+    wait_addresses_used(&manager, "app", 6);
     assert_eq!(state(&manager), (endpoint, networks));
 
     // A removed ingress network is not recreated.
@@ -73,6 +73,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     manager.ctl(&words("network rm app ingress"));
     manager.kill();
     manager.restart();
+    // Only the predefined `bridge` and `host` networks remain.
     assert_eq!(manager.ctl(&words("network ls -q")).lines().count(), 2);
 }
 
@@ -114,13 +115,15 @@ async fn attachment_churn_leaks_nothing() {
         .for_each_concurrent(200, cycle)
         .await;
     wait_json(&manager, "task ls --all", "", json!([]));
-    wait_used(&manager, "app", 3);
+    // Only the network, broadcast and gateway addresses remain.
+    wait_addresses_used(&manager, "app", 3);
 }
 
 #[tokio::test]
 async fn ipam_status_is_reported_in_engine_format() {
     let manager = Swarmd::start(&words("--executor none"));
-    let ingress = wait_used(&manager, "ingress", 4);
+    // Network, broadcast, gateway and node addresses.
+    let ingress = wait_addresses_used(&manager, "ingress", 4);
     let mut control = manager.control().await;
     let mut extra = async |message: &str, value: &[u8]| {
         let request = GetNetworkRequest {
@@ -160,7 +163,8 @@ fn v0_1_state_directory_gets_working_ingress() {
     manager.ctl(&words(
         "service create --name api -p 8080:80 --update-monitor=1ms x",
     ));
-    let ingress = wait_used(&manager, "ingress", 6);
+    // Network, broadcast, gateway, VIP, task and node addresses.
+    let ingress = wait_addresses_used(&manager, "ingress", 6);
     assert_eq!(ingress["ipam"]["configs"][0]["gateway"], "10.0.0.1");
     wait_json(
         &manager,

@@ -23,8 +23,8 @@ async fn list_configs(
         let response = control.list_configs(request).await;
         let response = response.map_err(|status| status.to_string())?;
         let configs = response.into_inner().configs.into_iter();
-        let spec = |config: swarm_manager::api::types::Config| config.spec?.annotations;
-        Ok(configs.filter_map(spec).map(|it| it.name).collect())
+        let annotations = |config: swarm_manager::api::types::Config| config.spec?.annotations;
+        Ok(configs.filter_map(annotations).map(|it| it.name).collect())
     };
     let result = tokio::time::timeout(timeout * 2, call).await;
     result.unwrap_or_else(|_| Err("no answer".into()))
@@ -53,7 +53,7 @@ async fn term(group: &Group, index: usize) -> u64 {
     group.wait_status(index).await.term
 }
 
-/// Waits until a manager steps down.
+/// Waits until a manager steps down, and returns how long that took.
 async fn wait_deposed(group: &Group, index: usize) -> Duration {
     let started = Instant::now();
     loop {
@@ -62,7 +62,7 @@ async fn wait_deposed(group: &Group, index: usize) -> Duration {
             Some(_) => return started.elapsed(),
             None => {}
         }
-        assert!(started.elapsed() < TIMEOUT, "it still thinks that it leads");
+        assert!(started.elapsed() < TIMEOUT, "the leader did not step down");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -104,8 +104,8 @@ async fn isolated_leader_steps_down_and_serves_no_stale_reads() {
     }
 }
 
-/// Waits until a manager reports that it hears its peers but cannot reach them.
-async fn wait_isolated(group: &Group, index: usize) {
+/// Waits until a manager reports that it knows the leader but can reach only itself.
+async fn wait_peers_unreachable(group: &Group, index: usize) {
     let started = Instant::now();
     loop {
         let status = group.wait_status(index).await;
@@ -141,7 +141,7 @@ async fn leader_with_one_way_links_steps_down() {
         assert_within(cut_at.elapsed(), FAILOVER_WITHIN);
         wait_deposed(&group, old).await;
         if !drops_inbound {
-            wait_isolated(&group, old).await;
+            wait_peers_unreachable(&group, old).await;
         }
         group.network().heal();
         group.wait_converged().await;
@@ -215,7 +215,8 @@ async fn check_slow_links(group: &Group, leader: usize) {
     let started = Instant::now();
     let lists = (0..40).map(|_| list_configs(group, follower, TIMEOUT));
     for list in futures::future::join_all(lists).await {
-        assert!(list.expect("a list").len() > 10);
+        // The ten configs above, plus those of `check_one_way_links`.
+        assert!(list.expect("list configs").len() > 10);
     }
     assert_within(started.elapsed(), Duration::from_secs(3));
     assert_eq!(term(group, leader).await, before);

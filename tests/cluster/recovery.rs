@@ -566,14 +566,14 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     nodes.push(node);
     wait_converged(&nodes);
     disk.resize_leaving_free(12 << 20);
-    disk.fill(0);
+    disk.fill_leaving(0);
     wait_status(&nodes[0], &format!("at {}: ", nodes[2].remote()));
     disk.remove_filler();
     disk.resize_leaving_free(200 << 20);
     // The log and RocksDB preallocate in different steps, so each of them hits the limit.
     for round in 0..30 {
         disk.resize_leaving_free(12 << 20);
-        disk.fill(0);
+        disk.fill_leaving(0);
         create_large_config(&nodes[0], &format!("c{round}"));
         disk.remove_filler();
         disk.resize_leaving_free(200 << 20);

@@ -67,7 +67,7 @@ fn status(node: &Swarmd) -> Value {
     node.ctl_json(&["cluster", "status"])
 }
 
-fn wait_ready(manager: &Swarmd, id: &str) {
+fn wait_node_ready(manager: &Swarmd, id: &str) {
     wait_for(&format!("{id} is ready"), TIMEOUT, || {
         let nodes = nodes(manager)?;
         match nodes.iter().find(|node| node["id"] == id) {
@@ -79,11 +79,11 @@ fn wait_ready(manager: &Swarmd, id: &str) {
 
 fn key_file(node: &Swarmd) -> String {
     let path = node.state_dir().join("certificates/swarm-node.key");
-    std::fs::read_to_string(path).expect("a key file")
+    std::fs::read_to_string(path).expect("read the key file")
 }
 
-/// Waits until a demoted manager has erased its Raft data and data key.
-fn wait_erased(node: &Swarmd) {
+/// Waits until a demoted manager no longer has a `raft` directory or a data key.
+fn wait_raft_data_gone(node: &Swarmd) {
     wait_for("raft data and data key are gone", TIMEOUT, || {
         let key_file = key_file(node);
         if node.state_dir().join("raft").exists() || key_file.contains("raft-dek") {
@@ -198,12 +198,15 @@ fn promotion_and_demotion_leave_tasks_alone() {
                 Ok(())
             }
         });
-        wait_erased(&worker);
+        wait_raft_data_gone(&worker);
         wait_managers(&first, 2);
-        wait_ready(&first, &id);
+        wait_node_ready(&first, &id);
     }
     assert_eq!(first.ctl(&["service", "ps", "task", "--quiet"]), task);
-    assert_eq!(std::fs::read_to_string(&pid_file).expect("a pid"), pid);
+    assert_eq!(
+        std::fs::read_to_string(&pid_file).expect("read the PID file"),
+        pid
+    );
     assert!(is_alive(&pid_file));
 }
 
@@ -216,8 +219,8 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     let [first_id, third_id] = [&first, &third].map(id_of);
     second.ctl(&["node", "demote", "--wait", &first_id]);
     wait_managers(&second, 2);
-    wait_erased(&first);
-    wait_ready(&second, &first_id);
+    wait_raft_data_gone(&first);
+    wait_node_ready(&second, &first_id);
 
     // Promote the first manager again, so that a stopped one can be demoted without losing quorum.
     promote(&second, &first, &first_id);
@@ -234,8 +237,8 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     );
     second.ctl(&["node", "demote", "--wait", &third_id]);
     third.restart();
-    wait_ready(&second, &third_id);
-    wait_erased(&third);
+    wait_node_ready(&second, &third_id);
+    wait_raft_data_gone(&third);
     wait_managers(&second, 2);
 }
 
@@ -269,7 +272,8 @@ fn manager_is_found_at_new_address() {
         wait_managers(node, 3);
         wait_address(node, &second);
     }
-    // A new leader does not know what the manager acknowledged, and may admit it as a new member.
+    // The raft IDs are unchanged unless there was an election: a new leader does not know what the
+    // manager acknowledged, and may admit it as a new member.
     let (term_now, after) = term_and_ids();
     assert!(term_now != term || after == before, "{after:?}");
     third.kill();
@@ -288,13 +292,13 @@ fn worker_fails_over_to_another_manager() {
     let [mut first, second, third] = three_managers();
     let worker = join(&first, "worker", NO_EXECUTOR);
     let id = id_of(&worker);
-    wait_ready(&third, &id);
+    wait_node_ready(&third, &id);
     first.kill();
     wait_managers(&second, 2);
-    wait_ready(&second, &id);
-    // A token from any manager works at any other.
+    wait_node_ready(&second, &id);
+    // A new worker can join through a surviving manager.
     let late = join(&third, "worker", NO_EXECUTOR);
-    wait_ready(&second, &id_of(&late));
+    wait_node_ready(&second, &id_of(&late));
     first.restart_manager();
     wait_managers(&third, 3);
 }
@@ -316,7 +320,7 @@ fn wait_configs(node: &Swarmd, count: u64) {
 }
 
 /// Creates configs sequentially, with retries. Installing a snapshot restarts a manager in-process,
-/// which can happen at any time with a log this short.
+/// which can happen at any time when the log is compacted often.
 async fn create_configs(node: &Swarmd, from: u64, to: u64) {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let mut control = None;
@@ -384,7 +388,7 @@ async fn lagging_members_receive_a_snapshot() {
     second.restart();
     wait_configs(&second, 140);
     wait_managers(&second, 3);
-    // The returned member is a voter, so the cluster tolerates one failure.
+    // The restarted member is a voter, so the cluster tolerates one failure.
     drop(first);
     wait_managers(&second, 2);
     create_configs(&second, 140, 150).await;

@@ -88,11 +88,11 @@ impl SmallDisk {
     }
 
     /// Fills the disk, leaving `free` bytes.
-    pub fn fill(&self, free: u64) {
+    pub fn fill_leaving(&self, free: u64) {
         fill(&self.0, free);
     }
 
-    /// Frees the space that [`SmallDisk::fill`] took.
+    /// Frees the space that [`SmallDisk::fill_leaving`] took.
     pub fn remove_filler(&self) {
         std::fs::remove_file(self.0.join(FILLER)).expect("remove the filler");
     }

@@ -183,7 +183,7 @@ fn key_rotation_resumes_after_full_disk() {
         let mut filled = false;
         let result = rotate(&keys, &store, &log, &mut |progress| {
             if progress.phase == phase && !filled {
-                disk.fill(0);
+                disk.fill_leaving(0);
                 filled = true;
             }
             ControlFlow::Continue(())
@@ -275,7 +275,7 @@ fn snapshot_install_preserves_disk_reserve() {
         config
     });
     // Leave the 96 MiB that a manager keeps free, plus half of what the tables need.
-    disk.fill((96 + 20) << 20);
+    disk.fill_leaving((96 + 20) << 20);
     let installed = incoming.install(&|| true);
     assert!(
         matches!(installed, Err(SnapshotError::Full)),
@@ -301,7 +301,7 @@ fn startup_install_fails_until_space_is_freed() {
     receive_snapshot(&incoming, config);
     drop((incoming, stores, store));
 
-    disk.fill(20 << 20);
+    disk.fill_leaving(20 << 20);
     let start = || {
         let dir = StateDir::open(&path).expect("the directory");
         RaftStores::open(&dir, &ring, &RaftStoreOptions::default())
@@ -328,7 +328,7 @@ fn log_accepts_appends_after_space_is_freed() {
     let ring = create_node_key(&StateDir::open(&path).expect("a directory"), None);
     let mut member = open_member(&path, &ring);
     member.create_service();
-    disk.fill(0);
+    disk.fill_leaving(0);
     let error = loop {
         if let Err(error) = append(&mut member) {
             break error;

@@ -287,7 +287,7 @@ pub async fn update_address(
             .filter(|other| other.raft_id != member.raft_id())
             .map(|other| {
                 directory
-                    .announced(other.raft_id)
+                    .announced_addr(other.raft_id)
                     .unwrap_or_else(|| other.addr.clone())
             })
             .collect();
@@ -448,7 +448,7 @@ impl JoinClient<'_> {
             return Err(JoinGroupError::EngineManager(address.to_owned()));
         }
         if let Some(peer) = &peer
-            && peer.instance == handshake::instance()
+            && peer.instance == handshake::instance_id()
             && peer.node_id == self.security.current().node_id()
         {
             return Err(JoinGroupError::OwnAddress(address.to_owned()));

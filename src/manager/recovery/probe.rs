@@ -79,7 +79,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         }
     };
     // A joining manager has no history yet, and an old address may lead back to this process.
-    if peer.last_index == 0 || peer.instance == handshake::instance() {
+    if peer.last_index == 0 || peer.instance == handshake::instance_id() {
         return None;
     }
     Some(PeerReport {

@@ -221,7 +221,7 @@ impl MembershipService {
     /// Rejects a request that is meant for another epoch, that is, another side of a forced
     /// recovery.
     fn check_epoch<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        match Hello::of(request)? {
+        match Hello::from_request(request)? {
             Some(hello) if hello.epoch != self.epoch => Err(Rejection::OtherEpoch.into()),
             _ => Ok(()),
         }
@@ -342,7 +342,7 @@ impl MembershipService {
         &self,
         request: &Request<JoinRequest>,
     ) -> Result<Response<JoinResponse>, Status> {
-        let is_engine = self.allow_engine_managers && Hello::of(request)?.is_none();
+        let is_engine = self.allow_engine_managers && Hello::from_request(request)?.is_none();
         match self.members_of(&Caller::of(request)?.node_id).pop() {
             Some(engine) if is_engine && self.member.configuration().len() == 2 => {
                 Ok(self.admission(engine.raft_id))
@@ -444,7 +444,7 @@ impl RaftMembership for MembershipService {
             // A running member that merely lags seems to have lost entries until it first responds.
             let has_not_responded =
                 |view: &MemberView| view.raft_id == capabilities.raft_id && view.match_index == 0;
-            let is_running = Hello::of(&request)?.is_some_and(|hello| hello.raft_id != 0);
+            let is_running = Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
             if is_running && views.iter().any(has_not_responded) {
                 return Err(Status::unavailable(
                     "the member has not responded to this leader yet",

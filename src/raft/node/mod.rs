@@ -543,7 +543,7 @@ impl<L: LogStore> Node<L> {
                     Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
                 },
                 Stage::ResetLog(membership) => {
-                    self.apply.log_reset(index)?;
+                    self.apply.finish_install(index)?;
                     self.compactor
                         .log_reset(index, self.shared.inbox.retention());
                     self.members = Members::from(membership);

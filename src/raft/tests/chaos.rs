@@ -66,6 +66,7 @@ fn write_until_stopped(
 }
 
 /// Requests a read index from each member. It must cover every previously acknowledged write.
+/// Returns the number of successful reads.
 fn read_until_stopped(net: &Net, stop: &AtomicBool, acked_index: &AtomicU64) -> u64 {
     let mut confirmed = 0;
     while !stop.load(Ordering::SeqCst) {
@@ -99,42 +100,42 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
     } else {
         random_id
     };
-    let faults = |change: &dyn Fn(&mut Faults)| change(&mut group.net.faults.lock());
+    let edit_faults = |change: &dyn Fn(&mut Faults)| change(&mut group.net.faults.lock());
     let wait_out_fault = || std::thread::sleep(FAULT_TICKS * TICK);
     match rng.random_range(0..9) {
         // An isolated member.
         0 => {
-            faults(&|f| {
+            edit_faults(&|f| {
                 f.isolated.insert(victim);
             });
             wait_out_fault();
         }
         // A member that receives nothing.
         1 => {
-            faults(&|f| f.one_way.extend(ids.iter().map(|id| (*id, victim))));
+            edit_faults(&|f| f.one_way.extend(ids.iter().map(|id| (*id, victim))));
             wait_out_fault();
         }
         // A member whose messages are all lost.
         2 => {
-            faults(&|f| f.one_way.extend(ids.iter().map(|id| (victim, *id))));
+            edit_faults(&|f| f.one_way.extend(ids.iter().map(|id| (victim, *id))));
             wait_out_fault();
         }
         3 => {
-            faults(&|f| f.loss_percent = 25);
+            edit_faults(&|f| f.loss_percent = 25);
             wait_out_fault();
         }
         4 => {
-            faults(&|f| f.delay_max = 4 * TICK);
+            edit_faults(&|f| f.delay_max = 4 * TICK);
             wait_out_fault();
         }
         // A flapping link.
         5 => {
             for _ in 0..FAULT_TICKS / 4 {
-                faults(&|f| {
+                edit_faults(&|f| {
                     f.isolated.insert(victim);
                 });
                 std::thread::sleep(rng.random_range(1..6) * TICK);
-                faults(&|f| f.isolated.clear());
+                edit_faults(&|f| f.isolated.clear());
                 std::thread::sleep(rng.random_range(1..4) * TICK);
             }
         }
@@ -169,12 +170,12 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
     std::thread::sleep(rng.random_range(5..30) * TICK);
 }
 
-fn run_chaos(members: u64, soak_faults: u32, seed: u64) {
+fn run_chaos(members: u64, unscaled_fault_count: u32, seed: u64) {
     let mut group = FaultyGroup::new(members, seed);
     let mut rng = StdRng::seed_from_u64(seed);
     group.write("first");
     let load = Load::start(&group.net);
-    for _ in 0..scaled(soak_faults) {
+    for _ in 0..scaled(unscaled_fault_count) {
         inject_fault(&mut group, &mut rng);
     }
     let (acknowledged, confirmed) = load.finish();
@@ -187,7 +188,6 @@ fn run_chaos(members: u64, soak_faults: u32, seed: u64) {
     group.stop();
 }
 
-// Crashes lose neither acknowledged writes nor votes.
 #[test]
 fn three_members_under_random_faults() {
     run_chaos(3, 160, 1);

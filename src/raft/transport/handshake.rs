@@ -2,9 +2,9 @@
 //!
 //! Raft traffic between swarmd managers carries a [`Hello`] with the caller's epoch, raft ID and
 //! advertised address. An epoch is one branch of the cluster's history; each forced recovery
-//! (`--force-new-cluster`) starts a new one. A caller that passes [`admit`] gets responses at its
-//! advertised address even if the local member list is out of date. Otherwise a member that missed
-//! a configuration change could never learn of it.
+//! (`--force-new-cluster`) starts a new one. A caller that passes [`check_hello`] gets responses at
+//! its advertised address even if the local member list is out of date. Otherwise a member that
+//! missed a configuration change could never learn of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -40,7 +40,7 @@ pub const NOT_SERVING: &str = "its raft member does not serve";
 const METADATA_HELLO: &str = "swarm-hello-bin";
 /// The metadata key of the [`TermStarts`] in a removal notice, as JSON.
 const METADATA_TERM_STARTS: &str = "swarm-term-starts";
-/// Addresses remembered from handshakes. Far more than a group has members.
+/// Maximum number of addresses remembered from handshakes; far above any real group size.
 const ADDRESSES_MAX: usize = 64;
 
 impl Hello {
@@ -54,7 +54,7 @@ impl Hello {
 
     /// Returns the handshake of a request. Docker Engines and swarmd 0.1 send none, and a joining
     /// manager sends only the epoch.
-    pub fn of<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
+    pub fn from_request<T>(request: &Request<T>) -> Result<Option<Hello>, Status> {
         let Some(value) = request.metadata().get_bin(METADATA_HELLO) else {
             return Ok(None);
         };
@@ -89,7 +89,7 @@ impl From<Rejection> for Status {
     }
 }
 
-/// Returns the error for a removed caller, with the group's history to check its log against.
+/// Returns the error for a removed caller. The caller compares `term_starts` with its own log.
 pub(super) fn removal_notice(term_starts: &TermStarts) -> Status {
     let mut status = Status::from(Rejection::Removed);
     if let Ok(json) = serde_json::json!(term_starts).to_string().parse() {
@@ -109,7 +109,12 @@ pub(super) fn term_starts_of(notice: &Status) -> TermStarts {
 ///
 /// The epoch is checked first. A forced recovery lists all former members as removed, and they
 /// would give up their data if they were told so.
-pub fn admit(epoch: u64, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
+pub fn check_hello(
+    epoch: u64,
+    members: &Members,
+    hello: &Hello,
+    node_id: &str,
+) -> Result<(), Rejection> {
     if hello.epoch != epoch {
         return Err(Rejection::OtherEpoch);
     }
@@ -178,9 +183,9 @@ impl PeerDirectory {
         }
     }
 
-    /// Checks a handshake with [`admit`] and remembers the caller's address.
+    /// Checks a handshake with [`check_hello`] and remembers the caller's address.
     pub fn accept(&self, members: &Members, hello: &Hello, node_id: &str) -> Result<(), Rejection> {
-        let result = admit(self.epoch.id, members, hello, node_id);
+        let result = check_hello(self.epoch.id, members, hello, node_id);
         match result {
             Ok(()) => self.record_address(hello.raft_id, &hello.addr),
             Err(Rejection::OtherEpoch) => {
@@ -206,7 +211,7 @@ impl PeerDirectory {
     }
 
     /// Returns the address that a peer last announced.
-    pub fn announced(&self, raft_id: u64) -> Option<String> {
+    pub fn announced_addr(&self, raft_id: u64) -> Option<String> {
         self.announced.lock().get(&raft_id).cloned()
     }
 
@@ -271,7 +276,7 @@ fn release_override() -> Option<Release> {
 }
 
 /// Returns the random ID of this process, which distinguishes copies of one state directory.
-pub fn instance() -> u64 {
+pub fn instance_id() -> u64 {
     static INSTANCE: OnceLock<u64> = OnceLock::new();
     *INSTANCE.get_or_init(rand::random)
 }
@@ -291,7 +296,7 @@ pub fn local_capabilities(
         node_id: node_id.to_owned(),
         raft_id,
         last_index,
-        instance: instance(),
+        instance: instance_id(),
         ..Capabilities::default()
     }
 }
@@ -365,9 +370,12 @@ mod tests {
                 raft_id,
                 addr: "new:1".into(),
             };
-            let hello = Hello::of(&sent.request(())).unwrap().unwrap();
+            let hello = Hello::from_request(&sent.request(())).unwrap().unwrap();
             assert_eq!(directory.accept(&members, &hello, node_id), expected);
-            assert_eq!(directory.announced(raft_id).is_some(), expected.is_ok());
+            assert_eq!(
+                directory.announced_addr(raft_id).is_some(),
+                expected.is_ok()
+            );
         }
     }
 }

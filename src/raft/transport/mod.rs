@@ -175,7 +175,7 @@ impl Transport {
         self.next_reroute = now + REROUTE_INTERVAL;
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_failing()) {
             let addrs = [
-                self.shared.directory.announced(*id),
+                self.shared.directory.announced_addr(*id),
                 self.configured_addrs.get(id).cloned(),
             ];
             if let Some(addr) = addrs.into_iter().flatten().find(|addr| addr != peer.addr()) {
@@ -191,7 +191,7 @@ impl Outbox for Transport {
         for message in messages {
             let to = message.to.unwrap_or_default();
             if !self.peers.contains_key(&to)
-                && let Some(addr) = self.shared.directory.announced(to)
+                && let Some(addr) = self.shared.directory.announced_addr(to)
             {
                 tracing::info!(
                     raft_id = format!("{to:x}"),

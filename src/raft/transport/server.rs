@@ -104,7 +104,7 @@ impl RaftRpc {
     pub(in crate::raft) fn accept<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = Caller::of(request)?;
         let members = self.member.configuration();
-        let hello = match Hello::of(request)? {
+        let hello = match Hello::from_request(request)? {
             None if self.allow_engine_managers => {
                 self.directory.engine_hello(&members, &caller.node_id)
             }
@@ -233,7 +233,7 @@ impl RaftRpc {
         let listed = members
             .member(message.from)
             .map(|member| member.addr.clone());
-        let Some(addr) = self.directory.announced(message.from).or(listed) else {
+        let Some(addr) = self.directory.announced_addr(message.from).or(listed) else {
             return;
         };
         let Ok(permit) = self.dial_back_permits.clone().try_acquire_owned() else {
@@ -268,7 +268,7 @@ impl RaftRpc {
                 return Some("the raft ID belongs to another node");
             }
             None if is_vote_request(message)
-                && self.directory.announced(message.from()).is_none() =>
+                && self.directory.announced_addr(message.from()).is_none() =>
             {
                 return Some("the candidate is unknown");
             }
@@ -487,7 +487,7 @@ impl Peer for PeerService {
             capabilities.fault = raft.storage_error();
             capabilities.allows_engine_managers = raft.allow_engine_managers;
             capabilities.peer_addrs = raft.directory.addresses();
-            if let Some(hello) = Hello::of(&request)? {
+            if let Some(hello) = Hello::from_request(&request)? {
                 let node_id = Caller::of(&request)?.node_id;
                 let accepted =
                     raft.directory

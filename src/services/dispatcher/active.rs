@@ -38,7 +38,7 @@ use crate::storage::{
 pub const MESSAGE_UNKNOWN: &str =
     r#"Node moved to "unknown" state due to leadership change in cluster"#;
 
-/// How long to wait for handlers and streams at the end of a term. They can no longer write.
+/// How long to wait for handlers and streams at the end of a term. Any that remain cannot write.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of assignment streams that read their node's tasks at the same time.
@@ -193,12 +193,11 @@ impl ActiveTerm {
         }
     }
 
-    /// Returns a jittered heartbeat period.
     pub fn jittered_period(&self) -> Duration {
         jittered_period(self.cluster_info.borrow().heartbeat_period)
     }
 
-    /// Returns the deadline for a node that has just sent a heartbeat and is given `period`.
+    /// Returns the deadline for a node that just sent a heartbeat, if the next is due in `period`.
     pub fn heartbeat_deadline(&self, period: Duration) -> Instant {
         Instant::now() + period * self.settings.grace_periods
     }
@@ -207,8 +206,8 @@ impl ActiveTerm {
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
         let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
-        let one_node = (period * self.settings.grace_periods_unknown).max(period + RECONNECT_TIME);
-        one_node + RECONNECT_TIME_PER_NODE * nodes
+        let base = (period * self.settings.grace_periods_unknown).max(period + RECONNECT_TIME);
+        base + RECONNECT_TIME_PER_NODE * nodes
     }
 
     /// Calls `work` with the registry locked, and wakes the timer if the next deadline moved
@@ -236,8 +235,8 @@ impl ActiveTerm {
         });
     }
 
-    /// Returns the time until a down node's tasks are orphaned. It counts from the node's last
-    /// write, so leadership changes do not reset it.
+    /// Returns the time until a down node's tasks are orphaned. It counts from the last update of
+    /// the node object, so leadership changes do not reset it.
     fn time_until_orphaning(&self, node: &Node) -> Duration {
         let updated_at = node.meta().updated_at.as_ref();
         let down_for = updated_at
@@ -322,7 +321,7 @@ impl ActiveTerm {
     /// an undetected pause of about one period is harmless.
     async fn run_timers(&self) -> anyhow::Result<()> {
         let configured = self.cluster_info.borrow().heartbeat_period;
-        let mut in_use = PeriodInUse::new(configured, Instant::now());
+        let mut period_in_use = PeriodInUse::new(configured, Instant::now());
         loop {
             let period = self.jittered_period();
             let next = self.registry.lock().next_deadline();
@@ -346,19 +345,19 @@ impl ActiveTerm {
                 self.registry.lock().extend_deadlines(deadline);
             }
             self.handle_deadlines();
-            // After a late wakeup, heartbeats may still be queued, so no node is marked late.
+            // If the timer overslept, heartbeats may still be queued, so no node is marked late.
             if overslept < period / 5 {
-                self.mark_late_nodes(&mut in_use);
+                self.mark_late_nodes(&mut period_in_use);
             }
         }
     }
 
     /// Marks nodes that missed one heartbeat as disconnected, about one period before they expire.
     /// They receive no new tasks, and tasks they have not accepted are rescheduled.
-    fn mark_late_nodes(&self, in_use: &mut PeriodInUse) {
+    fn mark_late_nodes(&self, period_in_use: &mut PeriodInUse) {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let now = Instant::now();
-        let period = in_use.update(configured, self.settings.grace_periods, now);
+        let period = period_in_use.update(configured, self.settings.grace_periods, now);
         // A node within 1.2 periods of its deadline has been silent for 1.8 of its three periods.
         let limit = now + period * 6 / 5;
         self.with_registry(|registry| {
@@ -380,15 +379,16 @@ impl ActiveTerm {
     }
 
     /// Returns the node's extra grace period, capped at the orphaning delay. It is the longest of
-    /// the node's label, the time to replace a lost forwarding manager, and the cluster-wide grace.
+    /// its `heartbeat-grace` label, `RECONNECT_TIME` if the follower that forwards its calls has
+    /// failed, and the time left until `grace_until`.
     fn extra_grace(&self, registry: &Registry, node_id: &str) -> Duration {
         let node = self.store.view(|tx| tx.get::<Node>(node_id));
         let mut extra_grace = node
             .ok()
             .flatten()
             .map_or(Duration::ZERO, |node| extra_grace(&node));
-        let silent_for = self.jittered_period() * self.settings.grace_periods;
-        if registry.lost_forwarder(node_id, Instant::now(), silent_for) {
+        let heartbeat_timeout = self.jittered_period() * self.settings.grace_periods;
+        if registry.lost_forwarder(node_id, Instant::now(), heartbeat_timeout) {
             extra_grace = extra_grace.max(RECONNECT_TIME);
         }
         let cluster_wide = self

@@ -131,6 +131,7 @@ impl SessionStream {
         }
     }
 
+    /// Takes the latest cluster info. Returns whether the message changed.
     fn update_cluster(&mut self) -> bool {
         let latest = self.cluster_changes.borrow_and_update().clone();
         let sent = std::mem::replace(&mut self.cluster, latest);
@@ -147,6 +148,7 @@ impl SessionStream {
         true
     }
 
+    /// Takes the latest node object. Returns whether it changed.
     fn update_node(
         &mut self,
         batch: Result<EventBatch, RecvError>,
@@ -183,7 +185,7 @@ fn read_and_watch_node(
     Ok((node?.ok_or(DispatcherError::NodeNotFound)?, events))
 }
 
-/// Returns the managers with a usable address.
+/// Returns the managers whose address is neither empty nor a wildcard such as `0.0.0.0`.
 fn usable_managers(managers: &[WeightedPeer]) -> Vec<WeightedPeer> {
     let usable = |manager: &&WeightedPeer| {
         manager.peer.as_ref().is_some_and(|peer| {
@@ -263,7 +265,7 @@ impl ActiveTerm {
     ) -> Result<Arc<LiveSession>, DispatcherError> {
         let node_id = registration.node_id.clone();
         let active = Arc::clone(self);
-        let admitted = async move {
+        let registered = async move {
             let permits = Arc::clone(&active.registrations);
             let permit = permits
                 .acquire_owned()
@@ -276,7 +278,7 @@ impl ActiveTerm {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(DispatcherError::Stopped),
-            result = admitted => result,
+            result = registered => result,
             () = tokio::time::sleep(self.settings.write_wait_max) => {
                 Err(DispatcherError::Busy(format!("registration of node {node_id}")))
             }
@@ -293,7 +295,7 @@ impl ActiveTerm {
             return Err(DispatcherError::NodeNotFound);
         }
         let (request_number, resumes) = self.admit(&registration)?;
-        let update = match self.duplicate_of(&registration).filter(|_| !resumes) {
+        let update = match self.duplicate_host(&registration).filter(|_| !resumes) {
             None => NodeUpdate {
                 state: NodeState::Ready,
                 addr: registration.host.clone(),
@@ -327,8 +329,8 @@ impl ActiveTerm {
         Ok(session)
     }
 
-    /// Returns the address of another process with the caller's identity.
-    fn duplicate_of(&self, registration: &Registration) -> Option<String> {
+    /// Returns the host of another process with the caller's identity.
+    fn duplicate_host(&self, registration: &Registration) -> Option<String> {
         let host = registration.host.as_deref()?;
         self.with_registry(|registry| registry.duplicate_host(&registration.node_id, host))
     }
@@ -358,7 +360,7 @@ impl ActiveTerm {
         })
     }
 
-    /// Creates the session once the node is committed as ready.
+    /// Resumes or creates the session. The node must already be committed as ready.
     fn establish_session(
         &self,
         registration: &Registration,
@@ -446,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn node_address_comes_from_connection() {
+    fn node_address_comes_from_connection_or_manager_list() {
         let managers = [
             manager("n0", "10.0.0.9:2377"),
             manager("n1", "10.0.0.1:2377"),

@@ -58,7 +58,7 @@ impl NodeUpdate {
         }
     }
 
-    /// Merges two updates. Fields set in `newer` win, and waiters are combined.
+    /// Merges two updates. Fields set in `newer` win; the open waiters of both are kept.
     pub fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
         newer.addr = newer.addr.or(older.addr);
         newer.description = newer.description.or(older.description);
@@ -73,7 +73,7 @@ impl NodeUpdate {
 pub enum Write {
     Node(Arc<str>, NodeUpdate),
     Task(TaskReport),
-    /// The node ID and the ID of the task to orphan.
+    /// A node ID and the ID of its task to orphan. Skipped if the node is no longer down.
     Orphan(Arc<str>, String),
 }
 
@@ -164,7 +164,7 @@ pub fn updated_node(node: &Node, update: &NodeUpdate) -> Option<Node> {
 }
 
 /// Returns the task with the reported status, or `None` if the report is redundant, outdated or
-/// from another node.
+/// from another node. Also records the scheduling delay of a task that starts running.
 pub fn updated_task(task: &Task, report: &TaskReport, context: &WriteContext<'_>) -> Option<Task> {
     let stored_state = observed_state(task);
     if task.node_id.as_str() != &*report.node_id || report.status.state < stored_state {
@@ -204,7 +204,6 @@ pub fn orphaned_task(task: &Task, node_id: &str) -> Option<Task> {
     Some(task)
 }
 
-/// Returns a task's observed state.
 pub fn observed_state(task: &Task) -> i32 {
     task.status().state
 }
@@ -361,8 +360,8 @@ mod tests {
         assert_eq!(updated_task(&stored, &earlier, &context()), None);
         let foreign = report("n2", status(TaskState::Failed));
         assert_eq!(updated_task(&stored, &foreign, &context()), None);
-        let equal = report("n1", status(TaskState::Shutdown));
-        assert!(updated_task(&stored, &equal, &context()).is_some());
+        let same_state = report("n1", status(TaskState::Shutdown));
+        assert!(updated_task(&stored, &same_state, &context()).is_some());
     }
 
     #[test]

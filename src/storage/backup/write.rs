@@ -23,7 +23,7 @@ use crate::storage::tables::rows;
 use crate::storage::{AnyObject, StoreError, files};
 
 /// Limits on the files that are copied through memory.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 64;
 /// Block cache size for reading a checkpoint once.
 const READ_CACHE_BYTES: usize = 8 << 20;
@@ -35,11 +35,11 @@ pub struct Plan<'a> {
     /// The parent directory, which several nodes may share.
     pub directory: &'a Path,
     pub passphrase: Option<&'a Passphrase>,
-    /// The state directory of the running manager, whose free space must be preserved.
+    /// The state directory of the running manager. The backup must not use up its disk reserve.
     pub live_state_dir: Option<&'a Path>,
 }
 
-/// The member being backed up.
+/// The identity and state of the member being backed up.
 #[derive(Debug, Clone)]
 pub struct SourceInfo {
     pub cluster_id: String,
@@ -72,6 +72,7 @@ pub struct CompletedBackup {
     pub path: PathBuf,
     pub label: Label,
     pub manifest: Manifest,
+    /// True if the backup is encrypted with a passphrase.
     pub sealed: bool,
 }
 
@@ -90,7 +91,7 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
             continue;
         };
         if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-            small_files.extend(read_small(state_dir, format!("certificates/{name}"))?);
+            small_files.extend(read_small_file(state_dir, format!("certificates/{name}"))?);
         }
         if small_files.len() > SMALL_FILES_MAX {
             return Err(BackupError::Io {
@@ -101,18 +102,18 @@ pub(crate) fn read_small_files(state_dir: &Path) -> Result<Vec<SmallFile>, Backu
         }
     }
     for name in ["state.json", "raft/FORMAT"] {
-        small_files.extend(read_small(state_dir, name.to_owned())?);
+        small_files.extend(read_small_file(state_dir, name.to_owned())?);
     }
     small_files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(small_files)
 }
 
 /// Reads a small file, or returns `None` if it does not exist.
-fn read_small(state_dir: &Path, path: String) -> Result<Option<SmallFile>, BackupError> {
+fn read_small_file(state_dir: &Path, path: String) -> Result<Option<SmallFile>, BackupError> {
     let full_path = state_dir.join(&path);
     let read = || -> io::Result<SmallFile> {
         let metadata = fs::metadata(&full_path)?;
-        if metadata.len() > SMALL_BYTES_MAX {
+        if metadata.len() > SMALL_FILE_BYTES_MAX {
             return Err(io::Error::other("file is too large"));
         }
         Ok(SmallFile {
@@ -201,7 +202,7 @@ fn write_contents(
     observe: Observer<'_>,
 ) -> Result<(Label, Manifest), BackupError> {
     let checkpoint = read_checkpoint_info(database, ring)?;
-    let db_files = files_of(database)?;
+    let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
     let db_dir = format!("raft/db/{}", active::FIRST_NUMBER);
     for directory in ["certificates", "raft", "raft/db", &db_dir] {
@@ -361,7 +362,7 @@ pub(in crate::storage) fn read_checkpoint_info(
 }
 
 /// Lists a database's file names and sizes, sorted by name.
-fn files_of(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
+fn file_sizes(database: &Path) -> Result<Vec<(String, u64)>, BackupError> {
     let mut listing = Vec::new();
     for entry in fs::read_dir(database).map_err(BackupError::io("list", database))? {
         let entry = entry.map_err(BackupError::io("list", database))?;
@@ -386,7 +387,7 @@ pub(super) fn linked_rocksdb_version(ring: &DekRing) -> Result<String, BackupErr
     ))?;
     let path = temporary.path().join("db");
     drop(Db::create(&path, ring, &DbOptions::default())?);
-    Ok(rocksdb_version(&path, &files_of(&path)?))
+    Ok(rocksdb_version(&path, &file_sizes(&path)?))
 }
 
 /// Reads the RocksDB version from a database's OPTIONS file.

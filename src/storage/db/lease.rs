@@ -3,7 +3,7 @@
 //! After a node leaves a cluster and quickly joins again, readers may still hold the old database
 //! although its directory has been moved or erased. RocksDB deletes obsolete files by path when it
 //! closes, so a new database must not touch that path until then. RocksDB's own lock does not help,
-//! because an open touches the directory before it takes the lock.
+//! because RocksDB touches the directory before it takes that lock.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -30,8 +30,7 @@ pub struct Stats {
     pub unreadable_rows: u64,
 }
 
-/// Number of largest objects to list.
-const LARGEST_MAX: usize = 10;
+const LARGEST_OBJECTS_MAX: usize = 10;
 
 /// One of the largest objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -46,9 +45,9 @@ pub struct LargeObject {
 pub struct TableStats {
     pub table: &'static str,
     pub rows: u64,
-    /// Bytes of the objects.
+    /// Total plaintext size of the objects.
     pub live_bytes: u64,
-    /// Stored size, including keys, headers and tags, after compression.
+    /// Size after compression and encryption, including keys, headers and authentication tags.
     pub sealed_bytes: u64,
     /// Bytes of the largest object.
     pub largest_bytes: u64,
@@ -84,7 +83,7 @@ pub struct LogStats {
 pub struct TableChanges {
     pub table: &'static str,
     pub changes: u64,
-    /// Bytes of the objects in them.
+    /// Total size of the changed objects.
     pub bytes: u64,
 }
 
@@ -155,7 +154,7 @@ impl Inspection {
             last: *range.end(),
             entries,
             entry_bytes,
-            file_bytes: bytes_below(&self.dir().raft_log()),
+            file_bytes: directory_bytes(&self.dir().raft_log()),
             changes,
         })
     }
@@ -178,7 +177,7 @@ impl Inspection {
         Reclaimable {
             table_file_bytes: obsolete_bytes,
             log_file_bytes: log,
-            leftover_bytes: unused.iter().map(|path| bytes_below(path)).sum(),
+            leftover_bytes: unused.iter().map(|path| directory_bytes(path)).sum(),
         }
     }
 }
@@ -226,14 +225,14 @@ fn table_stats(db: &Arc<Db>, table: Table, all: &mut Stats) -> Result<TableStats
 
 fn record_if_large(largest: &mut Vec<LargeObject>, table: Table, key: &[u8], bytes: u64) {
     let position = largest.partition_point(|other| other.bytes >= bytes);
-    if position < LARGEST_MAX {
+    if position < LARGEST_OBJECTS_MAX {
         let object = LargeObject {
             table: table.name(),
             id: String::from_utf8_lossy(key.get(1..).unwrap_or_default()).into_owned(),
             bytes,
         };
         largest.insert(position, object);
-        largest.truncate(LARGEST_MAX);
+        largest.truncate(LARGEST_OBJECTS_MAX);
     }
 }
 
@@ -307,7 +306,7 @@ fn file_stats(dir: &Path) -> Vec<FileStats> {
     kinds
 }
 
-fn bytes_below(dir: &Path) -> u64 {
+fn directory_bytes(dir: &Path) -> u64 {
     file_stats(dir).iter().map(|kind| kind.bytes).sum()
 }
 

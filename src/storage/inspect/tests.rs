@@ -3,12 +3,12 @@
 use super::*;
 use crate::api::types::{Node, NodeStatus, Secret, SecretSpec, Task, TaskStatus};
 
-fn any<T: crate::storage::StoreObject>(object: T) -> AnyObject {
+fn any_object<T: crate::storage::StoreObject>(object: T) -> AnyObject {
     T::into_any(Arc::new(object))
 }
 
 #[test]
-fn details_are_states_and_never_content() {
+fn detail_shows_state_but_no_secret_data_or_error_text() {
     let task = Task {
         id: "t1".into(),
         node_id: "n1".into(),
@@ -20,7 +20,10 @@ fn details_are_states_and_never_content() {
         }),
         ..Task::default()
     };
-    assert_eq!(line(&any(task)).detail, "FAILED, desired RUNNING on n1");
+    assert_eq!(
+        line(&any_object(task)).detail,
+        "FAILED, desired RUNNING on n1"
+    );
     let secret = Secret {
         spec: Some(SecretSpec {
             data: b"needle".to_vec(),
@@ -28,7 +31,7 @@ fn details_are_states_and_never_content() {
         }),
         ..Secret::default()
     };
-    assert_eq!(line(&any(secret)).detail, "6 bytes");
+    assert_eq!(line(&any_object(secret)).detail, "6 bytes");
     let node = Node {
         role: NodeRole::Manager as i32,
         status: Some(NodeStatus {
@@ -37,11 +40,11 @@ fn details_are_states_and_never_content() {
         }),
         ..Node::default()
     };
-    assert_eq!(line(&any(node)).detail, "MANAGER UNKNOWN 10.0.0.1");
-    // An unknown enum value.
+    assert_eq!(line(&any_object(node)).detail, "MANAGER UNKNOWN 10.0.0.1");
+    // An unknown role and a missing status.
     let node = Node {
         role: 77,
         ..Node::default()
     };
-    assert_eq!(line(&any(node)).detail, "unknown unknown");
+    assert_eq!(line(&any_object(node)).detail, "unknown unknown");
 }

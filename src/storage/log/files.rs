@@ -70,7 +70,7 @@ impl FileSystem for Disk {
 pub trait RandomAccess: Handle {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<usize>;
-    fn reserve(&self, offset: u64, bytes: u64) -> Result<()>;
+    fn preallocate(&self, offset: u64, bytes: u64) -> Result<()>;
 }
 
 impl RandomAccess for DiskFile {
@@ -89,7 +89,7 @@ impl RandomAccess for DiskFile {
         self.0.write_at(bytes, offset)
     }
 
-    fn reserve(&self, offset: u64, bytes: u64) -> Result<()> {
+    fn preallocate(&self, offset: u64, bytes: u64) -> Result<()> {
         let mode = rustix::fs::FallocateFlags::empty();
         match rustix::fs::fallocate(&self.0, mode, offset, bytes) {
             Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
@@ -174,7 +174,7 @@ impl<H: RandomAccess> WriteExt for Cursor<H> {
     }
 
     fn allocate(&mut self, offset: usize, size: usize) -> Result<()> {
-        self.handle.reserve(offset as u64, size as u64)
+        self.handle.preallocate(offset as u64, size as u64)
     }
 }
 
@@ -246,7 +246,7 @@ impl RandomAccess for OverlayFile {
         cursor.write(bytes)
     }
 
-    fn reserve(&self, _offset: u64, _bytes: u64) -> Result<()> {
+    fn preallocate(&self, _offset: u64, _bytes: u64) -> Result<()> {
         Ok(())
     }
 }

@@ -23,17 +23,16 @@ pub(super) struct Decoder {
     buffer: BytesMut,
     /// Bytes remaining in the current `StoreSnapshot` message.
     store_remaining: u64,
-    /// The membership decoded so far.
-    cluster: ClusterSnapshot,
+    membership: ClusterSnapshot,
 }
 
 /// A field's key and first varint.
 struct Header {
     field: u32,
     wire_type: WireType,
-    /// The length, or the value of a varint field.
+    /// The payload length, or the value of a varint field.
     value: u64,
-    bytes: usize,
+    encoded_len: usize,
 }
 
 impl Decoder {
@@ -43,8 +42,8 @@ impl Decoder {
         let mut objects = Vec::new();
         while let Some(header) = parse_header(&self.buffer)? {
             let consumed = match self.store_remaining {
-                0 => self.top_level_field(&header)?,
-                _ => match self.object(&header)? {
+                0 => self.consume_top_level_field(&header)?,
+                _ => match self.take_object(&header)? {
                     Some(object) => {
                         objects.push(object);
                         true
@@ -62,27 +61,27 @@ impl Decoder {
     /// Checks that the input is complete and returns the membership.
     pub fn finish(self) -> Result<ClusterSnapshot, SnapshotError> {
         if self.buffer.is_empty() && self.store_remaining == 0 {
-            Ok(self.cluster)
+            Ok(self.membership)
         } else {
             Err(corrupt("truncated object"))
         }
     }
 
     /// Consumes a top-level field. Returns false if more input is needed.
-    fn top_level_field(&mut self, header: &Header) -> Result<bool, SnapshotError> {
+    fn consume_top_level_field(&mut self, header: &Header) -> Result<bool, SnapshotError> {
         match (header.field, header.wire_type) {
             (FIELD_MEMBERSHIP, WireType::LengthDelimited) => {
                 let Some(payload) = self.take_payload(header)? else {
                     return Ok(false);
                 };
-                self.cluster.merge(payload).map_err(corrupt)?;
+                self.membership.merge(payload).map_err(corrupt)?;
             }
             (FIELD_STORE, WireType::LengthDelimited) => {
-                self.buffer.advance(header.bytes);
+                self.buffer.advance(header.encoded_len);
                 self.store_remaining = header.value;
             }
             (FIELD_VERSION, WireType::Varint) if header.value == 0 => {
-                self.buffer.advance(header.bytes);
+                self.buffer.advance(header.encoded_len);
             }
             (FIELD_VERSION, WireType::Varint) => {
                 return Err(corrupt(format!("unknown version {}", header.value)));
@@ -93,7 +92,7 @@ impl Decoder {
     }
 
     /// Consumes a store object. Returns `None` if more input is needed.
-    fn object(&mut self, header: &Header) -> Result<Option<(Table, Bytes)>, SnapshotError> {
+    fn take_object(&mut self, header: &Header) -> Result<Option<(Table, Bytes)>, SnapshotError> {
         let table = Table::ALL
             .into_iter()
             .find(|table| field_of(*table) == header.field);
@@ -103,7 +102,7 @@ impl Decoder {
         };
         let table =
             table.ok_or_else(|| corrupt(format!("unknown object kind {}", header.field)))?;
-        let bytes = header.value.saturating_add(header.bytes as u64);
+        let bytes = header.value.saturating_add(header.encoded_len as u64);
         if bytes > self.store_remaining {
             return Err(corrupt("object extends past the end of the store"));
         }
@@ -119,10 +118,10 @@ impl Decoder {
             .ok()
             .filter(|length| *length <= CHUNK_BYTES_MAX)
             .ok_or_else(|| corrupt(format!("object too large: {} bytes", header.value)))?;
-        if self.buffer.len() < header.bytes + length {
+        if self.buffer.len() < header.encoded_len + length {
             return Ok(None);
         }
-        self.buffer.advance(header.bytes);
+        self.buffer.advance(header.encoded_len);
         Ok(Some(self.buffer.split_to(length).freeze()))
     }
 }
@@ -139,7 +138,7 @@ fn parse_header(bytes: &[u8]) -> Result<Option<Header>, SnapshotError> {
             field,
             wire_type,
             value,
-            bytes: bytes.len() - rest.len(),
+            encoded_len: bytes.len() - rest.len(),
         })),
         Err(_) if bytes.len() < HEADER_BYTES_MAX => Ok(None),
         Err(error) => Err(corrupt(error)),

@@ -43,6 +43,7 @@ pub enum By {
     },
     /// The observed role (`node.role`), not the desired one.
     Role(NodeRole),
+    /// A value of `node_spec::Membership`, not raft membership.
     Membership(i32),
     Kind(String),
     Runtime(String),
@@ -89,13 +90,13 @@ pub trait Schema {
 
     fn annotations(&self) -> Option<&Annotations>;
 
-    /// Returns the kind of a resource, or `None` for other objects.
+    /// Returns the `kind` field of a `Resource`, or `None` for other objects.
     fn kind(&self) -> Option<&str> {
         None
     }
 
-    /// Adds the entries of all indexes but name and custom.
-    fn add_table_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
+    /// Adds the entries of all indexes except `Index::Name` and `Index::Custom`.
+    fn add_extra_index_keys(&self, _keys: &mut KeySink) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -129,7 +130,7 @@ fn index_keys<T: StoreObject>(object: &T) -> Result<KeyList, StoreError> {
             keys::put_text(value, &entry.val);
         });
     }
-    object.add_table_keys(&mut sink)?;
+    object.add_extra_index_keys(&mut sink)?;
     sink.keys.sort();
     Ok(sink.keys)
 }
@@ -162,7 +163,7 @@ impl KeySink<'_> {
     }
 }
 
-/// Calls a generic expression with the concrete object inside an [`AnyObject`].
+/// Evaluates `$body` with `$object` bound to the concrete object inside an [`AnyObject`].
 macro_rules! with_object {
     ($any:expr, $object:ident => $body:expr) => {
         match $any {
@@ -180,7 +181,7 @@ macro_rules! with_object {
     };
 }
 
-/// Calls a generic expression with the type of a table's objects.
+/// Evaluates `$body` with `$kind` as an alias for the type of a table's objects.
 macro_rules! with_table {
     ($table:expr, $kind:ident => $body:expr) => {{
         use crate::api::types;
@@ -250,7 +251,7 @@ impl AnyObject {
         self.name().map(|name| lower(&name))
     }
 
-    /// Returns the kind of a resource, or `None` for other objects.
+    /// Returns the `kind` field of a `Resource`, or `None` for other objects.
     pub fn kind(&self) -> Option<&str> {
         with_object!(self, object => object.kind())
     }

@@ -49,7 +49,7 @@ impl Schema for Node {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         // Index the effective role, not the desired one.
         keys.number(Index::Role, self.role);
 
@@ -72,7 +72,7 @@ impl Schema for Resource {
         Some(&self.kind)
     }
 
-    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.text(Index::Kind, &self.kind);
         Ok(())
     }
@@ -93,7 +93,7 @@ impl Schema for Service {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         let spec = self.spec();
         // The deprecated service-level list applies only if the task spec lists no networks.
         let networks = match spec.task().networks.as_slice() {
@@ -145,7 +145,7 @@ impl Schema for Task {
         self.annotations.as_ref()
     }
 
-    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.service_slot(&self.service_id, self.slot);
         if !self.node_id.is_empty() {
             keys.text(Index::Node, &self.node_id);
@@ -221,7 +221,7 @@ impl Schema for Volume {
         self.spec.as_ref()?.annotations.as_ref()
     }
 
-    fn add_table_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
+    fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
         keys.text(Index::VolumeGroup, &self.spec().group);
         let driver = self.spec().driver.as_ref();
         let driver = driver.ok_or(StoreError::Rule("a volume needs a driver"))?;

@@ -23,17 +23,18 @@ Examples:
   swarm-db log /var/lib/swarmd --from 1200 --to 1300
   swarm-db log /var/lib/swarmd --from 1234 --limit 1 --objects --format yaml
 
-The commit index is persisted lazily, so entries marked unknown may be committed. Exit status: 0, 2 if an entry cannot be read, 1 if the log cannot be opened.";
+The commit index is persisted lazily, so entries marked unknown may be committed.
+Exit status: 0 on success, 2 if an entry cannot be read, 1 if the log cannot be opened.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
     /// State directory of a stopped node
     dir: PathBuf,
-    /// First entry to print
+    /// Index of the first entry to print
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Last entry to print
+    /// Index of the last entry to print
     #[arg(long, default_value_t = u64::MAX, hide_default_value = true)]
     to: u64,
     /// Maximum number of entries to print; 0 prints all

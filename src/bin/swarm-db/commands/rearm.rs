@@ -11,7 +11,7 @@ use swarm_manager::storage::state_dir::StateDir;
 pub struct Arguments {
     /// State directory of a stopped node
     state_dir: PathBuf,
-    /// The swarmd flag, without its dashes
+    /// The swarmd flag to re-enable, without the leading --
     flag: OneShotFlag,
 }
 

@@ -8,8 +8,8 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::identity::DekHeaders;
 use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
-/// Suffixes of the `wal` and `snap` directories, newest first. Only the newest is encrypted.
-const LAYOUTS: [&str; 3] = ["-v3-encrypted", "-v3", ""];
+/// Suffixes of the `wal` and `snap` directories, newest layout first. Only that one is encrypted.
+const LAYOUT_SUFFIXES: [&str; 3] = ["-v3-encrypted", "-v3", ""];
 /// The maximum size of a protobuf message, and so of a snapshot file.
 const FILE_BYTES_MAX: u64 = 2 << 30;
 
@@ -46,7 +46,7 @@ impl Corruption {
 
 /// Returns whether a Docker Engine or SwarmKit wrote this directory.
 pub fn is_swarm_directory(dir: &Path) -> bool {
-    let has_log = LAYOUTS
+    let has_log = LAYOUT_SUFFIXES
         .iter()
         .any(|layout| dir.join(format!("raft/wal{layout}")).is_dir());
     (has_log || dir.join("docker-state.json").exists()) && !dir.join("raft/FORMAT").exists()
@@ -55,8 +55,8 @@ pub fn is_swarm_directory(dir: &Path) -> bool {
 /// A directory of log segments or snapshots.
 pub(super) struct RaftFiles {
     pub dir: PathBuf,
-    /// The sequence number (of a segment) or term (of a snapshot), raft index and path of each
-    /// file, in ascending order.
+    /// `(sequence number, raft index, path)` for segments, or `(term, raft index, path)` for
+    /// snapshots, in ascending order.
     pub files: Vec<(u64, u64, PathBuf)>,
     /// The data keys, or `None` in an unencrypted layout.
     keys: Option<Vec<Dek>>,
@@ -65,7 +65,7 @@ pub(super) struct RaftFiles {
 impl RaftFiles {
     /// Lists the files of `kind`, which is `wal` or `snap`. A missing directory counts as empty.
     pub fn list(root: &Path, kind: &str, deks: &DekHeaders) -> anyhow::Result<RaftFiles> {
-        let dirs = LAYOUTS.map(|layout| root.join(format!("raft/{kind}{layout}")));
+        let dirs = LAYOUT_SUFFIXES.map(|layout| root.join(format!("raft/{kind}{layout}")));
         let layout = dirs.iter().position(|dir| dir.exists()).unwrap_or(0);
         let dir = dirs[layout].clone();
         let context = || format!("cannot list {}", dir.display());

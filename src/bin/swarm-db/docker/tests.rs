@@ -75,8 +75,8 @@ fn append_committed(writer: &mut Writer, indexes: std::ops::Range<u64>) {
     }
 }
 
-/// Returns a configuration with the number of cases divided by their relative `cost`.
-fn cases(cost: u32) -> ProptestConfig {
+/// Returns a configuration with the default number of cases divided by `cost`.
+fn cases_divided_by(cost: u32) -> ProptestConfig {
     let mut config = ProptestConfig::default();
     config.cases /= cost;
     if std::env::var_os("PROPTEST_CASES").is_none() {
@@ -90,19 +90,19 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     let mut writer = Writer::new(Cipher::Plain);
     let snapshot = writer.snapshot(5, 2, &["a"]);
     append_committed(&mut writer, 6..20);
-    let first = writer.cut(20);
+    let first_segment = writer.cut(20);
     append_committed(&mut writer, 20..40);
     // Limit mutations to this length: corruption near the end of the log looks like a torn write.
     let synced = writer.segment.len();
     append_committed(&mut writer, 40..60);
-    let files = [snapshot, first, writer.flush().to_owned()];
+    let files = [snapshot, first_segment, writer.flush().to_owned()];
     let read = || {
         let source = open(&writer)?;
         let log = (entries(&source)?, source.scan.hard_state());
         anyhow::Ok((log, source.snapshot.map(|snapshot| snapshot.data)))
     };
     let expected = read().unwrap();
-    proptest!(cases(1), |(file in 0..files.len(), mutation in Mutation::any())| {
+    proptest!(cases_divided_by(1), |(file in 0..files.len(), mutation in Mutation::any())| {
         let intact = fs::read(&files[file])?;
         fs::write(&files[file], mutation.apply(intact.clone(), synced))?;
         let result = read();
@@ -128,7 +128,7 @@ fn torn_write_keeps_all_earlier_entries() {
         fs::read(path).unwrap(),
         entries(&open(&writer).unwrap()).unwrap(),
     );
-    proptest!(cases(1), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
+    proptest!(cases_divided_by(1), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
         let mut torn = intact.clone();
         for sector in lost_sectors {
             torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
@@ -136,13 +136,14 @@ fn torn_write_keeps_all_earlier_entries() {
         fs::write(path, torn)?;
         let source = open(&writer).unwrap();
         let actual = entries(&source).unwrap();
+        // The three synced entries always survive.
         prop_assert!(actual.len() >= 3 && expected.starts_with(&actual));
         prop_assert!(source.scan.hard_state().term >= source.scan.last().term);
     });
 }
 
 proptest! {
-    #![proptest_config(cases(10))]
+    #![proptest_config(cases_divided_by(10))]
 
     /// Each write replaces some entries with two of a new term, and may start a new segment.
     #[test]
@@ -167,8 +168,8 @@ proptest! {
 
     #[test]
     fn invalid_data_with_valid_checksums_never_panics(
-        in_snapshot in prop::option::weighted(0.3, Mutation::any()),
-        in_request in prop::option::of(Mutation::any()),
+        snapshot_mutation in prop::option::weighted(0.3, Mutation::any()),
+        request_mutation in prop::option::of(Mutation::any()),
         record in prop::option::of((1..7i64, vec(prop_oneof![4 => 0..9u64, 1 => Just(!0)], 3))),
         takeover in any::<bool>(),
     ) {
@@ -179,8 +180,8 @@ proptest! {
         let mut writer = Writer::new(Cipher::Plain);
         let store = Some(StoreSnapshot { configs: vec![config("a")], ..Default::default() });
         let snapshot = Snapshot { store, ..Default::default() }.encode_to_vec();
-        writer.raw_snapshot(5, 2, mutate(in_snapshot, snapshot));
-        writer.entry(6, 2, &mutate(in_request, create_config_request("b", 0)));
+        writer.raw_snapshot(5, 2, mutate(snapshot_mutation, snapshot));
+        writer.entry(6, 2, &mutate(request_mutation, create_config_request("b", 0)));
         writer.commit(6, 2);
         if let Some((kind, fields)) = record {
             // A hard state is three numbers, so it also decodes as most other record types.

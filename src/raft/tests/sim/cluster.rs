@@ -766,7 +766,7 @@ impl Cluster {
             .configuration()
             .member(raft_id)
             .and_then(|peer| at(&peer.addr));
-        listed.or_else(|| at(&sender.directory.announced(raft_id)?))
+        listed.or_else(|| at(&sender.directory.announced_addr(raft_id)?))
     }
 
     fn send(&mut self, from: usize, mut message: raftpb::Message) {

@@ -19,8 +19,8 @@ const REGULAR_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
 const RECYCLED_TYPES: std::ops::RangeInclusive<u8> = 5..=8;
 /// The record type that sets the compression of later records.
 const SET_COMPRESSION_TYPE: u8 = 9;
-/// Maximum number of errors recorded per file.
-const ERRORS_MAX: usize = 100;
+/// Maximum number of corrupt regions recorded per file.
+const CORRUPTIONS_MAX: usize = 100;
 
 /// The result of verifying a file.
 #[derive(Debug, Default)]
@@ -28,9 +28,9 @@ pub struct RecordReport {
     pub bytes: u64,
     /// Records whose checksums match.
     pub records: u64,
-    /// Errors followed by readable records.
+    /// Unreadable regions followed by readable records.
     pub corruptions: Vec<CorruptRegion>,
-    /// An error with nothing readable after it.
+    /// An unreadable region with nothing readable after it.
     pub torn_tail: Option<CorruptRegion>,
 }
 
@@ -59,7 +59,7 @@ impl RecordReport {
             .get(offset..)
             .filter(|rest| rest.len() >= HEADER_BYTES)
         {
-            if let Some(bytes) = record_bytes(rest) {
+            if let Some(bytes) = intact_record_len(rest) {
                 // A readable record follows the previous error, so that was not a torn tail.
                 if let Some(region) = self.torn_tail.take() {
                     self.add_corruption(region);
@@ -80,7 +80,7 @@ impl RecordReport {
                 self.torn_tail = Some(region);
             }
             let next =
-                (offset + 1..block.len()).find(|next| record_bytes(&block[*next..]).is_some());
+                (offset + 1..block.len()).find(|next| intact_record_len(&block[*next..]).is_some());
             match next {
                 Some(next) => offset = next,
                 None => return,
@@ -89,22 +89,22 @@ impl RecordReport {
     }
 
     fn add_corruption(&mut self, region: CorruptRegion) {
-        if self.corruptions.len() < ERRORS_MAX {
+        if self.corruptions.len() < CORRUPTIONS_MAX {
             self.corruptions.push(region);
         }
     }
 }
 
 /// Returns the length of the leading record if it is intact.
-fn record_bytes(bytes: &[u8]) -> Option<usize> {
+fn intact_record_len(bytes: &[u8]) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [c0, c1, c2, c3, low, high, kind] = *header;
-    let number_bytes = match kind {
+    let log_number_bytes = match kind {
         kind if REGULAR_TYPES.contains(&kind) || kind == SET_COMPRESSION_TYPE => 0,
         kind if RECYCLED_TYPES.contains(&kind) => LOG_NUMBER_BYTES,
         _ => return None,
     };
-    let length = usize::from(u16::from_le_bytes([low, high])) + number_bytes;
+    let length = usize::from(u16::from_le_bytes([low, high])) + log_number_bytes;
     let data = rest.get(..length)?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), data);
     (u32::from_le_bytes([c0, c1, c2, c3]) == mask_crc(crc)).then_some(HEADER_BYTES + length)
