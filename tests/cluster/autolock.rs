@@ -1,7 +1,7 @@
 //! Autolock: starting locked managers, unlocking them, and rotating the unlock key.
 
 use crate::harness::members::{
-    NO_EXECUTOR, create_config, id_of, start_managers, status, wait_converged,
+    NO_EXECUTOR, create_config, id_of, rearm, start_managers, status, wait_converged,
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled, wait_for};
@@ -320,7 +320,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         }
     });
 
-    // Quorum is lost. A wrong key changes nothing, and without a key recovery waits for one.
+    // Quorum is lost. A wrong key only disarms the flag. Without a key, recovery waits for one.
     nodes[1].kill();
     nodes[0].kill();
     let before = key_file(&nodes[0]);
@@ -331,6 +331,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .args(key_flags(&survivor, &first))
         .output();
     assert!(error_of(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
+    rearm(&survivor, "force-new-cluster");
     let mut dry_run = survivor.command();
     dry_run.arg("--dry-run").args(key_flags(&survivor, &second));
     let dry_run = dry_run.output().expect("swarmd runs");

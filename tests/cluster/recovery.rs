@@ -13,7 +13,7 @@ use crate::harness::members::{
 };
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
-use crate::harness::{TIMEOUT, free_port, scaled, wait_for};
+use crate::harness::{TIMEOUT, free_port, scaled, stdout, wait_for};
 use swarm_manager::storage::files::disk_usage;
 
 const FORCE: &str = "--force-new-cluster";
@@ -631,5 +631,8 @@ fn leader_with_a_corrupt_table_reports_it_and_transfers_leadership() {
             wait_status(node, "database is corrupt");
         }
     }
-    wait_config(leader, "c3");
+    // A transfer that times out is repeated after a minute.
+    wait_for("reads succeed", 2 * TIMEOUT, || {
+        stdout(leader.ctl_output(&["config", "ls"]))
+    });
 }

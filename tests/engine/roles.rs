@@ -115,13 +115,7 @@ fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
         list_nodes().err().ok_or_else(String::new)
     });
     restart(&mut fourth);
-    fourth.ctl(&[
-        "node",
-        "update",
-        "--label-add",
-        "written=yes",
-        &id_of(&fourth),
-    ]);
+    wait_writable(&engine, &id_of(&fourth));
 }
 
 #[test]
