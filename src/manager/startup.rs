@@ -122,7 +122,7 @@ fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerEr
         (OneShotFlag::AcceptLogLoss, config.accept_log_loss),
     ];
     for (flag, is_given) in flags {
-        if is_given && flag.is_used(&config.state_dir).unwrap_or_default() {
+        if is_given && flag.is_disarmed(&config.state_dir).unwrap_or_default() {
             return ManagerError::FlagUsed {
                 error: error.into(),
                 flag,
@@ -154,7 +154,7 @@ async fn open(config: &ManagerConfig) -> Result<OpenData, ManagerError> {
     let dir = config.state_dir.clone();
     let options = RaftStoreOptions {
         cluster_id: Some(credentials.cluster_id().to_owned()),
-        accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_used(&dir)?,
+        accept_log_loss: config.accept_log_loss && !OneShotFlag::AcceptLogLoss.is_disarmed(&dir)?,
         ..Default::default()
     };
     blocking(move || {
@@ -203,7 +203,7 @@ fn requested_recovery(
         return Ok(Request::None);
     };
     // A used flag acts again on a restored backup: restoring is a new decision by the operator.
-    let is_armed = restored || !flag.is_used(&config.state_dir)?;
+    let is_armed = restored || !flag.is_disarmed(&config.state_dir)?;
     Ok(if is_armed { request } else { Request::None })
 }
 
@@ -376,7 +376,7 @@ async fn join(
         admission => admission?,
     };
     fail::fail_point!("join::responded");
-    EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
+    EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let is_other_member =
         admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
     if is_other_member && data.log.last_index() > 0 {
@@ -416,7 +416,7 @@ async fn rejoin(
             raft_ids.previous = raft_ids.previous.or(log.identity().map(|own| own.raft_id));
             // Data from a backup or from version 0.1 is not in the history yet.
             if history.current().is_none() {
-                EpochHistory::record(&config.state_dir, log.epoch()?.id, None)?;
+                EpochHistory::record_epoch(&config.state_dir, log.epoch()?.id, None)?;
             }
             members
         }
@@ -431,7 +431,7 @@ async fn rejoin(
     let admission = join::join(joiner, &managers, &accepts_epoch, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
-    EpochHistory::record(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
+    EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let is_prefix =
         consistent_log.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
     let kind = if is_prefix && !is_requested {

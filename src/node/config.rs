@@ -35,7 +35,7 @@ pub struct NodeConfig {
     pub control_group: Option<u32>,
     /// The listen address of `/metrics` and `/healthz`.
     pub metrics: Option<SocketAddr>,
-    /// The loopback address of the status page.
+    /// The listen address of the status page. It must be a loopback address.
     pub ui: Option<SocketAddr>,
     /// The initial availability of a new node.
     pub availability: Availability,
@@ -53,7 +53,6 @@ pub struct NodeConfig {
     pub allow_engine_managers: bool,
     /// Enables the gossip rendezvous, through which Docker Engines find each other.
     pub gossip: bool,
-    /// Scheduled backups.
     pub backups: BackupOptions,
     /// Makes this node the only manager of its cluster.
     pub force_new_cluster: bool,
@@ -63,7 +62,6 @@ pub struct NodeConfig {
     pub rejoin: bool,
     /// Key-encryption settings.
     pub keys: NodeKeys,
-    /// Creates the task executor.
     pub executor: ExecutorFactory,
 }
 
@@ -83,7 +81,7 @@ impl NodeConfig {
 pub struct NodeKeys {
     /// Enables autolock in a new cluster, with `unlock_key` or a generated key.
     pub autolock: bool,
-    /// The key of a locked manager.
+    /// The key that decrypts the TLS key and data key of a manager with autolock.
     pub unlock_key: Option<UnlockKey>,
     /// The passphrases of the root CA key in the cluster object.
     pub ca_passphrases: Arc<CaPassphrases>,

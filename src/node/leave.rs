@@ -1,9 +1,9 @@
 //! Leaving the cluster.
 //!
-//! `swarmd leave` connects to a socket in the state directory, which exists for every role. A
-//! manager first demotes itself, which fails if the cluster would lose its quorum. The node then
-//! removes its tasks, which may take a minute, and finally erases its state. If it crashes before
-//! erasing, it can be restarted and leave again.
+//! `swarmd leave` connects to a socket in the state directory, which workers serve too. A manager
+//! first demotes itself, which fails if the cluster would lose its quorum. The node then removes
+//! its tasks, which may take a minute, and finally erases its state. If it crashes before erasing,
+//! it can be restarted and leave again.
 //!
 //! The node object stays in the cluster, marked down, until an operator removes it.
 
@@ -143,9 +143,9 @@ pub(super) async fn demote(
         }
     }
     let mut running = running.clone();
-    let mut role = security.subscribe();
+    let mut credential_updates = security.subscribe();
     let demoted = async {
-        let _ = role
+        let _ = credential_updates
             .wait_for(|credentials| credentials.role() == Role::Worker)
             .await;
         let _ = running.wait_for(Option::is_none).await;

@@ -1,4 +1,4 @@
-//! Test doubles for the threaded member: an in-memory log and a recording state machine.
+//! Test doubles for a member on real threads: an in-memory log and a recording state machine.
 //!
 //! Both share their state with the test, which can inspect it, inject failures, block calls, and
 //! restart a member on it.
@@ -55,7 +55,7 @@ impl<T> Watched<T> {
 
 /// The content of a [`MemLog`].
 #[derive(Default)]
-pub struct MemState {
+pub struct MemLogState {
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     /// The index and term of the last compacted entry.
@@ -68,8 +68,7 @@ pub struct MemState {
     pub read_error: Option<String>,
     /// `append` waits while this is set.
     pub blocked: bool,
-    /// A call of `append` is waiting.
-    pub waiting: bool,
+    pub append_waiting: bool,
     pub closed: bool,
     pub lost: LogPosition,
     term_starts: TermStarts,
@@ -77,14 +76,14 @@ pub struct MemState {
 
 /// A log in memory.
 #[derive(Clone)]
-pub struct MemLog(pub Arc<Watched<MemState>>);
+pub struct MemLog(pub Arc<Watched<MemLogState>>);
 
 impl MemLog {
     pub fn new(hard_state: HardState, entries: Vec<Entry>) -> MemLog {
-        MemLog(Watched::new(MemState {
+        MemLog(Watched::new(MemLogState {
             entries,
             hard_state,
-            ..MemState::default()
+            ..MemLogState::default()
         }))
     }
 }
@@ -132,12 +131,12 @@ impl LogStore for MemLog {
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
-        self.0.with(|log| log.waiting = true);
+        self.0.with(|log| log.append_waiting = true);
         self.0.wait("a log that is not blocked", |log| {
             (!log.blocked).then_some(())
         });
         self.0.with(|log| {
-            log.waiting = false;
+            log.append_waiting = false;
             if let Some(error) = &log.write_error {
                 return Err(error.clone());
             }
@@ -206,14 +205,14 @@ impl LogStore for MemLog {
     }
 }
 
-/// A call recorded by a [`RecordingMachine`]. Numbers are log indexes, except the term in `Begin`.
+/// A call recorded by a [`RecordingMachine`]. Numbers are log indexes, except in `BeginTerm`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Call {
     Empty(u64),
     Request(u64, Vec<u8>),
     Membership(u64, Membership),
-    Begin(u64),
-    End(ProposeError),
+    BeginTerm(u64),
+    EndTerm(ProposeError),
     Sync,
 }
 
@@ -320,12 +319,12 @@ impl StateMachine for RecordingMachine {
 
     fn begin_term(&mut self, term: u64) {
         self.0
-            .with(|recording| recording.calls.push(Call::Begin(term)));
+            .with(|recording| recording.calls.push(Call::BeginTerm(term)));
     }
 
     fn end_term(&mut self, reason: ProposeError) {
         self.0
-            .with(|recording| recording.calls.push(Call::End(reason)));
+            .with(|recording| recording.calls.push(Call::EndTerm(reason)));
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {

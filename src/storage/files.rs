@@ -12,7 +12,8 @@ pub(crate) const TEMP_PREFIX: &str = ".tmp-";
 /// content. Must not be called concurrently for the same path.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let temp_path = temp_path(path)?;
-    let result = write_new(&temp_path, content, mode).and_then(|()| fs::rename(&temp_path, path));
+    let result =
+        write_synced(&temp_path, content, mode).and_then(|()| fs::rename(&temp_path, path));
     if let Err(error) = result {
         // Clean up now, since the next attempt may be much later.
         let _ = fs::remove_file(&temp_path);
@@ -34,7 +35,7 @@ fn temp_path(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Creates or overwrites a file and syncs it, not atomically. No other handle to it may be open.
-pub(crate) fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -52,7 +53,7 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Lists a directory without `lost+found`. Returns nothing if `path` is not a directory.
+/// Lists a directory without `lost+found`. The list is empty if `path` is not a directory.
 pub(super) fn children(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(Vec::new());
@@ -105,7 +106,7 @@ pub(crate) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Returns the total length of the files directly in `dir` whose names end with `suffix`.
-pub(super) fn total_len(dir: &Path, suffix: &str) -> u64 {
+pub(super) fn total_file_bytes(dir: &Path, suffix: &str) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let matching = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
     let metadata = matching.filter_map(|entry| entry.metadata().ok().filter(fs::Metadata::is_file));
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn replace_is_atomic_and_leaves_no_temp_file() {
+    fn replace_sets_content_and_mode_and_leaves_no_temp_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("file");
         replace(&path, b"one", 0o600).unwrap();

@@ -12,7 +12,6 @@ use super::state_dir::{self, FILE_MODE, StateDir, StateDirError};
 
 /// The file that holds the [`EpochHistory`].
 const EPOCHS_FILE: &str = "epochs.json";
-/// Epochs kept in the history.
 const EPOCHS_MAX: usize = 16;
 
 /// A `swarmd` flag that can discard data and therefore acts only once.
@@ -35,13 +34,13 @@ pub(crate) enum FlagState {
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
     /// The flag has acted and was omitted later, or a forced start has failed. A start with it is
-    /// refused, because a deliberate second use cannot be told from a restored old unit file.
+    /// refused, because a deliberate second use looks the same as restoring an old unit file.
     Withdrawn,
 }
 
 impl FlagState {
     /// Returns the state after a start without the flag.
-    pub(crate) fn omitted(self) -> FlagState {
+    pub(crate) fn after_omission(self) -> FlagState {
         match self {
             FlagState::Armed => FlagState::Armed,
             FlagState::Used | FlagState::Withdrawn => FlagState::Withdrawn,
@@ -66,7 +65,7 @@ impl OneShotFlag {
     }
 
     /// Returns whether the flag has acted or was withdrawn since it was last armed.
-    pub(crate) fn is_used(self, dir: &StateDir) -> Result<bool, StateDirError> {
+    pub(crate) fn is_disarmed(self, dir: &StateDir) -> Result<bool, StateDirError> {
         Ok(self.state(dir)? != FlagState::Armed)
     }
 
@@ -79,7 +78,7 @@ impl OneShotFlag {
     /// Durably records a start without the flag. Works on a full disk.
     pub(crate) fn mark_omitted(self, dir: &StateDir) -> Result<(), StateDirError> {
         let state = self.state(dir)?;
-        if state.omitted() == state {
+        if state.after_omission() == state {
             return Ok(());
         }
         let path = self.used_path(dir);
@@ -155,7 +154,7 @@ impl EpochHistory {
     }
 
     /// Durably makes `epoch` the current one, and returns the new history.
-    pub(crate) fn record(
+    pub(crate) fn record_epoch(
         dir: &StateDir,
         epoch: u64,
         join_addr: Option<&str>,

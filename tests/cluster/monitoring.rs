@@ -20,7 +20,7 @@ const EXIT_CRITICAL: i32 = 5;
 /// Prepares a manager with a test clock and both monitoring ports.
 fn prepare(flags: &[&str]) -> Swarmd {
     let mut node = Swarmd::prepare(flags);
-    // A small /dev/shm would be reported as a low disk.
+    // Avoid /dev/shm: if it is small, doctor reports `low_disk`.
     node.dir = crate::harness::cleanup::directory_on_disk();
     node.enable_test_clock();
     for port in ["metrics", "ui"] {
@@ -116,6 +116,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     nodes[1].restart();
     wait_converged(&nodes);
     nodes.iter().for_each(wait_no_findings);
+    // `ingress`, `bridge` and `host`.
     wait_metric(&nodes[1], "swarm_manager_networks_total 3\n");
 
     // After a cold start, the first manager names the one that it waits for.
@@ -186,6 +187,7 @@ fn doctor_reports_low_disk_of_another_manager() {
     second.restart();
     let nodes = [first, second];
     wait_converged(&nodes);
+    // Less than 1 GiB is a warning, and less than 256 MiB is critical.
     disk.resize_leaving_free(600 << 20);
     let subject = wait_findings(&nodes[0], EXIT_WARNING, &["low_disk"]).remove(0)["subject"].take();
     assert!(
@@ -213,6 +215,7 @@ fn doctor_reports_stale_backup() {
     back_up();
     wait_no_findings(&node);
 
+    // Make further backups fail.
     wait_for("a file replaces the directory", TIMEOUT, || {
         let _ = std::fs::remove_dir_all(&moved);
         std::fs::rename(&backups, &moved)
@@ -360,12 +363,14 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();
     node.restart();
-    // Ignore the agent's lines: on a loaded machine, it may register several times.
+    // The bound is a budget for startup noise. Ignore the agent's lines: on a loaded machine, it
+    // may register several times.
     let info = node
         .log_lines
         .iter()
         .filter(|line| line.contains(" INFO ") && !line.contains("::agent::"));
     assert!(info.count() <= 7, "{:#?}", node.log_lines);
+    // The log line for this reset shows that the 30 s period survived.
     ctl(&node, "cluster update --dispatcher-heartbeat 5s");
     node.wait_line("resets the heartbeat period previous=30s");
 }

@@ -69,7 +69,10 @@ pub fn create_sleep_service(manager: &Swarmd, replicas: &str) {
 /// Lists the service's tasks through the CLI.
 fn tasks(manager: &Swarmd) -> Vec<Value> {
     let tasks = manager.ctl_json(&["service", "ps", "web"]);
-    tasks.as_array().expect("a list").clone()
+    tasks
+        .as_array()
+        .expect("the output is a JSON array")
+        .clone()
 }
 
 /// Starts in-process workers.
@@ -81,7 +84,7 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
             join_addr: Some(address.clone()),
             join_token: Some(token.clone()),
             hostname: Some(format!("worker-{number}")),
-            listen_remote: "127.0.0.1:0".parse().expect("an address"),
+            listen_remote: "127.0.0.1:0".parse().expect("the address is valid"),
             advertise_remote: None,
             control_socket: dir.join(format!("{number}.sock")),
             control_group: None,
@@ -105,8 +108,8 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
     });
     let mut started = Vec::new();
     for node in starting {
-        let node = node.await.expect("a worker");
-        node.ready().await.expect("a ready worker");
+        let node = node.await.expect("the worker starts");
+        node.ready().await.expect("the worker becomes ready");
         started.push(node);
     }
     started
@@ -163,12 +166,12 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
                 count => Err(format!("{count} are not ready")),
             }
         });
-        let elapsed = elected_at.expect("a new leader").elapsed();
+        let elapsed = elected_at.expect("a new leader has responded").elapsed();
         println!("{count} workers ready {elapsed:?} after the new leader answered");
         assert_within(elapsed, READY_AGAIN_WITHIN);
     });
     for worker in workers {
-        worker.stop().await.expect("an orderly stop");
+        worker.stop().await.expect("the worker stops cleanly");
     }
 }
 
@@ -255,8 +258,8 @@ fn frozen_leader_marks_no_node_down() {
     }
 }
 
-// A down node's tasks are flagged, replaced and not counted. The node is found by ID prefix, shown
-// as superseded by its host's new node, and can be pruned.
+// A down node's tasks are shown as stale, replaced and not counted as running. The node is found by
+// ID prefix, shown as superseded by its host's new node, and can be pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -306,6 +309,7 @@ fn down_node_is_flagged_and_pruned() {
     assert!(hint.contains("1 down nodes share"), "{hint}");
     let found = manager.ctl_json(&["node", "inspect", "--raw", &id[..8]]);
     assert_eq!(found["id"], id.as_str());
+    // The errors for a misspelled and for an ambiguous name both list the two candidates.
     for name in ["duplicatee", "duplicate"] {
         let output = manager.ctl_output(&["node", "rm", name]);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -363,7 +367,7 @@ fn down_node_is_flagged_and_pruned() {
 async fn short_outage_replaces_no_task() {
     let network = Network::new();
     let mut manager = Swarmd::prepare(NO_EXECUTOR);
-    let target = manager.remote().parse().expect("an address");
+    let target = manager.remote().parse().expect("the address is valid");
     let proxy_addr = network.add(&manager.state_dir(), target).to_string();
     manager
         .flags
@@ -372,7 +376,7 @@ async fn short_outage_replaces_no_task() {
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "2s"]);
     let token = manager.token("worker");
     let mut worker = Swarmd::prepare(&["--join-addr", &proxy_addr, "--join-token", &token]);
-    let worker_addr = worker.remote().parse().expect("an address");
+    let worker_addr = worker.remote().parse().expect("the address is valid");
     network.add(&worker.state_dir(), worker_addr);
     tokio::task::block_in_place(|| worker.restart());
     create_sleep_service(&manager, "3");

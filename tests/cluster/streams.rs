@@ -22,7 +22,7 @@ fn cluster(roles: &[&str]) -> Vec<Swarmd> {
     nodes
 }
 
-fn run_everywhere(manager: &Swarmd, script: &str) {
+fn create_global_service(manager: &Swarmd, script: &str) {
     manager.ctl(&[
         "service",
         "create",
@@ -37,10 +37,11 @@ fn run_everywhere(manager: &Swarmd, script: &str) {
 }
 
 #[test]
-fn logs_are_filtered_and_name_missing_nodes() {
+fn logs_are_filtered_and_warn_when_a_node_is_down() {
     let mut nodes = cluster(&["worker"]);
-    run_everywhere(&nodes[0], "seq 3; exec sleep 100000");
+    create_global_service(&nodes[0], "seq 3; exec sleep 100000");
     let followed = nodes[0].ctl_lines(&["service", "logs", "--follow", "web"]);
+    // Wait for three lines from each of the two nodes.
     (0..6).for_each(|_| assert!(followed.next().starts_with("web.")));
     for (flag, expected) in [
         ("--tail=2", "2\n3\n"),
@@ -67,7 +68,7 @@ fn logs_are_filtered_and_name_missing_nodes() {
 #[test]
 fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
     let mut managers = cluster(&["manager", "manager"]);
-    run_everywhere(
+    create_global_service(
         &managers[0],
         "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
     );
@@ -82,7 +83,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
             "web",
         ]);
         let mut counters: BTreeMap<String, u64> = BTreeMap::new();
-        let mut await_all_nodes = || {
+        let mut read_until_all_nodes_log_again = || {
             let (now, mut nodes) = (std::time::SystemTime::now(), BTreeSet::new());
             while nodes.len() < 3 {
                 assert!(
@@ -98,10 +99,10 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
                 }
             }
         };
-        await_all_nodes();
+        read_until_all_nodes_log_again();
         managers[leader].kill();
         managers[leader].restart();
-        await_all_nodes();
+        read_until_all_nodes_log_again();
     }
 }
 

@@ -10,7 +10,7 @@ use crate::harness::members::{NO_EXECUTOR, kill_together, start_managers, status
 use crate::harness::pair::{api_socket, configure_wait_for_init};
 use crate::harness::swarmd::Swarmd;
 
-/// Starts a node and returns its first notification of readiness.
+/// Starts a node and returns the text after `READY=1` in its first readiness notification.
 fn start_and_wait_notified(node: &mut Swarmd) -> String {
     let path = node.dir.path().join("notify.sock");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -60,6 +60,7 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
             listener.as_raw_fd().to_string(),
         ),
     ]);
+    // The second round checks that the socket survives a shutdown.
     for _ in 0..2 {
         let mut client = UnixStream::connect(api_socket(&node)).unwrap();
         client.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -65,7 +65,7 @@ pub fn preview(
         removed: others
             .map(|member| (member.clone(), hostname(member)))
             .collect(),
-        already_used: OneShotFlag::ForceNewCluster.is_used(&dir)?
+        already_used: OneShotFlag::ForceNewCluster.is_disarmed(&dir)?
             || log.marker(FORCED_MARKER)?.is_some(),
         applied,
         last: log.last_index(),

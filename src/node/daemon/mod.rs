@@ -120,7 +120,7 @@ enum StopReason {
 /// would otherwise act at a reboot during which the peers are down.
 pub fn disarm_force_new_cluster(dir: &StateDir) {
     let flag = OneShotFlag::ForceNewCluster;
-    if flag.is_used(dir).unwrap_or_default() || !locked::has_node(dir) {
+    if flag.is_disarmed(dir).unwrap_or_default() || !locked::has_node(dir) {
         return;
     }
     let rearm = flag.rearm_command(dir.path());

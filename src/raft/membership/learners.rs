@@ -33,13 +33,13 @@ pub struct CatchUp {
     pub snapshot_bytes: u64,
     /// The snapshot is complete but not applied yet.
     pub installing: bool,
-    /// The learner is below its disk reserve and will not be promoted.
+    /// The learner's free disk space is below its reserve, so it will not be promoted.
     pub out_of_space: bool,
 }
 
 struct Learner {
     progress: CatchUp,
-    last_progress: Instant,
+    last_progress_at: Instant,
     /// The index that the learner must apply to be promoted: the commit index at `target_set_at`.
     target: u64,
     target_set_at: Instant,
@@ -82,35 +82,35 @@ impl Learners {
                 applied,
                 ..CatchUp::default()
             };
-            learner.last_progress = now;
+            learner.last_progress_at = now;
         }
         learner.progress.out_of_space = out_of_space;
         if out_of_space {
             // Do not count this as a stall: once removed, the learner would only join again and
             // repeat the transfer.
-            learner.last_progress = now;
+            learner.last_progress_at = now;
         }
         applied >= learner.target && !out_of_space
     }
 
     /// Records that a peer has stored `bytes` of a snapshot.
-    pub fn snapshot_progress(&mut self, raft_id: u64, bytes: u64, now: Instant) {
+    pub fn record_snapshot_progress(&mut self, raft_id: u64, bytes: u64, now: Instant) {
         if let Some(learner) = self.learners.get_mut(&raft_id) {
             if bytes > learner.progress.snapshot_bytes {
-                learner.last_progress = now;
+                learner.last_progress_at = now;
             }
             learner.progress.snapshot_bytes = bytes;
             learner.progress.installing = false;
         }
     }
 
-    pub fn snapshot_delivered(&mut self, raft_id: u64) {
+    pub fn record_snapshot_delivered(&mut self, raft_id: u64) {
         if let Some(learner) = self.learners.get_mut(&raft_id) {
             learner.progress.installing = learner.progress.snapshot_bytes > 0;
         }
     }
 
-    /// Follows the configuration and the commit index. Returns a stalled learner to remove.
+    /// Updates the learners and their promotion targets. Returns a stalled learner to remove.
     pub fn tick(
         &mut self,
         members: &Members,
@@ -123,7 +123,7 @@ impl Learners {
         for raft_id in members.learners() {
             let learner = self.learners.entry(raft_id).or_insert(Learner {
                 progress: CatchUp::default(),
-                last_progress: now,
+                last_progress_at: now,
                 target: committed,
                 target_set_at: now,
             });
@@ -134,7 +134,7 @@ impl Learners {
             if learner.progress.installing && is_connected(raft_id) {
                 timeout *= INSTALL_TIMEOUT_FACTOR;
             }
-            if now - learner.last_progress >= timeout {
+            if now - learner.last_progress_at >= timeout {
                 tracing::warn!(
                     raft_id = format!("{raft_id:x}"),
                     ?timeout,

@@ -22,9 +22,9 @@ use crate::storage::store::proposal::{self, HistoryError, MAX_REQUEST_BYTES};
 use crate::storage::tables::object::Action;
 use crate::storage::{Proposal, ProposeError};
 
-/// Queued proposals. This exceeds the store's own limit, so writers wait there instead of failing.
+/// Higher than the store's own limit, so that writers wait there instead of failing here.
 const PROPOSALS_MAX: usize = 8192;
-/// Queued proposal bytes; also above the store's limit.
+/// Also higher than the store's limit.
 const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Proposals per batch, limited so that ticks and heartbeats are not starved.
 const BATCH_PROPOSALS_MAX: usize = 1024;
@@ -32,9 +32,7 @@ const BATCH_PROPOSALS_MAX: usize = 1024;
 const BATCH_PROPOSAL_BYTES_MAX: usize = 1024 * 1024;
 /// Queued peer messages. Raft retransmits what is dropped.
 const MESSAGES_MAX: usize = 4096;
-/// Messages per batch.
 const BATCH_MESSAGES_MAX: usize = 1024;
-/// Queued requests.
 const REQUESTS_MAX: usize = 4096;
 
 /// A limit on new proposals while disk space is short.
@@ -81,7 +79,7 @@ pub enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
-    /// A peer with these term starts lists this member as removed.
+    /// A peer lists this member as removed. Its term starts reveal whether the two logs diverged.
     Removed(TermStarts),
 }
 
@@ -90,7 +88,7 @@ pub enum Request {
 pub struct ApplyProgress {
     /// The last applied index.
     pub applied: u64,
-    /// The total memory size of the applied entries.
+    /// The cumulative in-memory size of all entries applied so far.
     pub applied_bytes: u64,
     /// The number of terms that the state machine has begun.
     pub terms_started: u64,
@@ -410,8 +408,8 @@ mod tests {
         assert_eq!(inbox.propose(proposal(1, 1)), Err(ProposeError::Busy));
 
         let inbox = inbox_for_term(1);
-        let large = PROPOSAL_BYTES_MAX / MAX_REQUEST_BYTES;
-        for _ in 0..large {
+        let fitting_count = PROPOSAL_BYTES_MAX / MAX_REQUEST_BYTES;
+        for _ in 0..fitting_count {
             assert_eq!(inbox.propose(proposal(1, MAX_REQUEST_BYTES)), Ok(()));
         }
         let next = inbox.propose(proposal(1, MAX_REQUEST_BYTES));

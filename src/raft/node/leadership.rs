@@ -81,7 +81,7 @@ impl LeaderState {
     }
 
     /// Records that `term` has a leader. Returns true the first time for each term.
-    pub fn saw_leader(&mut self, term: u64) -> bool {
+    pub fn record_term_has_leader(&mut self, term: u64) -> bool {
         std::mem::replace(&mut self.last_term_with_leader, term) != term
     }
 

@@ -76,7 +76,7 @@ pub(super) enum Step {
 struct PendingReady {
     ready: Ready,
     stage: Stage,
-    /// The earliest time to retry after a full disk.
+    /// When to retry a write to a full disk, or to poll a snapshot install.
     retry_at: Instant,
 }
 
@@ -109,8 +109,8 @@ pub(super) struct Node<L: LogStore> {
     learners: Learners,
     compactor: Compactor,
     disk_space: DiskSpace,
-    corruption: CorruptionCheck,
-    /// The earliest next leadership transfer for a disk fault, which the other members may share.
+    corruption_check: CorruptionCheck,
+    /// When a disk fault may next transfer leadership. Limited, as all members may have the fault.
     next_fault_transfer: Instant,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
@@ -158,7 +158,7 @@ impl<L: LogStore> Node<L> {
             disk_space: DiskSpace::new(config.state_dir.clone(), config.reserve_bytes, now),
             watchdog: ApplyWatchdog::new(config.wedge_timeout, applied.index, now),
             slow_disk_log: LogRateLimiter::default(),
-            corruption: config.corruption.clone(),
+            corruption_check: config.corruption.clone(),
             next_fault_transfer: now,
             pending: None,
             synced_commit: log.log().hard_state().commit,
@@ -362,7 +362,7 @@ impl<L: LogStore> Node<L> {
             return;
         }
         if self.is_leader() && message.term == self.raw.raft.term {
-            // A response may have been in flight when its sender died.
+            // Do not count an unreachable peer as alive: it may have died after responding.
             if self.conf_changes.is_probing() && self.outbox.is_reachable(from) != Some(false) {
                 self.conf_changes.observe(&message);
             }
@@ -376,11 +376,12 @@ impl<L: LogStore> Node<L> {
     }
 
     fn propose(&mut self, proposals: Vec<Proposal>) -> Result<(), Fatal> {
-        let is_current = self.is_leader() && self.leader_state.term() == Some(self.raw.raft.term);
-        if proposals.is_empty() || !is_current {
+        let is_leading = self.is_leader() && self.leader_state.term() == Some(self.raw.raft.term);
+        if proposals.is_empty() || !is_leading {
             // If leadership was lost in this iteration, ending the term fails the proposals.
             return Ok(());
         }
+        // Clear the flag: proposals now reach the log, so retrying them is no longer safe.
         self.transfer.take_drained();
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: proposal.data.into(),
@@ -427,11 +428,11 @@ impl<L: LogStore> Node<L> {
                         .peer_exited(&mut self.raw.raft, &self.members, raft_id, now);
                 }
                 Request::SnapshotProgress { raft_id, bytes } => {
-                    self.learners.snapshot_progress(raft_id, bytes, now);
+                    self.learners.record_snapshot_progress(raft_id, bytes, now);
                 }
                 Request::SnapshotSent { raft_id, status } => {
                     if status == SnapshotStatus::Finish {
-                        self.learners.snapshot_delivered(raft_id);
+                        self.learners.record_snapshot_delivered(raft_id);
                     }
                     self.raw.report_snapshot(raft_id, status);
                 }
@@ -479,9 +480,9 @@ impl<L: LogStore> Node<L> {
         )
     }
 
-    /// Returns whether the commit index passes a configuration change. The index must then be
-    /// durable before any peer learns it: a removed peer discards its data, and a member that
-    /// forgot the removal in a power loss could wait for that peer's vote forever.
+    /// Returns whether a configuration change was committed since the last sync. The commit index
+    /// must then be durable before any peer learns it: a removed peer discards its data, and a
+    /// member that forgot the removal in a power loss could wait for that peer's vote forever.
     fn commits_conf_change(&self, ready: &Ready) -> bool {
         let raft = &self.raw.raft;
         let newly_committed = self.synced_commit + 1..=raft.raft_log.committed;
@@ -567,7 +568,7 @@ impl<L: LogStore> Node<L> {
         store.append(&[], &hard_state)
     }
 
-    /// Writes one batch. A new commit index alone normally waits for the next batch.
+    /// Writes one batch. A commit index alone is deferred unless it commits a configuration change.
     fn append(&mut self, ready: &Ready, now: Instant) -> Result<(), DiskError> {
         if !ready.must_sync() && !self.commits_conf_change(ready) {
             return Ok(());
@@ -631,7 +632,7 @@ impl<L: LogStore> Node<L> {
     /// Sends committed entries to the applier. Configuration changes take effect here, in log
     /// order; the applier stores the resulting membership with the entry.
     fn dispatch(&mut self, committed: Vec<Entry>) -> Result<(), Fatal> {
-        // Transactions are stamped with the last index, which must never trail the applied index.
+        // Object versions come from the published last index, which must not trail the applied one.
         self.publish_indexes();
         let mut batch = Vec::with_capacity(committed.len());
         for entry in committed {
@@ -641,7 +642,7 @@ impl<L: LogStore> Node<L> {
                 EntryType::EntryConfChange if entry.data.is_empty() => None,
                 EntryType::EntryConfChange => Some(self.apply_conf_change(&entry)?),
                 EntryType::EntryConfChangeV2 => {
-                    return Err(unsupported(&entry, "version 2 configuration change"));
+                    return Err(unsupported_entry(&entry, "version 2 configuration change"));
                 }
             };
             batch.push(ApplyEntry { entry, membership });
@@ -689,7 +690,7 @@ impl<L: LogStore> Node<L> {
 
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<Membership, Fatal> {
         let (kind, change) = convert::decode_conf_change(entry.index, &entry.data)
-            .map_err(|error| unsupported(entry, error))?;
+            .map_err(|error| unsupported_entry(entry, error))?;
         let outcome = self.members.apply_change(kind, &change);
         tracing::debug!(index = entry.index, ?outcome, "raft configuration change");
         // The first entry only adds the manager that created the cluster.
@@ -706,7 +707,7 @@ impl<L: LogStore> Node<L> {
             && let Some(change) = convert::conf_change_to_raft_rs(&change)
         {
             let applied = self.raw.apply_conf_change(&change);
-            applied.map_err(|error| unsupported(entry, error))?;
+            applied.map_err(|error| unsupported_entry(entry, error))?;
         }
         self.members_changed();
         self.conf_changes.observe_applied(&change);
@@ -777,7 +778,7 @@ impl<L: LogStore> Node<L> {
             self.apply_effect(effect, error)?;
         }
         if let Some(leader) = self.leader()
-            && self.leader_state.saw_leader(term)
+            && self.leader_state.record_term_has_leader(term)
         {
             tracing::info!(term, leader = format!("{leader:x}"), "raft leader elected");
             if let Some(counter) = &*LEADER_CHANGES {
@@ -945,7 +946,7 @@ impl<L: LogStore> Node<L> {
 
     fn disk_error(&self) -> Option<String> {
         let no_space = self.disk_space.error().map(|error| error.to_string());
-        no_space.or_else(&*self.corruption)
+        no_space.or_else(&*self.corruption_check)
     }
 
     fn publish_disk_space(&self) {
@@ -1072,7 +1073,7 @@ fn adds_learner(entry: &Entry) -> bool {
         )
 }
 
-fn unsupported(entry: &Entry, reason: impl ToString) -> Fatal {
+fn unsupported_entry(entry: &Entry, reason: impl ToString) -> Fatal {
     Fatal::Entry {
         index: entry.index,
         term: entry.term,

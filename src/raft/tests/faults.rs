@@ -18,7 +18,7 @@ fn full_log_fails_only_writes() {
     node.log.0.with(|log| log.write_error = Some(no_space()));
     node.propose(term, b"unlucky").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::End(full.clone()));
+    node.machine.wait_for_call(&Call::EndTerm(full.clone()));
     assert_eq!(node.propose(term, b"refused"), Err(full.clone()));
     assert_eq!(
         node.member
@@ -47,7 +47,7 @@ fn wait_for_term_restart(node: &TestMember, term: u64) {
         let begins = recording
             .calls
             .iter()
-            .filter(|call| **call == Call::Begin(term));
+            .filter(|call| **call == Call::BeginTerm(term));
         (begins.count() == 2).then_some(())
     });
 }
@@ -62,7 +62,7 @@ fn full_store_is_waited_out() {
         .with(|recording| recording.write_error = Some(no_space()));
     node.propose(term, b"late").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::End(full.clone()));
+    node.machine.wait_for_call(&Call::EndTerm(full.clone()));
     let deadline = Instant::now() + TIMEOUT;
     while node.propose(term, b"refused") != Err(full.clone()) {
         assert!(Instant::now() < deadline);
@@ -109,13 +109,13 @@ fn term_restarts_after_an_unobserved_shortage() {
     node.propose(term, b"held").unwrap();
     node.log
         .0
-        .wait("a write that hangs", |log| log.waiting.then_some(()));
+        .wait("a write that hangs", |log| log.append_waiting.then_some(()));
     node.machine.0.with(|recording| {
         recording.write_error = Some(no_space());
         recording.blocked = false;
     });
     let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::End(full));
+    node.machine.wait_for_call(&Call::EndTerm(full));
     node.machine
         .0
         .with(|recording| recording.write_error = None);
@@ -141,7 +141,7 @@ fn member_stops_with_a_full_store() {
         .with(|recording| recording.write_error = Some(no_space()));
     node.propose(term, b"kept").unwrap();
     let full = ProposeError::DiskFull("no space left on device".into());
-    node.machine.wait_for_call(&Call::End(full));
+    node.machine.wait_for_call(&Call::EndTerm(full));
     node.stop();
     assert!(
         node.fatal_errors
@@ -162,7 +162,7 @@ fn member_stops_with_a_full_log() {
     node.log.0.with(|log| log.write_error = Some(no_space()));
     node.propose(term, b"unlucky").unwrap();
     node.machine
-        .wait_for_call(&Call::End(ProposeError::DiskFull(
+        .wait_for_call(&Call::EndTerm(ProposeError::DiskFull(
             "no space left on device".into(),
         )));
     node.stop();
@@ -229,7 +229,9 @@ fn log_write_latency_is_recorded() {
     let before = seconds();
     node.log.0.with(|log| log.blocked = true);
     node.propose(term, b"slow").unwrap();
-    node.log.0.wait("a write", |log| log.waiting.then_some(()));
+    node.log
+        .0
+        .wait("a write", |log| log.append_waiting.then_some(()));
     std::thread::sleep(SLOW);
     node.log.0.with(|log| log.blocked = false);
     node.machine.wait_for(b"slow");

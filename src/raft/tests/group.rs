@@ -153,7 +153,7 @@ fn group_replicates_and_survives_leader_loss() {
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
     leader
         .machine
-        .wait_for_call(&Call::End(ProposeError::LostLeadership));
+        .wait_for_call(&Call::EndTerm(ProposeError::LostLeadership));
 
     assert_eq!(
         leader.propose(term, b"x"),
@@ -165,8 +165,11 @@ fn group_replicates_and_survives_leader_loss() {
     let calls = leader.machine.calls();
     let markers = calls
         .into_iter()
-        .filter(|call| matches!(call, Call::Begin(_) | Call::End(_)));
-    assert!(markers.eq([Call::Begin(term), Call::End(ProposeError::LostLeadership)]));
+        .filter(|call| matches!(call, Call::BeginTerm(_) | Call::EndTerm(_)));
+    assert!(markers.eq([
+        Call::BeginTerm(term),
+        Call::EndTerm(ProposeError::LostLeadership)
+    ]));
     for node in &group.nodes {
         let calls = node.machine.calls();
         let lost = Call::Request(0, b"cut off".to_vec());
@@ -257,7 +260,10 @@ fn stalled_leader_steps_down() {
             over = over => drop(over.unwrap()),
         }
     });
-    assert!(leader.log.0.with(|log| log.waiting), "it still hangs");
+    assert!(
+        leader.log.0.with(|log| log.append_waiting),
+        "it still hangs"
+    );
     assert!(!leader.member.status().is_leader);
     let (next, next_term) = group.leader(Some(old_leader_id));
     next.write(next_term, b"second");
@@ -281,7 +287,7 @@ fn leader_below_the_reserve_transfers_leadership() {
     assert!(
         calls
             .iter()
-            .any(|call| matches!(call, Call::Begin(led) if *led < term)),
+            .any(|call| matches!(call, Call::BeginTerm(led) if *led < term)),
         "{calls:?}"
     );
     group.stop();

@@ -30,7 +30,7 @@ fn new_leader_has_applied_its_log() {
     let [
         Call::Membership(1, membership),
         Call::Empty(2),
-        Call::Begin(2),
+        Call::BeginTerm(2),
     ] = calls.as_slice()
     else {
         panic!("{calls:?}");
@@ -65,7 +65,9 @@ fn queued_proposals_share_one_log_write() {
     let term = node.wait_until_leader();
     node.log.0.with(|log| log.blocked = true);
     node.propose(term, b"first").unwrap();
-    node.log.0.wait("a write", |log| log.waiting.then_some(()));
+    node.log
+        .0
+        .wait("a write", |log| log.append_waiting.then_some(()));
     for number in 0..500u16 {
         node.propose(term, &number.to_be_bytes()).unwrap();
     }
@@ -158,7 +160,9 @@ fn stop_drains_the_queue_and_closes_the_log() {
     let term = node.wait_until_leader();
     node.log.0.with(|log| log.blocked = true);
     node.propose(term, b"first").unwrap();
-    node.log.0.wait("a write", |log| log.waiting.then_some(()));
+    node.log
+        .0
+        .wait("a write", |log| log.append_waiting.then_some(()));
     node.propose(term, b"second").unwrap();
     let member = node.member.clone();
     let stopping = std::thread::spawn(move || block_on(member.stop()));
@@ -173,7 +177,7 @@ fn stop_drains_the_queue_and_closes_the_log() {
         .position(|call| matches!(call, Call::Request(_, d) if d == b"second"));
     let ended = calls
         .iter()
-        .position(|call| *call == Call::End(ProposeError::Stopped));
+        .position(|call| *call == Call::EndTerm(ProposeError::Stopped));
     assert!(second.unwrap() < ended.unwrap(), "{calls:?}");
     assert_eq!(calls.last(), Some(&Call::Sync));
     let (closed, hard_state) = node.log.0.with(|log| (log.closed, log.hard_state.clone()));

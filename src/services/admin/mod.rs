@@ -216,7 +216,7 @@ fn backup_error_status(error: BackupFailure) -> Status {
             Status::failed_precondition(text)
         }
         BackupFailure::Backup(BackupError::Cancelled) => Status::cancelled(text),
-        BackupFailure::Backup(error) if error.is_full() => Status::resource_exhausted(text),
+        BackupFailure::Backup(error) if error.is_disk_full() => Status::resource_exhausted(text),
         BackupFailure::Passphrase { .. }
         | BackupFailure::Thread(_)
         | BackupFailure::Unusable(_)

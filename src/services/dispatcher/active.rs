@@ -388,7 +388,7 @@ impl ActiveTerm {
             .flatten()
             .map_or(Duration::ZERO, |node| extra_grace(&node));
         let heartbeat_timeout = self.jittered_period() * self.settings.grace_periods;
-        if registry.lost_forwarder(node_id, Instant::now(), heartbeat_timeout) {
+        if registry.has_lost_forwarder(node_id, Instant::now(), heartbeat_timeout) {
             extra_grace = extra_grace.max(RECONNECT_TIME);
         }
         let cluster_wide = self

@@ -382,7 +382,7 @@ impl ActiveTerm {
                     Err(error) => return Err(error),
                 }
             }
-            registry.claim_latest(node_id, request_number)?;
+            registry.record_request_if_latest(node_id, request_number)?;
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.peer.clone(), deadline);
             if was_late_or_down {

@@ -145,7 +145,7 @@ impl Liveness {
         let mut last_transfer: Option<Instant> = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL.min(threshold)).await;
-            let lock_free = store.writer_free();
+            let lock_free = store.wait_for_writer_unlocked();
             tokio::pin!(lock_free);
             let mut applied = store.applied();
             while tokio::time::timeout(threshold, &mut lock_free)

@@ -122,15 +122,15 @@ pub enum BackupError {
         "{path} {reason}; the restore target must be empty or absent",
         path = path.display()
     )]
-    Target { path: PathBuf, reason: String },
+    InvalidRestoreTarget { path: PathBuf, reason: String },
     #[error("the backup directory {path} {reason}; choose another one", path = path.display())]
-    Directory { path: PathBuf, reason: &'static str },
+    InvalidBackupDir { path: PathBuf, reason: &'static str },
     #[error("the backup was interrupted; its files were removed")]
     Cancelled,
     #[error("the data keys of the backup cannot be used: {0}")]
     Keys(String),
     #[error(transparent)]
-    Dir(#[from] StateDirError),
+    StateDir(#[from] StateDirError),
     #[error(transparent)]
     Db(#[from] DbError),
     #[error(transparent)]
@@ -162,8 +162,7 @@ impl BackupError {
         }
     }
 
-    /// Returns true if the error was caused by a full disk.
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         match self {
             BackupError::NoSpace { .. } => true,
             BackupError::Io { error, .. } => error.kind() == io::ErrorKind::StorageFull,

@@ -150,7 +150,7 @@ pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
             names.push((name, entry.path()));
         }
         if names.len() > LISTED_MAX {
-            return Err(BackupError::Directory {
+            return Err(BackupError::InvalidBackupDir {
                 path: directory.to_owned(),
                 reason: "holds too many backups",
             });

@@ -95,7 +95,7 @@ fn check_rocksdb_version(backup: &Backup, ring: &DekRing) -> Result<(), BackupEr
 /// Checks that the target is absent or empty.
 fn check_target(target: &Path) -> Result<(), BackupError> {
     if target.join(STAGING).exists() {
-        return Err(BackupError::Target {
+        return Err(BackupError::InvalidRestoreTarget {
             path: target.to_owned(),
             reason: format!(
                 "contains {STAGING} from an interrupted restore; remove it unless a restore \
@@ -108,7 +108,7 @@ fn check_target(target: &Path) -> Result<(), BackupError> {
 
 /// Checks that a directory contains only the allowed names.
 fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
-    let target_error = |reason: String| BackupError::Target {
+    let target_error = |reason: String| BackupError::InvalidRestoreTarget {
         path: target.to_owned(),
         reason,
     };

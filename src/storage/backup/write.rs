@@ -170,7 +170,7 @@ pub fn write(
 /// Renames a finished backup to its final name.
 fn finalize(directory: &Path, partial: &Path, path: &Path) -> Result<(), BackupError> {
     if path.exists() {
-        return Err(BackupError::Directory {
+        return Err(BackupError::InvalidBackupDir {
             path: path.to_owned(),
             reason: "already has a backup with this timestamp",
         });
@@ -182,7 +182,7 @@ fn finalize(directory: &Path, partial: &Path, path: &Path) -> Result<(), BackupE
 /// Creates the backup directory with mode 0700, unless it exists.
 pub fn prepare_directory(directory: &Path) -> Result<(), BackupError> {
     if directory.exists() && !directory.is_dir() {
-        return Err(BackupError::Directory {
+        return Err(BackupError::InvalidBackupDir {
             path: directory.to_owned(),
             reason: "is not a directory",
         });

@@ -528,8 +528,8 @@ impl Db {
     /// or disk space is short.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, DbError> {
         const GARBAGE_BYTES_MIN: u64 = 16 << 20;
-        let file_bytes =
-            files::total_len(&self.path, ".sst") + files::total_len(&self.path, ".log");
+        let file_bytes = files::total_file_bytes(&self.path, ".sst")
+            + files::total_file_bytes(&self.path, ".log");
         let mut live_bytes = 0;
         for family in ColumnFamily::ALL {
             let mut options = rocksdb::ReadOptions::default();

@@ -32,7 +32,6 @@ impl View {
         self.0.borrow_owner()
     }
 
-    /// Reads the value of a key.
     pub fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
         let family = self.db().family(family)?;
         self.snapshot()
@@ -107,7 +106,7 @@ impl View {
         Ok(Rows::new(self.db(), iterator))
     }
 
-    /// Iterates over the keys that start with `prefix`.
+    /// Iterates over the keys that start with `prefix`, filling the block cache.
     pub fn rows_with_prefix(
         &self,
         family: ColumnFamily,

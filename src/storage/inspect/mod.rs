@@ -280,7 +280,7 @@ impl Inspection {
             created_by: db.schema().created_by.clone(),
             applied: applied.index,
             applied_term: applied.term,
-            bytes: super::files::total_len(db.path(), ""),
+            bytes: super::files::total_file_bytes(db.path(), ""),
             members: GroupMember::list(&membership),
             removed: membership.removed,
         })

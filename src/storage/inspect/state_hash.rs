@@ -170,7 +170,7 @@ async fn hash_in_background(
     state: MarkerState,
     stop: CancellationToken,
 ) -> Option<Result<StateHash, String>> {
-    let thread = throttle::run("fingerprint", move || {
+    let thread = throttle::spawn_low_priority("fingerprint", move || {
         let result = state.hash(&|| !stop.is_cancelled());
         drop(state);
         result.map_err(|error| error.to_string()).transpose()

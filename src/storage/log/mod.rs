@@ -7,10 +7,10 @@
 //! A failed sync panics, because the page cache can no longer be trusted. A full disk is an
 //! ordinary error: nothing was acknowledged and the append can be retried.
 //!
-//! Indexes are validated here because raft-engine panics on gaps. The truncated state record
-//! defines where the log starts. A new log is *claimed* by writing a member's identity to it. The
-//! *watermark* is a separate file that records how far the log was synced, so that startup can
-//! detect a lost tail.
+//! Indexes are validated here because raft-engine panics on gaps. A record of the last compacted
+//! entry (`truncated`) defines where the log starts. A new log is *claimed* by writing a member's
+//! identity to it. The *watermark* is a separate file that records how far the log was synced, so
+//! that startup can detect a lost tail.
 
 mod block_cache;
 mod error;
@@ -84,7 +84,7 @@ impl MessageExt for EntryFormat {
 pub struct RaftLog<F: FileSystem = Disk> {
     dir: PathBuf,
     engine: Engine<F>,
-    /// Wraps every call of `engine` that reads entries.
+    /// Isolates raft-engine's block cache. Every `engine` call that reads entries must run in it.
     cache: CacheScope,
     sealer: Arc<Sealer>,
     watermark_path: PathBuf,
@@ -121,7 +121,7 @@ impl<F: FileSystem> RaftLog<F> {
         self.truncated
     }
 
-    /// Returns the position of the last entry, or the truncated state if the log is empty.
+    /// Returns the position of the last entry, or of the last compacted one if the log is empty.
     pub fn last(&self) -> LogPosition {
         self.last
     }
@@ -148,7 +148,7 @@ impl<F: FileSystem> RaftLog<F> {
 
     /// Returns the total size of the log files.
     pub fn size_bytes(&self) -> u64 {
-        super::files::total_len(&self.dir, "")
+        super::files::total_file_bytes(&self.dir, "")
     }
 
     /// Returns the term of an entry or of the last compacted entry.
@@ -441,8 +441,7 @@ impl RaftLog {
         Ok(batch)
     }
 
-    /// Advances the watermark to the end of the log, if it moved. Call it about once a second and
-    /// at shutdown.
+    /// Advances the watermark to the end of the log. Call it about once a second and at shutdown.
     pub fn update_watermark(&mut self) -> Result<(), LogError> {
         self.set_watermark(Watermark {
             last: self.last,
@@ -467,7 +466,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Lowers the watermark to at most `index`. Must precede truncating the log.
+    /// Lowers the watermark to at most `index`. Call it before dropping the entries after `index`.
     fn lower_watermark(&mut self, index: u64) -> Result<(), LogError> {
         let watermark = match &self.watermark {
             Some(file) => file.watermark(),
@@ -502,8 +501,8 @@ impl RaftLog {
         let contiguous = entries
             .windows(2)
             .all(|pair| pair[0].index + 1 == pair[1].index);
-        let fits = (self.first_index()..=self.last.index + 1).contains(&first.index);
-        if !contiguous || !fits {
+        let starts_in_range = (self.first_index()..=self.last.index + 1).contains(&first.index);
+        if !contiguous || !starts_in_range {
             return Err(LogError::Gap {
                 first: first.index,
                 last: last.index,

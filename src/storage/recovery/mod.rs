@@ -24,7 +24,7 @@ use super::StoreError;
 use super::crypto::seal::DekRing;
 use super::db::active::{FIRST_NUMBER, database_path, read_active, set_active};
 use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
-use super::files::{children, total_len};
+use super::files::{children, total_file_bytes};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
     Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog,
@@ -244,7 +244,7 @@ fn open_log(
 
 /// Checks that there is space to flush the database's WAL and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
-    let unflushed = active_database(dir)?.map_or(0, |path| total_len(&path, ".log"));
+    let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
     let needed = unflushed + snapshot::install_bytes(dir) + OPEN_BYTES_MIN;
     let free = dir.free_bytes()?;
     if free < needed {

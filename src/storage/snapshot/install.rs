@@ -62,7 +62,7 @@ pub(super) fn install_online(
     Ok(Some(membership))
 }
 
-/// Computes the changes between two states: per table, updates, then creates, then removals.
+/// Computes the changes between two states. Each table lists updates, then creates, then removals.
 /// Returns `None` if they exceed a subscriber's queue limit.
 fn changes_between(old: &State, new: &State) -> Result<Option<Vec<Arc<Change>>>, StoreError> {
     let mut all_changes = Vec::new();

@@ -340,7 +340,10 @@ impl Store {
             Ok(value) if !tx.changes().is_empty() => {
                 Ok(TxResult::Proposed(value, self.submit(tx, tx_start, false)?))
             }
-            result => Ok(TxResult::Unchanged(result, self.dependencies(tx_start)?)),
+            result => Ok(TxResult::Unchanged(
+                result,
+                self.outcome_of_pending(tx_start)?,
+            )),
         }
     }
 

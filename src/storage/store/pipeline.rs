@@ -31,7 +31,7 @@ pub const PENDING_MAX: usize = 4096;
 /// capacity in the raft thread's queue for one more maximum-size request.
 pub const PENDING_BYTES_MAX: usize = 14 << 20;
 /// Maximum time that an async task blocks its thread on the writer lock.
-const BLOCK_MAX: Duration = Duration::from_millis(1);
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// The pending transactions and their combined changes.
 pub(crate) struct Pipeline {
@@ -134,7 +134,7 @@ impl Drop for WakeList {
     }
 }
 
-/// The outcome of a submitted transaction.
+/// The future outcome of a submitted transaction; `None` if there is nothing to wait for.
 #[must_use]
 pub(super) struct Outcome(Option<oneshot::Receiver<Reply>>);
 
@@ -170,7 +170,7 @@ impl Outcome {
     }
 }
 
-/// Maps an error for a transaction that was never proposed and so definitely had no effect.
+/// Turns `LostLeadership` (outcome unknown) into `NotLeader`, for a transaction never proposed.
 fn not_proposed(error: ProposeError) -> ProposeError {
     match error {
         ProposeError::LostLeadership => ProposeError::NotLeader,
@@ -240,8 +240,8 @@ impl Pipeline {
         }
     }
 
-    /// Marks the next pending transaction committed and returns its changes, if it matches the
-    /// entry.
+    /// Marks the oldest uncommitted transaction committed and returns its changes, if it has this
+    /// request ID and term.
     pub fn commit(&mut self, request_id: u64, term: u64) -> Option<Arc<[TxChange]>> {
         let next = self.pending.get(self.committed)?;
         if next.request_id != request_id || next.term != term {
@@ -251,12 +251,11 @@ impl Pipeline {
         Some(next.changes.clone())
     }
 
-    /// Returns true if any transaction is uncommitted.
     pub fn has_uncommitted(&self) -> bool {
         self.pending.len() > self.committed
     }
 
-    /// Returns the committed transactions to the uncommitted state after a failed write.
+    /// Undoes `commit` after a failed database write, so that the entries can be applied again.
     pub fn uncommit(&mut self) {
         self.committed = 0;
     }
@@ -316,18 +315,17 @@ impl Store {
         loop {
             self.wait_for_capacity().await?;
             // The lock is usually held for microseconds, so blocking is cheaper than yielding.
-            if let Some(mut writer) = self.inner.writer.try_lock_for(BLOCK_MAX) {
+            if let Some(mut writer) = self.inner.writer.try_lock_for(LOCK_WAIT_MAX) {
                 fail::fail_point!("store::writing");
                 return Ok(metrics::timed(&metrics::LOCK_HOLDS, || f(&mut writer)));
             }
-            tokio::time::sleep(BLOCK_MAX).await;
+            tokio::time::sleep(LOCK_WAIT_MAX).await;
         }
     }
 
-    /// Waits until the writer lock is free.
-    pub(crate) async fn writer_free(&self) {
-        while self.inner.writer.try_lock_for(BLOCK_MAX).is_none() {
-            tokio::time::sleep(BLOCK_MAX * 10).await;
+    pub(crate) async fn wait_for_writer_unlocked(&self) {
+        while self.inner.writer.try_lock_for(LOCK_WAIT_MAX).is_none() {
+            tokio::time::sleep(LOCK_WAIT_MAX * 10).await;
         }
     }
 
@@ -404,6 +402,7 @@ impl Store {
             return Err(self.inner.pipeline.lock().rejection().into());
         };
 
+        // The top bit gives every ID the same encoded length, which `bytes` assumes.
         let request_id = self.inner.next_request.fetch_add(1, Ordering::Relaxed) | 1 << 63;
         let changes = tx.into_changes();
         let data = encode(request_id, bytes, &changes);
@@ -442,7 +441,7 @@ impl Store {
 
     /// Returns the outcome of the pending transactions that a read-only transaction could see. The
     /// caller has held the writer lock since [`Store::begin`].
-    pub(super) fn dependencies(&self, tx_start: TxStart) -> Result<Outcome, StoreError> {
+    pub(super) fn outcome_of_pending(&self, tx_start: TxStart) -> Result<Outcome, StoreError> {
         let mut pipeline = self.inner.pipeline.lock();
         if pipeline.generation != tx_start.generation {
             return Err(pipeline.rejection().into());

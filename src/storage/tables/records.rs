@@ -1,12 +1,12 @@
 //! Auxiliary records in the column families `idx` and `meta`: names, counts and the indexes of log
 //! entries that were discarded as invalid.
 //!
-//! In `idx`, a record's second key byte is no index's number, so index scans skip records. Records
-//! that contain user-supplied strings are sealed. Below, `T` is the table byte and numbers are
-//! hexadecimal.
+//! In `idx`, the second key byte is an index number or a record kind, so index scans skip records.
+//! Records that contain user-supplied strings are sealed. Below, `T` is the table byte and numbers
+//! are hexadecimal.
 //!
 //! ```text
-//! names          T 81 created_at id  -> sealed plain keys of the name and custom indexes
+//! names          T 81 created_at id  -> the object's unhashed name and custom index keys, sealed
 //! service tasks  T 82 service_id     -> sealed ServiceTasks
 //! ```
 //!
@@ -155,7 +155,7 @@ pub fn put_names(
 }
 
 /// Encodes a name record: a format byte, then u32be-length-prefixed keys. This bypasses `codec`
-/// because an object's custom entries can exceed the size limit of `codec`.
+/// because an object's custom index keys can exceed the size limit of `codec`.
 pub fn encode_names(names: &[Key]) -> Vec<u8> {
     let mut bytes = vec![NAMES_FORMAT];
     for name in names {
@@ -179,7 +179,7 @@ fn decode_names(bytes: &[u8]) -> Option<Vec<Key>> {
     Some(names)
 }
 
-/// Calls `f` with the ID and the plain keys of every object of a table that has any.
+/// Calls `f` with the ID and the unhashed index keys of each object in `table` with a name record.
 pub fn each_name_record(
     view: &View,
     table: Table,
@@ -211,7 +211,7 @@ pub fn verify(db: &Db, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     }
 }
 
-/// Opens the summary of a service's tasks.
+/// Decrypts and decodes the summary of a service's tasks.
 pub fn open_service_tasks(db: &Db, key: &[u8], sealed: &[u8]) -> Result<ServiceTasks, StoreError> {
     open_sealed(db, key, sealed)
 }
@@ -274,7 +274,7 @@ pub fn put_discarded(changes: &mut Changes<'_>, discarded: &Discarded) -> Result
     Ok(changes.put_record(META_DISCARDED, discarded)?)
 }
 
-/// Reads the list of discarded entries.
+/// Reads the indexes of the log entries that were discarded as invalid.
 pub fn discarded(view: &View) -> Result<Discarded, StoreError> {
     Ok(view.record(META_DISCARDED)?.unwrap_or_default())
 }

@@ -69,7 +69,7 @@ async fn entry_committed_after_leadership_loss_is_applied_once() {
 }
 
 #[tokio::test]
-async fn foreign_entry_fails_pending_transactions() {
+async fn entry_of_another_leader_fails_pending_transactions() {
     let store = TestStore::new();
     let pending_create = start_uncommitted_create(&store, service("a", "web")).await;
     let foreign = Target::Service(service("b", "Web"));
@@ -78,7 +78,7 @@ async fn foreign_entry_fails_pending_transactions() {
         pending_create.await.unwrap(),
         Err(StoreError::Propose(ProposeError::LostLeadership))
     ));
-    // The late entry now has a name conflict and is discarded.
+    // The failed transaction commits after all. Its name is now taken, so it is discarded.
     let mut late = store.proposer().take_held();
     late[0].index = 4;
     store.apply(late).unwrap();
@@ -157,17 +157,22 @@ async fn replicas_are_byte_identical() {
     let bytes = payload(&leader, Table::Service, "a");
     assert_eq!(payload(&follower, Table::Service, "a"), bytes);
 
-    // Unknown fields are preserved.
+    // Unknown fields, here number 1007, are preserved.
     let unknown_field = [bytes.as_slice(), &[0xfa, 0x3e, 0x02, 0x08, 0x07]].concat();
-    let id = bytes.len() as u64;
-    let unknown = raw_entry(9, id, 3, &unknown_field);
+    let request_id = bytes.len() as u64;
+    let unknown = raw_update_entry(9, request_id, 3, &unknown_field);
     follower.apply(vec![unknown]).unwrap();
     assert_eq!(payload(&follower, Table::Service, "a"), unknown_field);
 }
 
 /// Builds an update entry from raw object bytes. `field` is the object's field number in
 /// `StoreAction`, such as 3 for a service.
-fn raw_entry(index: u64, id: u64, field: u32, object: &[u8]) -> crate::storage::CommittedEntry {
+fn raw_update_entry(
+    index: u64,
+    id: u64,
+    field: u32,
+    object: &[u8],
+) -> crate::storage::CommittedEntry {
     use prost::encoding::{bytes, uint64};
     let mut action = Vec::new();
     uint64::encode(1, &2, &mut action);

@@ -32,10 +32,11 @@ impl Model {
         spec.annotations.as_ref().unwrap().name.to_lowercase()
     }
 
+    /// Applies one action. Returns false if it is invalid.
     fn apply_action(&mut self, action: StoreAction) -> bool {
         let kind = action.action();
         let Some(Target::Service(service)) = action.target else {
-            panic!("another table");
+            panic!("the test writes only services");
         };
         let name = Model::name(&service);
         let name_taken = self
@@ -70,7 +71,8 @@ impl Model {
 /// Each transaction's tag and result. `Ok(true)` means that it wrote a tagged object.
 type Outcomes = Vec<(String, Result<bool, StoreError>)>;
 
-/// Runs a random transaction that labels every written object with `tag`.
+/// Runs a random transaction that labels every written object with `tag`. Returns whether it
+/// created or updated an object.
 fn transaction(
     tx: &mut crate::storage::Tx,
     random: &mut StdRng,
@@ -82,7 +84,7 @@ fn transaction(
         let name = format!("Name{}", random.random_range(0..NAMES));
         let mut object = service(&id, &name);
         let annotations = object.spec.as_mut().unwrap().annotations.as_mut();
-        let labels = [("mark".to_owned(), tag.to_owned())];
+        let labels = [("tag".to_owned(), tag.to_owned())];
         annotations.unwrap().labels = labels.into();
         let stored = tx.get::<Service>(&id)?;
         let outcome = match (random.random_range(0..10), stored) {
@@ -171,7 +173,7 @@ fn tags(data: &[u8]) -> HashSet<String> {
                 _ => None,
             });
     services
-        .filter_map(|annotations| annotations.labels.get("mark").cloned())
+        .filter_map(|annotations| annotations.labels.get("tag").cloned())
         .collect()
 }
 
@@ -243,6 +245,7 @@ async fn run_seed(seed: u64, transactions: u64) {
                 let before = versions
                     .insert(object.id.clone(), object_version)
                     .unwrap_or(0);
+                // Objects that `inject_fault` creates have version 0.
                 assert!(
                     before <= object_version || object_version == 0,
                     "seed {seed}: version decreased"
@@ -272,7 +275,7 @@ async fn run_seed(seed: u64, transactions: u64) {
             Ok(true) => assert!(written_tags.contains(&tag), "seed {seed}: {tag} is lost"),
             Err(_) => assert!(
                 !written_tags.contains(&tag),
-                "seed {seed}: {tag} was refused"
+                "seed {seed}: {tag} failed but was written"
             ),
         }
     }

@@ -250,7 +250,7 @@ impl ControlDir {
 
     /// Creates `exit.json.new` at its full size.
     pub(crate) fn preallocate_exit(&self) -> io::Result<()> {
-        files::write_new(&self.preallocated_exit_path(), &[b' '; EXIT_BYTES], 0o600)
+        files::write_synced(&self.preallocated_exit_path(), &[b' '; EXIT_BYTES], 0o600)
     }
 
     /// Overwrites the preallocated file and renames it to `exit.json`.
@@ -279,7 +279,7 @@ impl ControlDir {
 
     /// Permanently cancels the task's start. The caller must hold the lock.
     pub(crate) fn cancel_start(&self) -> io::Result<()> {
-        files::write_new(&self.0.join("void"), b"", 0o600)?;
+        files::write_synced(&self.0.join("void"), b"", 0o600)?;
         files::sync_directory(&self.0)
     }
 

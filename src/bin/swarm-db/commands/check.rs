@@ -23,7 +23,7 @@ pub struct Arguments {
     unlock: UnlockArgs,
 }
 
-/// Prints the report. Succeeds if the indexes are consistent.
+/// Prints the report. The outcome is `Corrupt` if the indexes are inconsistent.
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let report = inspection.check()?;

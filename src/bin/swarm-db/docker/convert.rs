@@ -42,7 +42,7 @@ pub enum Mode {
     Takeover(Option<SocketAddr>),
 }
 
-/// The result of a conversion. Indexes and sizes refer to the source.
+/// The result of a conversion. Log indexes and log sizes refer to the source.
 #[derive(Debug, Serialize)]
 pub struct Summary {
     pub cluster_id: String,
@@ -207,7 +207,7 @@ impl Converter {
         log.append(&[], Some(&hard_state))?;
 
         let plan = ForcePlan::new(&log, &store.membership(), store.applied(), false)?;
-        // The log's header has the member's first address; replace it with the current one.
+        // The log's header has the member's original address; replace it with the current one.
         let identity = &mut source.identity;
         if let Some(member) = plan
             .members

@@ -1,5 +1,5 @@
-//! A model of the object store that keeps only a hash of each object. It is independent of the
-//! snapshot install and apply paths whose result it verifies.
+//! A model of the object store that keeps only a hash of each object. It verifies an import, so it
+//! does not use the store's code to install snapshots or apply entries.
 
 use std::collections::BTreeMap;
 

@@ -290,7 +290,7 @@ impl Cluster {
                 has_acted: false,
             });
         } else if let Some(flag) = flag {
-            flag.state = flag.state.omitted();
+            flag.state = flag.state.after_omission();
         }
         self.start_member(host, request)
     }

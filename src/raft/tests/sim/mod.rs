@@ -2,7 +2,7 @@
 //!
 //! The raft loop, the applier, the wire conversion, the handshake check, join planning, the choice
 //! of start mode and the entries that a forced recovery appends are production code. Disks, the
-//! network and the I/O around those decisions are models. See `docs/design/raft.md`.
+//! network and the I/O around those decisions are simulated. See `docs/design/raft.md`.
 
 mod cluster;
 mod disk;

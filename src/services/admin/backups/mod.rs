@@ -185,7 +185,7 @@ impl Backups {
         let cancel = CancellationToken::new();
         let _on_drop = cancel.clone().drop_guard();
         let shared = self.shared.clone();
-        let result = throttle::run("backup", move || {
+        let result = throttle::spawn_low_priority("backup", move || {
             let stop = shared.stop.clone();
             let mut throttle = IoThrottle::new(shared.parts.store.clone());
             let mut observe = |progress| {

@@ -105,20 +105,19 @@ pub struct Registry {
 impl Registry {
     /// Adds a node that must register before `deadline`.
     pub fn add_unknown(&mut self, node_id: &str, deadline: Instant) {
-        let node_id = self.entry_key(node_id);
+        let node_id = self.ensure_entry(node_id);
         self.set_presence(&node_id, Presence::Unknown);
         self.set_deadline(&node_id, Some(deadline));
     }
 
     /// Adds a down node whose tasks are orphaned at `deadline`.
     pub fn add_down(&mut self, node_id: &str, deadline: Instant) {
-        let node_id = self.entry_key(node_id);
+        let node_id = self.ensure_entry(node_id);
         self.set_presence(&node_id, Presence::Down);
         self.set_deadline(&node_id, Some(deadline));
     }
 
-    /// Returns the address of another live process with the identity of the node calling from
-    /// `host`.
+    /// Returns the address of a live process, other than the caller at `host`, that uses `node_id`.
     pub fn duplicate_host(&self, node_id: &str, host: &str) -> Option<String> {
         let entry = self.entries.get(node_id)?;
         match &entry.presence {
@@ -131,7 +130,6 @@ impl Registry {
         duplicate_node::duplicate_host(&sessions, host, crate::api::time::system_now())
     }
 
-    /// Returns the next sequence number for a session request.
     pub fn next_request_number(&mut self) -> u64 {
         self.last_request_number += 1;
         self.last_request_number
@@ -139,8 +137,12 @@ impl Registry {
 
     /// Fails if a later request of the node already received a session. The node has abandoned this
     /// request, and completing it would end the session in use.
-    pub fn claim_latest(&mut self, node_id: &str, request: u64) -> Result<(), DispatcherError> {
-        let key = self.entry_key(node_id);
+    pub fn record_request_if_latest(
+        &mut self,
+        node_id: &str,
+        request: u64,
+    ) -> Result<(), DispatcherError> {
+        let key = self.ensure_entry(node_id);
         match self.entries.get_mut(&key) {
             Some(entry) if entry.latest_request > request => Err(DispatcherError::SessionInvalid),
             Some(entry) => {
@@ -160,7 +162,7 @@ impl Registry {
         limit: RateLimit,
         deadline: Instant,
     ) -> Result<(), DispatcherError> {
-        let key = self.entry_key(node_id);
+        let key = self.ensure_entry(node_id);
         if let Some(entry) = self.entries.get_mut(&key)
             && !limit.period.is_zero()
         {
@@ -248,7 +250,7 @@ impl Registry {
         peer: Option<String>,
         deadline: Instant,
     ) -> (Arc<LiveSession>, bool) {
-        let key = self.entry_key(node_id);
+        let key = self.ensure_entry(node_id);
         let session = Arc::new(LiveSession::new(Arc::clone(&key)));
         let was_late = self.entries.get(&key).is_some_and(|entry| entry.late);
         let was_late_or_down = was_late || self.is_down(node_id);
@@ -282,7 +284,7 @@ impl Registry {
 
     /// Returns whether the follower that forwards a node's calls appears to have failed: the
     /// follower is late, has no open stream, or had to register again within the last `window`.
-    pub fn lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
+    pub fn has_lost_forwarder(&self, node_id: &str, now: Instant, window: Duration) -> bool {
         let entry = self.entries.get(node_id);
         let forwarder = entry.and_then(|entry| self.entries.get(entry.forwarder.as_deref()?));
         forwarder.is_some_and(|forwarder| {
@@ -374,7 +376,7 @@ impl Registry {
     /// Records that a down node's tasks have been orphaned.
     pub fn mark_orphaned(&mut self, node_id: &str) {
         if self.is_down(node_id) {
-            let key = self.entry_key(node_id);
+            let key = self.ensure_entry(node_id);
             self.set_presence(&key, Presence::Orphaned);
             self.set_deadline(&key, None);
         }
@@ -388,7 +390,7 @@ impl Registry {
 
     /// Ends a node's session. The node may register again at once, and must by `deadline`.
     pub fn disconnect(&mut self, node_id: &str, deadline: Instant) {
-        let key = self.entry_key(node_id);
+        let key = self.ensure_entry(node_id);
         self.postpone(&key, deadline);
         self.end_session(node_id, EndReason::Replaced);
         self.set_presence(node_id, Presence::Unknown);
@@ -423,7 +425,6 @@ impl Registry {
         self.deadlines.clear();
     }
 
-    /// Returns the earliest deadline.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
@@ -455,7 +456,7 @@ impl Registry {
     }
 
     /// Returns the shared key of a node's entry, creating the entry if necessary.
-    fn entry_key(&mut self, node_id: &str) -> Arc<str> {
+    fn ensure_entry(&mut self, node_id: &str) -> Arc<str> {
         if let Some((key, _)) = self.entries.get_key_value(node_id) {
             return Arc::clone(key);
         }
@@ -689,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_during_registration_requires_rewrite() {
+    fn node_that_expires_while_registering_must_be_marked_ready_again() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         register(&mut registry, "n1", clock.0, LIMIT).unwrap();
@@ -704,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_heartbeat_during_registration_requires_rewrite() {
+    fn node_that_becomes_late_while_registering_must_be_marked_ready_again() {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         register(&mut registry, "n1", clock.0, LIMIT).unwrap();

@@ -36,7 +36,7 @@ impl EndReason {
 /// A node's session. The ID is a secret shared by the node and this leader.
 pub struct LiveSession {
     pub node_id: Arc<str>,
-    /// 25 random characters, never stored.
+    /// 25 random characters, kept only in memory.
     pub id: String,
     ended: CancellationToken,
     reason: OnceLock<EndReason>,
@@ -60,7 +60,6 @@ impl LiveSession {
         self.ended.cancel();
     }
 
-    /// Waits for the end of the session.
     pub async fn ended(&self) -> EndReason {
         self.ended.cancelled().await;
         // The reason is set before the token fires.

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::Inspection;
 use crate::storage::db::{Applied, ColumnFamily, Db, TableFile, View, meta};
-use crate::storage::files::total_len;
+use crate::storage::files::total_file_bytes;
 use crate::storage::log::{WatermarkFile, scan};
 use crate::storage::state_dir::StateDirError;
 use crate::storage::tables::{records, rows};
@@ -198,7 +198,7 @@ impl Inspection {
         on_progress: ProgressFn<'_>,
     ) -> Result<(), OpenError> {
         let dir = self.dir().raft_log();
-        let total_bytes = total_len(&dir, "");
+        let total_bytes = total_file_bytes(&dir, "");
         let mut progress = |part, done_bytes| {
             on_progress(Progress {
                 part,
@@ -286,7 +286,7 @@ fn verify_database_files(
     verify_wals(path, report, on_progress)?;
     verify_manifest(path, report)?;
     let (mut blocks, mut bytes) = (0, 0);
-    let total_bytes = total_len(path, ".sst");
+    let total_bytes = total_file_bytes(path, ".sst");
     for file in files_with_extension(path, "sst")? {
         if !in_use(&file) {
             report.notes.push(format!(
@@ -322,7 +322,7 @@ fn verify_wals(
 ) -> io::Result<()> {
     let files = files_with_extension(path, "log")?;
     let (mut records, mut bytes) = (0, 0);
-    let total_bytes = total_len(path, ".log");
+    let total_bytes = total_file_bytes(path, ".log");
     for (position, file) in files.iter().enumerate() {
         let findings = record_file::verify(file)?;
         (records, bytes) = (records + findings.records, bytes + findings.bytes);

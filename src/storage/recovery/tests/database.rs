@@ -13,7 +13,12 @@ fn database_files(template: &Path) -> Vec<PathBuf> {
 
 /// Opens a corrupted copy of `template` and returns true if it opened. Asserts that either nothing
 /// is lost or the error names a path and a remedy.
-fn opens_after(template: &Path, last: u64, case: &str, corrupt: impl FnOnce(&Path)) -> bool {
+fn opens_after_corruption(
+    template: &Path,
+    last_index: u64,
+    case: &str,
+    corrupt: impl FnOnce(&Path),
+) -> bool {
     let copy = TempDir::new().unwrap();
     copy_dir(template, copy.path());
     corrupt(copy.path());
@@ -26,7 +31,7 @@ fn opens_after(template: &Path, last: u64, case: &str, corrupt: impl FnOnce(&Pat
                 "{case}"
             );
             check_rows(&stores);
-            check_log(&stores, last);
+            check_log(&stores, last_index);
             true
         }
         Err(error) => {
@@ -46,13 +51,13 @@ fn opens_after(template: &Path, last: u64, case: &str, corrupt: impl FnOnce(&Pat
 }
 
 #[test]
-fn missing_file_is_detected() {
+fn missing_file_is_detected_or_harmless() {
     let template = TempDir::new().unwrap();
-    let last = create_crash_image(template.path());
+    let last_index = create_crash_image(template.path());
     let mut refused = 0;
     for file in database_files(template.path()) {
         let case = format!("{} is missing", file.display());
-        let opened = opens_after(template.path(), last, &case, |copy| {
+        let opened = opens_after_corruption(template.path(), last_index, &case, |copy| {
             fs::remove_file(copy.join(&file)).unwrap();
         });
         refused += u32::from(!opened);
@@ -62,6 +67,7 @@ fn missing_file_is_detected() {
             assert!(!opened, "{case}");
         }
     }
+    // At least `CURRENT`, the manifest and one SST file.
     assert!(refused >= 3, "{refused}");
 }
 
@@ -69,12 +75,12 @@ fn missing_file_is_detected() {
 #[test]
 fn truncated_file_is_detected_or_replayed() {
     let template = TempDir::new().unwrap();
-    let last = create_crash_image(template.path());
+    let last_index = create_crash_image(template.path());
     for file in database_files(template.path()) {
         let bytes = fs::metadata(template.path().join(&file)).unwrap().len();
         for keep in [bytes / 2, bytes.saturating_sub(1)] {
             let case = format!("{} cut to {keep} of {bytes}", file.display());
-            opens_after(template.path(), last, &case, |copy| {
+            opens_after_corruption(template.path(), last_index, &case, |copy| {
                 let cut = fs::OpenOptions::new().write(true).open(copy.join(&file));
                 cut.unwrap().set_len(keep).unwrap();
             });
@@ -83,9 +89,9 @@ fn truncated_file_is_detected_or_replayed() {
 }
 
 #[test]
-fn swapped_files_are_detected() {
+fn swapped_files_are_detected_or_harmless() {
     let template = TempDir::new().unwrap();
-    let last = create_crash_image(template.path());
+    let last_index = create_crash_image(template.path());
     let mut files = database_files(template.path());
     files.retain(|file| {
         matches!(
@@ -96,7 +102,7 @@ fn swapped_files_are_detected() {
     assert!(files.len() >= 3, "{files:?}");
     for pair in files.windows(2) {
         let case = format!("{} and {} exchanged", pair[0].display(), pair[1].display());
-        opens_after(template.path(), last, &case, |copy| {
+        opens_after_corruption(template.path(), last_index, &case, |copy| {
             let [one, other] = [copy.join(&pair[0]), copy.join(&pair[1])];
             let aside = copy.join("aside");
             fs::rename(&one, &aside).unwrap();
@@ -150,6 +156,7 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
 fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(create_member(temp.path(), 5));
+    // Layouts 2 and 3 are supported.
     for version in [1, 4] {
         let path = temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
