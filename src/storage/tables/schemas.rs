@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use super::object::Table;
 use super::{KeySink, NameRule, Schema};
 use crate::api::naming::{lower, runtime_name, task_name};
-use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     Annotations, Cluster, Config, Extension, Network, Node, Resource, Secret, Service, Task, Volume,
 };
