@@ -359,11 +359,11 @@ async fn join(
     store_raft_id(config, &mut data.log, raft_id)?;
     let managers = join_addrs(config, target, history, &[]);
     let was_admitted = data.log.marker(ADMITTED_MARKER)?.is_some();
-    let raft_ids = RaftIdPolicy {
+    let id_policy = RaftIdPolicy {
         requested: raft_id,
         previous: history.last_raft_id(),
     };
-    let joiner = joiner(config, raft_ids, Some(&mut data.log));
+    let joiner = joiner(config, id_policy, Some(&mut data.log));
     let accepts_epoch = |epoch| target.accepts(epoch, history);
     let can_resume = was_admitted && *target == JoinTarget::Known;
     let rounds = if can_resume { 1 } else { join::ROUNDS_MAX };
@@ -396,7 +396,7 @@ async fn rejoin(
     history: &EpochHistory,
     request: Request,
 ) -> Result<OpenData, ManagerError> {
-    let mut raft_ids = RaftIdPolicy {
+    let mut id_policy = RaftIdPolicy {
         requested: raft::new_raft_id(),
         previous: history.last_raft_id(),
     };
@@ -413,7 +413,7 @@ async fn rejoin(
             members,
         }) => {
             store.close();
-            raft_ids.previous = raft_ids.previous.or(log.identity().map(|own| own.raft_id));
+            id_policy.previous = id_policy.previous.or(log.identity().map(|own| own.raft_id));
             // Data from a backup or from version 0.1 is not in the history yet.
             if history.current().is_none() {
                 EpochHistory::record_epoch(&config.state_dir, log.epoch()?.id, None)?;
@@ -427,7 +427,7 @@ async fn rejoin(
     };
     let managers = join_addrs(config, target, history, &members);
     let accepts_epoch = |epoch| target.accepts(epoch, history);
-    let joiner = joiner(config, raft_ids, None);
+    let joiner = joiner(config, id_policy, None);
     let admission = join::join(joiner, &managers, &accepts_epoch, REJOIN_ROUNDS)
         .await
         .map_err(ManagerError::Rejoin)?;
@@ -475,7 +475,7 @@ fn join_addrs(
 
 fn joiner<'a>(
     config: &'a ManagerConfig,
-    raft_ids: RaftIdPolicy,
+    id_policy: RaftIdPolicy,
     log: Option<&'a mut RaftLog>,
 ) -> Joiner<'a> {
     let credentials = config.security.current();
@@ -485,11 +485,11 @@ fn joiner<'a>(
         advertise: config.advertise,
         capabilities: handshake::local_capabilities(
             credentials.node_id(),
-            raft_ids.requested,
+            id_policy.requested,
             log.as_ref().map_or(0, |log| log.last_index()),
             config.raft_tick,
         ),
-        raft_ids,
+        id_policy,
         allow_engine_managers: config.allow_engine_managers,
         log,
         stop: &config.stop,

@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// The most bytes that one history call returns.
+/// The most bytes that one `changes_between` call returns.
 const HISTORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The delay before retrying a configuration change while another is in flight.
 const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
@@ -70,9 +70,9 @@ pub struct MemberView {
     /// A learner's progress. Only the leader knows it.
     pub catch_up: Option<CatchUp>,
     pub reachable: bool,
-    /// The highest index that the member is known to store; 0 on followers.
+    /// The highest index that the member is known to store; 0 unless this node leads.
     pub match_index: u64,
-    /// The highest index that the member may have acknowledged to any leader; 0 on followers.
+    /// The highest index the member may have acknowledged to any leader; 0 unless this node leads.
     pub max_acked_index: u64,
     /// The member is known to be a Docker Engine.
     pub engine: bool,
@@ -195,7 +195,6 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Returns this member's raft ID.
     pub fn raft_id(&self) -> u64 {
         self.shared.raft_id
     }
@@ -225,8 +224,7 @@ impl Handle {
         status
     }
 
-    /// Returns whether the member is running.
-    pub fn is_member(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.shared.ended.borrow().is_none()
     }
 
@@ -254,7 +252,7 @@ impl Handle {
     /// Confirms leadership with a quorum and returns a read index. A reader that has applied it
     /// sees every write acknowledged before the call.
     pub(crate) async fn confirm_leader(&self) -> Result<u64, ProposeError> {
-        if !self.is_member() {
+        if !self.is_running() {
             return Err(ProposeError::Stopped);
         }
         if self.shared.leader_term().is_none() {
@@ -420,7 +418,7 @@ impl Handle {
             .push_request(Request::SnapshotSent { raft_id, status });
     }
 
-    /// Reports that a peer with these term starts lists this member as removed.
+    /// Reports that a peer lists this member as removed. `term_starts` describes that peer's log.
     pub(crate) fn report_removed(&self, term_starts: TermStarts) {
         self.shared
             .inbox
@@ -459,7 +457,7 @@ impl Proposer for Handle {
     }
 
     fn position(&self) -> Option<Position> {
-        self.is_member().then(|| Position {
+        self.is_running().then(|| Position {
             leader_term: self.shared.leader_term(),
             commit: self.shared.commit.load(Ordering::Acquire),
             last: self.shared.last.load(Ordering::Acquire),
@@ -470,7 +468,7 @@ impl Proposer for Handle {
         if from > to {
             return Err(HistoryError::OutOfOrder);
         }
-        if !self.is_member() {
+        if !self.is_running() {
             return Err(HistoryError::NoVersion);
         }
         if to > self.shared.commit.load(Ordering::Acquire) {

@@ -41,8 +41,8 @@ pub(crate) const BACKUP_FILE: &str = "BACKUP";
 /// Name of the file that makes a directory a checkpoint.
 pub(crate) const CHECKPOINT_FILE: &str = "CHECKPOINT";
 /// Time to wait for the lock. A killed process may still hold it when its successor starts.
-const LOCK_WAIT: Duration = Duration::from_millis(500);
-const LOCK_RETRY: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Read limit for `LOCK`, which holds only a process ID.
 const LOCK_TEXT_BYTES_MAX: u64 = 32;
 /// Entries allowed in a directory that is used as a state directory for the first time.
@@ -196,7 +196,6 @@ impl StateDir {
         self.path.join("state.json")
     }
 
-    /// Returns the file with the node settings that were given through the Docker API.
     pub(crate) fn node_json(&self) -> PathBuf {
         self.path.join("node.json")
     }
@@ -260,7 +259,7 @@ impl StateDir {
     }
 }
 
-/// Creates the state directory, or validates an existing one.
+/// Creates the state directory, or validates an existing one and sets its mode to 0700.
 fn prepare_root(path: &Path) -> Result<(), StateDirError> {
     match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -277,7 +276,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
                 return Err(unsuitable("is not a directory".into()));
             }
             if !path.join("LOCK").exists() {
-                reject_foreign(path)?;
+                reject_unrelated_contents(path)?;
             }
             if metadata.uid() != rustix::process::geteuid().as_raw() {
                 return Err(StateDirError::OtherOwner {
@@ -295,7 +294,7 @@ fn prepare_root(path: &Path) -> Result<(), StateDirError> {
 }
 
 /// Rejects a directory with unrelated contents, before it is locked or its mode is changed.
-fn reject_foreign(path: &Path) -> Result<(), StateDirError> {
+fn reject_unrelated_contents(path: &Path) -> Result<(), StateDirError> {
     let entries = fs::read_dir(path).map_err(|error| StateDirError::io("list", path, error))?;
     for entry in entries {
         let name = entry
@@ -319,13 +318,13 @@ fn canonical(path: &Path) -> Result<PathBuf, StateDirError> {
 }
 
 fn take_lock(path: &Path, lock: &mut File, operation: FlockOperation) -> Result<(), StateDirError> {
-    let deadline = Instant::now() + LOCK_WAIT;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match flock(&*lock, operation) {
             Ok(()) => return Ok(()),
             Err(rustix::io::Errno::INTR) => {}
             Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                std::thread::sleep(LOCK_RETRY);
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 return Err(StateDirError::InUse {
@@ -406,6 +405,7 @@ mod tests {
         assert_eq!(mode(&dir.raft_format()), 0o600);
         write_atomic(&dir.raft_format(), b"2", FILE_MODE).unwrap();
         assert_eq!(fs::read(dir.raft_format()).unwrap(), b"2");
+        // Only `log` and `FORMAT`: no temporary file is left.
         assert_eq!(fs::read_dir(dir.raft()).unwrap().count(), 2);
     }
 

@@ -128,7 +128,7 @@ async fn corrupt_snapshot_is_sent_again() {
         if nodes.iter().all(|node| first(node) > Some(1)) {
             Ok(())
         } else {
-            Err("they begin at the first entry".to_owned())
+            Err("a log still starts at index 1".to_owned())
         }
     });
     let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
@@ -160,19 +160,19 @@ fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
     kill_together(&mut nodes);
     // The recovered manager changes its port, so the addresses that the rejoining node has stored
     // lead only to the old group.
-    let mut chosen = nodes.remove(0);
-    chosen.port = free_port();
-    chosen.flags.push("--force-new-cluster".to_owned());
-    chosen.restart_manager();
+    let mut recovered = nodes.remove(0);
+    recovered.port = free_port();
+    recovered.flags.push("--force-new-cluster".to_owned());
+    recovered.restart_manager();
 
     let mut node = nodes.remove(0);
     node.flags
-        .extend(["--rejoin", "--join-addr", &chosen.remote()].map(str::to_owned));
+        .extend(["--rejoin", "--join-addr", &recovered.remote()].map(str::to_owned));
     kill_at_failpoint(&mut node, "join::quarantined", 1);
     node.spawn();
     assert!(!node.wait_ready_or_exit());
     node.wait_exit();
-    chosen.kill();
+    recovered.kill();
 
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     node.env.clear();
@@ -184,7 +184,7 @@ fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
     node.kill();
     drop(nodes);
 
-    chosen.restart_manager();
+    recovered.restart_manager();
     node.restart_manager();
-    wait_converged(&[chosen, node]);
+    wait_converged(&[recovered, node]);
 }

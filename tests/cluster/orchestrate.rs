@@ -86,7 +86,7 @@ fn interrupted_benchmark_cleans_up() {
     let socket = wait_for("a manager", TIMEOUT, || {
         let socket = first_entry().map(|group| group.join("0.sock"));
         let socket = socket.filter(|socket| UnixStream::connect(socket).is_ok());
-        socket.ok_or("none answers".to_owned())
+        socket.ok_or("no socket accepts connections".to_owned())
     });
     let id = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
@@ -132,7 +132,7 @@ fn simulated_nodes_join_and_leave() {
             .as_array()
             .map_or(0, Vec::len)
     };
-    assert_eq!(count(), 6);
+    assert_eq!(count(), 6, "five simulated nodes and the manager");
 
     // The manager's flags make its own tasks exit immediately. Other tasks keep running.
     let service = [
@@ -161,8 +161,8 @@ fn simulated_nodes_join_and_leave() {
             .ok_or(format!("{states:?}"))
     });
 
-    let agents_id = rustix::process::Pid::from_child(&agents.0);
-    rustix::process::kill_process(agents_id, rustix::process::Signal::INT).unwrap();
+    let agents_pid = rustix::process::Pid::from_child(&agents.0);
+    rustix::process::kill_process(agents_pid, rustix::process::Signal::INT).unwrap();
     assert!(agents.0.wait().unwrap().success());
     assert_eq!(count(), 1, "the simulated nodes were not removed");
 }

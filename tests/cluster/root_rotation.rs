@@ -7,9 +7,9 @@ use crate::harness::{TIMEOUT, wait_for};
 use std::time::SystemTime;
 use swarm_manager::identity::RootCa;
 
-fn root_file(node: &Swarmd) -> Vec<u8> {
+fn trusted_root_pem(node: &Swarmd) -> Vec<u8> {
     let path = node.state_dir().join("certificates/swarm-root-ca.crt");
-    std::fs::read(path).expect("a root certificate")
+    std::fs::read(path).expect("read the root certificate")
 }
 
 /// Joins a worker with a token fetched from `manager`.
@@ -34,7 +34,7 @@ fn wait_pending_nodes(manager: &Swarmd, count: usize) {
 
 fn wait_root(node: &Swarmd, expected: &[u8]) {
     wait_for("the node trusts the new root", TIMEOUT, || {
-        if root_file(node) == expected {
+        if trusted_root_pem(node) == expected {
             Ok(())
         } else {
             Err("it has another root".to_owned())
@@ -51,7 +51,7 @@ fn root_rotation_survives_failures() {
     let other = (leader + 1) % 3;
     let mut offline = join_worker(&managers[other]);
     let online = join_worker(&managers[other]);
-    let (old, old_token) = (root_file(&online), managers[other].token("worker"));
+    let (old, old_token) = (trusted_root_pem(&online), managers[other].token("worker"));
 
     // One node is offline, and the leader dies right after the rotation starts.
     offline.kill();
@@ -66,7 +66,7 @@ fn root_rotation_survives_failures() {
         "{shown}"
     );
     assert_eq!(
-        root_file(&online),
+        trusted_root_pem(&online),
         old,
         "the rotation completed without the offline node"
     );
@@ -79,20 +79,20 @@ fn root_rotation_survives_failures() {
     managers[leader].ctl(&["ca", "abort"]);
     let shown = managers[other].ctl_json(&["ca", "show"]);
     assert!(shown["rotation"].is_null(), "{shown}");
-    let supplied_root = RootCa::generate(SystemTime::now()).expect("a root CA");
-    let (certificate, key) = supplied_root.signing_pem().expect("a key");
-    let file = |name: &str, content: &[u8]| {
+    let supplied_root = RootCa::generate(SystemTime::now()).expect("generate a root CA");
+    let (certificate, key) = supplied_root.signing_pem().expect("the root has a key");
+    let write_file = |name: &str, content: &[u8]| {
         let path = managers[other].dir.path().join(name);
-        std::fs::write(&path, content).expect("a file");
+        std::fs::write(&path, content).expect("write the file");
         path.to_string_lossy().into_owned()
     };
-    let (certificate, key) = (file("ca.crt", certificate), file("ca.key", key));
+    let (certificate, key) = (write_file("ca.crt", certificate), write_file("ca.key", key));
     let rotate = ["ca", "rotate", "--detach", "--ca-cert", &certificate];
     let refused = managers[other].ctl_output(&rotate);
     let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
         refused.contains("external CA"),
-        "no signer is available: {refused}"
+        "a root without its key needs an external CA: {refused}"
     );
     managers[other].ctl(&[&rotate[..], &["--ca-key", &key]].concat());
     wait_pending_nodes(&managers[other], 1);

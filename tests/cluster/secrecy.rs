@@ -1,11 +1,14 @@
-//! The state directory contains no user data or keys in plaintext.
+//! The state directory contains no user data, join token or CA key in plaintext.
 
 use crate::harness::swarmd::Swarmd;
 use std::path::Path;
 
 /// Appends to `found` each file under `dir` that contains one of the named `needles`.
 fn search(dir: &Path, needles: &[(&str, Vec<u8>)], found: &mut Vec<String>) {
-    for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
+    for entry in std::fs::read_dir(dir)
+        .expect("list the directory")
+        .flatten()
+    {
         let path = entry.path();
         if path.is_dir() {
             search(&path, needles, found);
@@ -35,11 +38,11 @@ fn state_directory_contains_no_plaintext() {
         .spawn()
         .expect("swarmctl runs");
     std::io::Write::write_all(
-        &mut secret.stdin.take().expect("a pipe"),
+        &mut secret.stdin.take().expect("stdin is piped"),
         b"needle-secret-data",
     )
-    .expect("a write");
-    assert!(secret.wait().expect("an exit status").success());
+    .expect("write the secret");
+    assert!(secret.wait().expect("wait for swarmctl").success());
     node.ctl(&[
         "service",
         "create",
@@ -58,7 +61,7 @@ fn state_directory_contains_no_plaintext() {
     ]);
 
     let token = node.token("worker");
-    let (_, token_secret) = token.rsplit_once('-').expect("a token");
+    let (_, token_secret) = token.rsplit_once('-').expect("the token has a dash");
     let needles: Vec<(&str, Vec<u8>)> = [
         ("service name", "needle-service"),
         ("label key", "needle-key"),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 
-use crate::docker::{Mode, OnCorruption, Scratch, Source, is_swarm_directory};
+use crate::docker::{Mode, OnCorruption, Scratch, Source, is_docker_directory};
 use crate::keys::node_keys;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::storage::RaftStoreOptions;
@@ -22,7 +22,7 @@ pub struct Directory {
 impl Directory {
     /// Opens a directory read-only, using whichever unlock key matches.
     pub fn open(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
-        if is_swarm_directory(path) {
+        if is_docker_directory(path) {
             let mut source = Source::open(path, keys, OnCorruption::Fail)?;
             let (inspection, scratch) = Scratch::create(&mut source, Mode::InPlace)?;
             for warning in &scratch.summary.warnings {
@@ -54,7 +54,7 @@ impl Deref for Directory {
 /// Fails for a Docker Engine's directory. Used by commands that support only `swarmd`'s format.
 pub fn reject_docker(path: &Path) -> anyhow::Result<()> {
     ensure!(
-        !is_swarm_directory(path),
+        !is_docker_directory(path),
         "{} belongs to a Docker Engine; convert it with `swarm-db import-docker` first",
         path.display()
     );

@@ -57,9 +57,9 @@ const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to wait for a vote request. A leaderless Engine campaigns every 10 to 20 seconds.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
-/// The marker of a log that existed while the node was not a member. Any raft ID that the group
-/// lists for the node was therefore issued for this log. If the group was a sole Engine, the marker
-/// holds that Engine's `raft_id:address`.
+/// A marker stored in the log once the group is seen not to list this node. Any raft ID that it
+/// lists later was therefore issued for this log. If the group's only member was an Engine (a
+/// "sole Engine"), the marker holds its `raft_id:address`.
 const UNLISTED_MARKER: &str = "unlisted";
 /// The log marker of an admission to a group that may have Docker Engines. It holds the members'
 /// addresses by raft ID, as JSON.
@@ -167,8 +167,8 @@ pub struct RaftIdPolicy {
 }
 
 impl RaftIdPolicy {
-    /// Returns whether `offered` is safe. `listed` is this node's ID before the join request,
-    /// unless that ID was issued for the current log.
+    /// Returns whether `offered` is safe. `listed` is the raft ID that the group listed for this
+    /// node before the join request; pass `None` if that ID was issued for the current log.
     fn accepts(self, offered: u64, listed: Option<u64>) -> bool {
         offered == self.requested || ![self.previous, listed].contains(&Some(offered))
     }
@@ -182,7 +182,7 @@ pub struct Joiner<'a> {
     pub advertise: SocketAddr,
     /// The response to the leader's probe, including the requested raft ID.
     pub capabilities: Capabilities,
-    pub raft_ids: RaftIdPolicy,
+    pub id_policy: RaftIdPolicy,
     /// The log that the new member will use, if it exists yet.
     pub log: Option<&'a mut RaftLog>,
     /// Whether to join through a Docker Engine.
@@ -204,7 +204,7 @@ pub async fn join(
         remote,
         advertise,
         capabilities,
-        raft_ids,
+        id_policy,
         allow_engine_managers,
         log,
         stop,
@@ -227,7 +227,7 @@ pub async fn join(
     let client = JoinClient {
         security,
         advertise,
-        raft_ids,
+        id_policy,
         hello: None,
         log: log.map(Mutex::new),
         allow_engine_managers,
@@ -238,6 +238,7 @@ pub async fn join(
         if result.as_ref().is_err_and(|error| !error.is_permanent())
             && client.sole_engine().is_some()
         {
+            // Give `admission_by_vote` time to succeed.
             tokio::time::sleep(VOTE_TIMEOUT).await;
         }
         result
@@ -264,7 +265,7 @@ pub async fn update_address(
     let client = JoinClient {
         security: &security,
         advertise,
-        raft_ids: RaftIdPolicy {
+        id_policy: RaftIdPolicy {
             requested: member.raft_id(),
             ..RaftIdPolicy::default()
         },
@@ -361,11 +362,11 @@ async fn try_each<'a, T, F: Future<Output = Result<T, JoinGroupError>>>(
     Err(last_error)
 }
 
-/// The parameters of a `Join` request.
+/// A client for the `Join` RPC, which adds this node or updates its address.
 struct JoinClient<'a> {
     security: &'a SecurityConfig,
     advertise: SocketAddr,
-    raft_ids: RaftIdPolicy,
+    id_policy: RaftIdPolicy,
     /// The handshake of a running member that updates its address.
     hello: Option<&'a Hello>,
     log: Option<Mutex<&'a mut RaftLog>>,
@@ -388,7 +389,7 @@ impl JoinClient<'_> {
         log.lock().set_marker(UNLISTED_MARKER, Some(&marker))
     }
 
-    /// Returns the sole Engine that may have added this node, unless its response was stored.
+    /// Returns the sole Engine that may have added this node; `None` once an admission is stored.
     fn sole_engine(&self) -> Option<RaftMember> {
         let marker = self.marker(UNLISTED_MARKER)?;
         let (raft_id, addr) = marker.split_once(':')?;
@@ -409,7 +410,7 @@ impl JoinClient<'_> {
             if let Some(engine) = self.sole_engine()
                 && engine.raft_id == vote.from()
                 && vote.to() != 0
-                && self.raft_ids.accepts(vote.to(), None)
+                && self.id_policy.accepts(vote.to(), None)
             {
                 return Some(Admission {
                     raft_id: vote.to(),
@@ -464,7 +465,7 @@ impl JoinClient<'_> {
             listed_id = own_id.filter(|_| self.marker(UNLISTED_MARKER).is_none());
             // An Engine leader admits any node with a manager certificate, and would keep it as a
             // voter after it has become a worker.
-            let can_resume = own_id.is_some_and(|id| self.raft_ids.accepts(id, listed_id));
+            let can_resume = own_id.is_some_and(|id| self.id_policy.accepts(id, listed_id));
             if !can_resume && is_demoted(self.security, &channel).await.map_err(refused)? {
                 return Err(JoinGroupError::Demoted);
             }
@@ -511,7 +512,7 @@ impl JoinClient<'_> {
         if response.raft_id == 0 {
             return Err(JoinGroupError::NoRaftId(address.to_owned()));
         }
-        if !self.raft_ids.accepts(response.raft_id, listed_id) {
+        if !self.id_policy.accepts(response.raft_id, listed_id) {
             return Err(JoinGroupError::OldRaftId);
         }
         let epoch = match epoch {
@@ -714,7 +715,7 @@ mod tests {
             remote: &remote,
             advertise: remote.local_addr().unwrap(),
             capabilities: Capabilities::default(),
-            raft_ids: RaftIdPolicy::default(),
+            id_policy: RaftIdPolicy::default(),
             log: None,
             allow_engine_managers: false,
             stop: &stop,
@@ -724,7 +725,7 @@ mod tests {
         let pause = Duration::from_millis(100);
         assert!(tokio::time::timeout(pause, &mut joining).await.is_err());
         stop.cancel();
-        // A single attempt would take five seconds.
+        // Without cancellation, the first attempt alone would take `DIAL_TIMEOUT` (5 s).
         let joined = tokio::time::timeout(Duration::from_secs(4), joining).await;
         let refused = joined.expect("join is cancelled").err();
         assert!(matches!(refused, Some(JoinGroupError::Stopped)));

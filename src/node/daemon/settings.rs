@@ -48,7 +48,7 @@ impl Settings {
         )?)
     }
 
-    /// Overrides the addresses in `config`.
+    /// Overrides the listen and advertise addresses. The saved join address is only a fallback.
     pub fn apply(&self, config: &mut NodeConfig, dir: &StateDir) {
         config.listen_remote = self.listen_addr.unwrap_or(config.listen_remote);
         if self.advertise_addr.is_some() {

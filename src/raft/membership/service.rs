@@ -229,7 +229,7 @@ impl MembershipService {
 
     /// Fails unless this member is leader.
     fn check_leader(&self) -> Result<(), RaftError> {
-        if !self.member.is_member() {
+        if !self.member.is_running() {
             return Err(RaftError::NoRaftMember);
         }
         match self.member.leadership().borrow().term() {
@@ -398,7 +398,7 @@ impl MembershipService {
 #[tonic::async_trait]
 impl RaftMembership for MembershipService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        if self.member.is_member() && self.member.status().leader.is_none() {
+        if self.member.is_running() && self.member.status().leader.is_none() {
             return self.repeat_engine_admission(&request);
         }
         self.check_leader().map_err(rejection)?;

@@ -45,7 +45,7 @@ pub(super) struct LeaderState {
     elected_term: u64,
     /// The index of that term's first entry.
     term_start: u64,
-    /// How often [`Effect::Begin`] has been returned.
+    /// How many times [`Effect::Begin`] has been returned.
     terms_started: u64,
     /// The last term with a known leader.
     last_term_with_leader: u64,
@@ -135,7 +135,8 @@ impl LeaderState {
         }
     }
 
-    /// Goes back to applying the log within the same term. Returns whether the term had begun.
+    /// Returns a leader to `Phase::Elected` in the same raft term. Returns whether the term had
+    /// begun in the state machine.
     pub fn restart(&mut self, last_index: u64) -> bool {
         let term = self.term();
         let effect = self.lose();

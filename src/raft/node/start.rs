@@ -27,8 +27,8 @@ pub fn start(
     store: Store,
     outbox: Box<dyn Outbox>,
 ) -> Result<Handle, RaftError> {
-    let checked = store.clone();
-    config.corruption = Arc::new(move || checked.db().corruption());
+    let monitored_store = store.clone();
+    config.corruption = Arc::new(move || monitored_store.db().corruption());
     let mut machine = StoreMachine::new(store.clone(), config.incoming.clone());
     let applied = Applied {
         index: store.applied(),
@@ -51,7 +51,7 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     before_run: impl FnOnce(&Handle),
 ) -> Result<Handle, RaftError> {
     let log = LogView::new(log, applied.index, &applied.membership);
-    let failure = log.read_failure();
+    let read_failure = log.read_failure();
     let build = || Node::new(&config, log, machine, applied, outbox, Instant::now());
     let (mut node, mut applier) = catch_unwind(AssertUnwindSafe(build))
         .map_err(|panic| RaftError::Start(panic_text(&*panic)))?
@@ -69,7 +69,7 @@ pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     })?;
     let (shared, on_fatal) = (handle.shared.clone(), config.on_fatal);
     spawn_thread("raft", move || {
-        let exit_status = supervise(|| run_node(&mut node), &failure, &on_fatal);
+        let exit_status = supervise(|| run_node(&mut node), &read_failure, &on_fatal);
         // Close the files before any handle reports that the member has stopped.
         drop(node);
         let panicked = |_| Err(RaftError::Stopped("the apply thread panicked".into()));
@@ -109,10 +109,11 @@ fn spawn_thread<T: Send + 'static>(
         .map_err(|error| RaftError::Start(format!("cannot create the {name} thread: {error}")))
 }
 
-/// Runs a thread's loop and calls `on_fatal` if it fails or panics.
+/// Runs a thread's loop and calls `on_fatal` if it fails or panics. Removal from the group and a
+/// required restart only end the loop.
 fn supervise(
     run: impl FnOnce() -> Result<(), Fatal>,
-    failure: &ReadFailure,
+    read_failure: &ReadFailure,
     on_fatal: &OnFatal,
 ) -> ExitStatus {
     let error = RaftError::Stopped(match catch_unwind(AssertUnwindSafe(run)) {
@@ -120,7 +121,10 @@ fn supervise(
         Ok(Err(Fatal::Removed)) => return Err(RaftError::MemberRemoved),
         Ok(Err(Fatal::RestartRequired)) => return Err(RaftError::RestartRequired),
         Ok(Err(fatal)) => fatal.to_string(),
-        Err(panic) => failure.lock().take().unwrap_or_else(|| panic_text(&*panic)),
+        Err(panic) => read_failure
+            .lock()
+            .take()
+            .unwrap_or_else(|| panic_text(&*panic)),
     });
     let thread = std::thread::current();
     tracing::error!(thread = thread.name(), %error, "raft member failed; aborting");

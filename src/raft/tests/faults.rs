@@ -29,7 +29,7 @@ fn full_log_fails_only_writes() {
     );
     let storage_error = node.member.status().storage_error;
     assert_eq!(storage_error, Some(full.to_string()));
-    assert!(node.member.is_member());
+    assert!(node.member.is_running());
 
     node.log.0.with(|log| log.write_error = None);
     wait_for_term_restart(&node, term);
@@ -53,7 +53,7 @@ fn wait_for_term_restart(node: &TestMember, term: u64) {
 }
 
 #[test]
-fn full_store_is_waited_out() {
+fn writes_resume_once_the_store_has_space() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     node.write(term, b"before");
@@ -94,7 +94,7 @@ fn full_store_is_waited_out() {
 
 /// The raft thread is blocked in a log write for as long as the store's disk is full.
 #[test]
-fn term_restarts_after_an_unobserved_shortage() {
+fn term_restarts_even_if_the_raft_thread_missed_the_full_disk() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     node.machine.0.with(|recording| recording.blocked = true);
@@ -294,12 +294,12 @@ fn inconsistent_state_fails_the_start() {
 }
 
 /// Set in the child process.
-const CHILD: &str = "SWARM_TEST_RAFT_CHILD";
+const CHILD_ENV_VAR: &str = "SWARM_TEST_RAFT_CHILD";
 
 /// The child process of the next test.
 #[test]
 fn child_with_a_failing_member() {
-    if std::env::var_os(CHILD).is_none() {
+    if std::env::var_os(CHILD_ENV_VAR).is_none() {
         return;
     }
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
@@ -337,7 +337,7 @@ fn process_aborts_when_its_member_fails() {
             "--exact",
             "raft::tests::faults::child_with_a_failing_member",
         ])
-        .env(CHILD, "1")
+        .env(CHILD_ENV_VAR, "1")
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
@@ -345,7 +345,7 @@ fn process_aborts_when_its_member_fails() {
     let status = child.wait().unwrap();
     assert_eq!(
         std::os::unix::process::ExitStatusExt::signal(&status),
-        Some(6),
+        Some(6), // SIGABRT
         "{status}"
     );
 }

@@ -470,7 +470,7 @@ fn commit_beyond_the_log_is_not_fatal() {
     leader.write(term, b"second");
     for node in others() {
         node.machine.wait_for(b"second");
-        assert!(node.member.is_member());
+        assert!(node.member.is_running());
         assert!(node.member.status().commit < 1_000);
     }
     group.stop();

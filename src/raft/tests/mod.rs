@@ -27,7 +27,7 @@ use crate::storage::{Proposal, ProposeError, Proposer};
 /// A tick short enough for tests that wait for elections.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Returns `full`, the count for `make soak`, times `SWARM_TEST_SCALE` (default 0.1); at least 1.
+/// Scales a count by `SWARM_TEST_SCALE` (default 0.1), to at least 1. `make soak` runs it in full.
 fn scaled(full: u32) -> u32 {
     let scale = std::env::var("SWARM_TEST_SCALE").ok();
     let scale: f64 = scale.and_then(|text| text.parse().ok()).unwrap_or(0.1);
@@ -119,7 +119,7 @@ impl TestMember {
         self.wait_for_role(|leadership| leadership.term())
     }
 
-    /// Waits for a leadership that `predicate` accepts.
+    /// Waits until `predicate` returns a value for this member's role.
     fn wait_for_role<R>(&self, predicate: impl Fn(Leadership) -> Option<R>) -> R {
         let mut leadership = self.member.leadership();
         block_on(async {

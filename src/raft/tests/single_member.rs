@@ -128,7 +128,7 @@ fn invalid_proposals_are_rejected() {
     node.stop();
     assert_eq!(node.propose(term, b"x"), Err(ProposeError::Stopped));
     assert_eq!(node.member.position(), None);
-    assert!(!node.member.is_member());
+    assert!(!node.member.is_running());
 }
 
 #[test]

@@ -54,10 +54,9 @@ struct Shared {
     runtime: tokio::runtime::Handle,
     /// The source of snapshots.
     store: Store,
-    snapshots: Arc<Semaphore>,
+    snapshot_permits: Arc<Semaphore>,
     /// Set right after the member has started.
     member: OnceLock<Handle>,
-    /// The reachability of each peer.
     reachable: Mutex<BTreeMap<u64, bool>>,
     /// The capabilities of each peer that was reached; `None` for a Docker Engine.
     capabilities: Mutex<BTreeMap<u64, Option<Arc<Capabilities>>>>,
@@ -81,7 +80,6 @@ impl Shared {
         }
     }
 
-    /// Records a peer's capabilities.
     fn set_capabilities(&self, raft_id: u64, capabilities: Option<Capabilities>) {
         self.capabilities
             .lock()
@@ -140,7 +138,7 @@ impl Transport {
             security,
             runtime: tokio::runtime::Handle::current(),
             store,
-            snapshots: Arc::new(Semaphore::new(peer::SNAPSHOTS_MAX)),
+            snapshot_permits: Arc::new(Semaphore::new(peer::SNAPSHOTS_MAX)),
             member: OnceLock::new(),
             reachable: Mutex::default(),
             capabilities: Mutex::default(),
@@ -166,7 +164,7 @@ impl Transport {
     }
 
     /// Switches each failing link between the peer's configured address and the one in its
-    /// handshake. A working link stays, so a copy of a live member cannot take its traffic.
+    /// handshake. A working link stays, so a cloned node cannot take the original's traffic.
     fn reroute(&mut self) {
         let now = Instant::now();
         if now < self.next_reroute {
@@ -222,6 +220,7 @@ impl Outbox for Transport {
         // final commit index reaches the other members.
         let is_removed = members.is_removed(self.local_id);
         if members.member(self.local_id).is_none() && !is_removed {
+            // This member is still joining, so the configuration may not list its leader yet.
             return;
         }
         let removed_ids: Vec<u64> = self

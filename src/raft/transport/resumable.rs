@@ -117,7 +117,7 @@ impl Sender<'_> {
         let mut interrupted = false;
         loop {
             let member = self.shared.member.get().filter(|member| {
-                member.is_member()
+                member.is_running()
                     && member.status().term == self.term
                     && !member.configuration().is_removed(self.peer)
             });

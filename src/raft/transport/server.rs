@@ -175,7 +175,7 @@ impl RaftRpc {
         });
         let mut locked = append_chunk(started.await.map_err(snapshot_status)?, &mut first).await?;
         while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {
-            let next = snapshot::next_chunk(header.index(), chunk.message);
+            let next = snapshot::validate_next_chunk(header.index(), chunk.message);
             let mut message = next.map_err(chunk_status)?;
             if !is_snapshot(&message) {
                 return Err(chunk_status(ChunkError::NotSnapshot));
@@ -277,7 +277,7 @@ impl RaftRpc {
         if message.r#type == Some(raftpb::MessageType::MsgProp as i32) {
             return Some("members do not forward proposals");
         }
-        if !self.member.is_member() {
+        if !self.member.is_running() {
             return Some("this node is not a member");
         }
         // A wiped node keeps receiving messages for its previous raft ID.
@@ -421,7 +421,7 @@ impl Raft for RaftRpc {
         &self,
         request: Request<ResolveAddressRequest>,
     ) -> Result<Response<ResolveAddressResponse>, Status> {
-        if !self.member.is_member() {
+        if !self.member.is_running() {
             return Err(unknown_status(RaftError::NoRaftMember));
         }
         let raft_id = request.into_inner().raft_id;
@@ -466,7 +466,7 @@ impl PeerService {
 
     fn handle_message(&self, caller: &Caller, message: PeerMessage) -> Result<(), Status> {
         match &self.raft {
-            Some(raft) if !raft.member.is_member() => {
+            Some(raft) if !raft.member.is_running() => {
                 Err(Status::unavailable(handshake::NOT_SERVING))
             }
             Some(raft) => raft.process(caller, message.message),

@@ -41,7 +41,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 /// Sends one snapshot and reports the outcome to the member.
 pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raftpb::Message) {
     let id = format!("{raft_id:x}");
-    let Ok(_permit) = shared.snapshots.clone().try_acquire_owned() else {
+    let Ok(_permit) = shared.snapshot_permits.clone().try_acquire_owned() else {
         tracing::debug!(raft_id = id, "too many snapshots in flight");
         tokio::time::sleep(FAILURE_BACKOFF).await;
         return shared.report_snapshot(raft_id, false);
@@ -76,7 +76,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     shared.report_snapshot(raft_id, delivered);
 }
 
-/// Sends the snapshot over `StreamRaftMessage`, and returns its size.
+/// Sends the snapshot over `StreamRaftMessage`, or else as one message. Returns its size.
 async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<usize, Status> {
     let channel = connect_manager(&shared.security, addr).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -195,8 +195,8 @@ fn chunks(
         .chain(tokio_stream::iter(end.flatten()))
 }
 
-/// Returns a chunk that every receiver rejects. The end of the stream is the only completion
-/// marker, so an incomplete snapshot must not end cleanly.
+/// Returns a chunk that every receiver rejects, because its index differs. The end of the stream is
+/// the only completion marker, so an incomplete snapshot must not end cleanly.
 fn abort_chunk(message: &raftpb::Message) -> StreamRaftMessageRequest {
     StreamRaftMessageRequest {
         message: Some(raftpb::Message {
@@ -243,7 +243,7 @@ impl Assembly {
             self.message = Some(chunk.ok_or(ChunkError::NoMessage)?);
             return Ok(());
         };
-        let chunk = next_chunk(message.index(), chunk)?;
+        let chunk = validate_next_chunk(message.index(), chunk)?;
         let snapshot = message.snapshot.as_mut().ok_or(ChunkError::NoSnapshot)?;
         let more = chunk.snapshot.ok_or(ChunkError::NoSnapshot)?;
         let data = snapshot.data.get_or_insert_default();
@@ -261,8 +261,8 @@ impl Assembly {
     }
 }
 
-/// Validates a later chunk of the message with index `first`.
-pub fn next_chunk(first: u64, chunk: Option<Message>) -> Result<Message, ChunkError> {
+/// Checks that a chunk continues a snapshot message whose first chunk had the index `first`.
+pub fn validate_next_chunk(first: u64, chunk: Option<Message>) -> Result<Message, ChunkError> {
     let chunk = chunk.ok_or(ChunkError::NoMessage)?;
     let found = chunk.index();
     if found != first {
@@ -290,7 +290,7 @@ mod tests {
     use crate::storage::testutil::TestStore;
 
     /// Returns the stream for a snapshot of one piece.
-    async fn after_one_piece(is_complete: bool) -> Vec<raftpb::Message> {
+    async fn chunks_for_one_piece(is_complete: bool) -> Vec<raftpb::Message> {
         let complete = Arc::new(AtomicBool::new(false));
         let (pieces, piece_rx) = mpsc::channel(PIECES_AHEAD);
         let message = raftpb::Message {
@@ -307,8 +307,8 @@ mod tests {
 
     #[tokio::test]
     async fn incomplete_snapshot_never_ends_cleanly() {
-        assert_eq!(after_one_piece(true).await.len(), 1);
-        let aborted = after_one_piece(false).await;
+        assert_eq!(chunks_for_one_piece(true).await.len(), 1);
+        let aborted = chunks_for_one_piece(false).await;
         assert_eq!(aborted.len(), 2);
         assert_ne!(
             aborted[0].index(),
@@ -364,6 +364,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_fit_the_message_limit() {
+        // Just over 12 MiB, or three times the message limit.
         let store = store_with_configs(28).await;
         let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
         let (pieces, piece_rx) = mpsc::channel(1000);

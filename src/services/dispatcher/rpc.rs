@@ -1,4 +1,4 @@
-//! The gRPC handlers, which identify the caller and delegate to the current term.
+//! The gRPC handlers, which identify the caller and delegate to the current leadership term.
 //!
 //! The node ID always comes from the caller's certificate, never from the request.
 
@@ -27,7 +27,7 @@ use crate::api::types::{
 };
 use crate::identity::Caller;
 
-/// Returns the authenticated caller.
+/// Returns the authenticated caller, which must have a node ID.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = Caller::of(request)?;
     if caller.node_id.is_empty() {

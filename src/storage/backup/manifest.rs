@@ -19,8 +19,8 @@ use crate::storage::membership::GroupMember;
 
 /// The backup format version. Increment it for changes that older releases cannot read.
 pub const FORMAT_VERSION: u32 = 1;
-const FORMAT_TEXT: &str = "swarm-manager backup, format ";
-const DIGEST_TEXT: &str = "sha256 ";
+const FORMAT_PREFIX: &str = "swarm-manager backup, format ";
+const SHA256_PREFIX: &str = "sha256 ";
 /// Maximum size of `BACKUP`, ample for 100,000 files.
 const BYTES_MAX: u64 = 64 << 20;
 /// Longest path of a file in a backup.
@@ -44,7 +44,7 @@ pub struct Label {
     pub bytes: u64,
 }
 
-/// The contents of a backup.
+/// A description of a backup's source member, objects and files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The source member's raft ID. A restored member gets a new one.
@@ -128,14 +128,14 @@ pub fn encode(
     let mut body = serde_json::to_string_pretty(&document).map_err(encode_error)?;
     body.push('\n');
     let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
-    Ok(format!("{FORMAT_TEXT}{FORMAT_VERSION}\n{DIGEST_TEXT}{checksum}\n{body}").into_bytes())
+    Ok(format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n{SHA256_PREFIX}{checksum}\n{body}").into_bytes())
 }
 
-/// Returns the associated data of the sealed manifest.
 fn associated_data(label: &Label, sealing: &CipherParams) -> Result<String, BackupError> {
     serde_json::to_string(&(label, sealing)).map_err(|_| BackupError::Crypto("encode the manifest"))
 }
 
+/// Describes the manifest as the only chunk of file 0. Passing `aad` as its name authenticates it.
 fn manifest_position(aad: &str) -> ChunkPosition<'_> {
     ChunkPosition {
         file: 0,
@@ -178,7 +178,7 @@ impl ManifestFile {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
         let (format_line, rest) = text.split_once('\n').unwrap_or((text, ""));
         let format = format_line
-            .strip_prefix(FORMAT_TEXT)
+            .strip_prefix(FORMAT_PREFIX)
             .and_then(|n| n.parse().ok());
         match format {
             None => return Err(corrupt("invalid format line")),
@@ -194,7 +194,7 @@ impl ManifestFile {
         }
         let (checksum_line, body) = rest.split_once('\n').unwrap_or((rest, ""));
         let checksum = HEXLOWER.encode(digest(&SHA256, body.as_bytes()).as_ref());
-        if checksum_line.strip_prefix(DIGEST_TEXT) != Some(&checksum) {
+        if checksum_line.strip_prefix(SHA256_PREFIX) != Some(&checksum) {
             return Err(corrupt("checksum mismatch"));
         }
         serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
@@ -242,7 +242,7 @@ impl ManifestFile {
     }
 }
 
-/// Extracts the release version from a `BACKUP` file of another format, if possible.
+/// Returns " (release X)" or "", given the text after the first line of an unsupported `BACKUP`.
 fn describe_release(rest: &str) -> String {
     let body = rest.split_once('\n').map_or("", |(_, body)| body);
     let version = serde_json::from_str::<serde_json::Value>(body)

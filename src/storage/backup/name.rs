@@ -28,14 +28,14 @@ pub struct BackupName {
 }
 
 impl BackupName {
-    /// Creates the name for a backup that starts at `now`.
-    pub fn begin(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
+    /// Creates the final name of a backup that starts at `now`.
+    pub fn new(node_id: &str, now: OffsetDateTime) -> Result<BackupName, BackupError> {
         let name = BackupName {
             node_id: node_id.to_owned(),
             started_at: now.replace_millisecond(now.millisecond()).unwrap_or(now),
             partial: false,
         };
-        if is_node_id(node_id) {
+        if is_valid_node_id(node_id) {
             Ok(name)
         } else {
             Err(BackupError::Keys(format!(
@@ -55,7 +55,7 @@ impl BackupName {
         let started = PrimitiveDateTime::parse(timestamp, TIME_FORMAT)
             .ok()?
             .assume_utc();
-        is_node_id(node_id).then(|| BackupName {
+        is_valid_node_id(node_id).then(|| BackupName {
             node_id: node_id.to_owned(),
             started_at: started,
             partial,
@@ -82,7 +82,7 @@ impl fmt::Display for BackupName {
     }
 }
 
-fn is_node_id(text: &str) -> bool {
+fn is_valid_node_id(text: &str) -> bool {
     (1..=NODE_ID_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn names_round_trip_and_foreign_names_are_rejected() {
         let now = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_123_456_789).unwrap();
-        let name = BackupName::begin("abc123", now).unwrap();
+        let name = BackupName::new("abc123", now).unwrap();
         assert_eq!(name.to_string(), "backup-abc123-20231114T221320-123");
         assert_eq!(BackupName::parse(&name.to_string()), Some(name.clone()));
         let partial = name.partial();
@@ -109,6 +109,6 @@ mod tests {
         ] {
             assert_eq!(BackupName::parse(foreign), None, "{foreign}");
         }
-        assert!(BackupName::begin("../x", now).is_err());
+        assert!(BackupName::new("../x", now).is_err());
     }
 }

@@ -135,7 +135,7 @@ pub fn write(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<CompletedBackup, BackupError> {
-    let name = BackupName::begin(&source.node_id, OffsetDateTime::now_utc())?;
+    let name = BackupName::new(&source.node_id, OffsetDateTime::now_utc())?;
     let partial = plan.directory.join(name.partial().to_string());
     let path = plan.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&partial)?;

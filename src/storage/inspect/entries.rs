@@ -65,12 +65,12 @@ impl EntryKind {
 /// One change within a transaction.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ActionLine {
-    /// `create`, `update`, `remove` or `unknown`. An entry with an unknown action is discarded.
+    /// `create`, `update`, `remove` or `unknown`. The applier discards entries with `unknown`.
     pub action: &'static str,
     /// Empty if the action has no object of a known kind.
     pub table: &'static str,
     pub id: String,
-    /// Bytes of the object.
+    /// The encoded size of the object.
     pub bytes: usize,
     /// The unredacted object.
     #[serde(skip)]
@@ -162,7 +162,7 @@ fn read_in_batches(
         let high = if one_by_one { next + 1 } else { last + 1 };
         let entries = match read(next, high) {
             Ok(entries) => entries.into_iter().map(Ok).collect(),
-            // Switch to single reads for good, because each failed read scans all log files.
+            // Never return to batches: they could fail again, and each failure scans all log files.
             Err(_) if !one_by_one => {
                 one_by_one = true;
                 continue;

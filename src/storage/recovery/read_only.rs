@@ -98,7 +98,7 @@ fn open_log(
             }
         }
         for padding in scan::scan(&links, applied.index)?.paddings {
-            // Replace the link with a copy, so that the original stays unchanged.
+            // Startup would pad this file (see `Padding`). Pad a copy instead of the original.
             let link = &padding.location.file;
             let content = std::fs::read(link)?;
             std::fs::remove_file(link)?;
@@ -171,7 +171,7 @@ fn check_startup(
     let disk = read_disk_state(db, log, watermark, options)?;
     match validate(&disk) {
         RecoveryAction::Start { .. } => {}
-        // The existing entries belong to the replaced state.
+        // A snapshot installation was interrupted, so the log's entries are obsolete.
         RecoveryAction::FinishInstall { at } => log.simulate_reset(at),
         RecoveryAction::Refuse(rejection) => return Err(validation_error(dir, rejection)),
     }

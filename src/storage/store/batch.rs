@@ -18,9 +18,9 @@ use super::{Store, Writer};
 use crate::storage::metrics;
 use crate::storage::{ProposeError, StoreError};
 
-/// Number of changes at which the open transaction is proposed.
+/// Number of changes at which the open part is proposed.
 pub const BATCH_CHANGES_MAX: usize = 200;
-/// Encoded size at which the open transaction is proposed.
+/// Encoded size at which the open part is proposed.
 pub const BATCH_BYTES_MAX: usize = MAX_REQUEST_BYTES / 4 * 3;
 /// Maximum number of parts in flight when the next call begins.
 const PARTS_IN_FLIGHT_MAX: usize = 1;
@@ -41,7 +41,7 @@ pub struct Batch {
 /// State shared between a batch and other writers, which may propose its open part.
 #[derive(Default)]
 pub(crate) struct BatchStatus {
-    /// Proposed parts that the batch has not collected yet.
+    /// Proposed parts that the batch has not yet moved to its `in_flight` queue.
     proposed: VecDeque<Outcome>,
     error: Option<StoreError>,
     /// True if the batch was dropped, so its open part must be discarded.
@@ -49,7 +49,7 @@ pub(crate) struct BatchStatus {
 }
 
 /// The unproposed part of a batch. Guarded by the writer lock.
-pub(crate) struct OpenBatch {
+pub(crate) struct OpenPart {
     owner: Arc<Mutex<BatchStatus>>,
     tx: Tx,
     tx_start: TxStart,
@@ -114,13 +114,12 @@ impl Batch {
         Ok(results)
     }
 
-    /// Returns true if there is an uncollected proposal or an error.
     fn has_proposal_or_error(&self) -> bool {
         let status = self.status.lock();
         status.error.is_some() || !status.proposed.is_empty()
     }
 
-    /// Runs one call. The caller holds the writer lock.
+    /// Runs `f` in the open part, undoing its changes on error. The caller holds the writer lock.
     fn run_update<R, E>(
         &self,
         writer: &mut Writer,
@@ -130,7 +129,7 @@ impl Batch {
         E: From<StoreError>,
     {
         let store = &self.store;
-        store.flush_open_batch(writer, Some(&self.status));
+        store.flush_open_part(writer, Some(&self.status));
         self.check_error()?;
         let (mut tx, mut tx_start) = match writer.open.take() {
             Some(open) => (open.tx, open.tx_start),
@@ -147,7 +146,7 @@ impl Batch {
                 let bytes = tx.request_bytes();
                 match self.split(&mut tx, &savepoint, tx_start) {
                     Some(rest) => {
-                        store.propose_open_batch(self.open_batch(tx, tx_start));
+                        store.propose_part(self.new_part(tx, tx_start));
                         (tx, tx_start) = rest;
                         Ok(value)
                     }
@@ -160,15 +159,15 @@ impl Batch {
             tx.roll_back(&savepoint);
         }
         let full = tx.changes().len() >= BATCH_CHANGES_MAX || tx.request_bytes() >= BATCH_BYTES_MAX;
-        writer.open = Some(self.open_batch(tx, tx_start));
+        writer.open = Some(self.new_part(tx, tx_start));
         if full {
-            store.flush_open_batch(writer, None);
+            store.flush_open_part(writer, None);
         }
         result
     }
 
-    fn open_batch(&self, tx: Tx, tx_start: TxStart) -> OpenBatch {
-        OpenBatch {
+    fn new_part(&self, tx: Tx, tx_start: TxStart) -> OpenPart {
+        OpenPart {
             owner: self.status.clone(),
             tx,
             tx_start,
@@ -200,18 +199,18 @@ impl Batch {
     /// Commits the open part and waits for all parts. Dropping the batch discards the open part.
     pub async fn commit(mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
-        let flush = |writer: &mut Writer| store.flush_open_batch(writer, None);
+        let flush = |writer: &mut Writer| store.flush_open_part(writer, None);
         store.with_writer(flush).await?;
         self.wait_in_flight(0).await?;
         metrics::observe(&metrics::BATCHES, self.started_at.elapsed());
         Ok(())
     }
 
-    /// Waits until at most `in_flight` parts are unapplied. Returns the first error.
-    async fn wait_in_flight(&mut self, in_flight: usize) -> Result<(), StoreError> {
+    /// Waits until at most `limit` parts are unapplied. Returns the first error.
+    async fn wait_in_flight(&mut self, limit: usize) -> Result<(), StoreError> {
         self.in_flight.append(&mut self.status.lock().proposed);
         self.check_error()?;
-        while self.in_flight.len() > in_flight {
+        while self.in_flight.len() > limit {
             let Some(oldest) = self.in_flight.front_mut() else {
                 break;
             };
@@ -249,18 +248,18 @@ impl Drop for Batch {
 impl Store {
     /// Proposes the open batch part unless it belongs to `except`. The outcome goes to its batch.
     /// The caller holds the writer lock.
-    pub(super) fn flush_open_batch(
+    pub(super) fn flush_open_part(
         &self,
         writer: &mut Writer,
         except: Option<&Arc<Mutex<BatchStatus>>>,
     ) {
-        let is_exempt = |open: &OpenBatch| except.is_some_and(|own| Arc::ptr_eq(own, &open.owner));
+        let is_exempt = |open: &OpenPart| except.is_some_and(|own| Arc::ptr_eq(own, &open.owner));
         if let Some(open) = writer.open.take_if(|open| !is_exempt(open)) {
-            self.propose_open_batch(open);
+            self.propose_part(open);
         }
     }
 
-    fn propose_open_batch(&self, open: OpenBatch) {
+    fn propose_part(&self, open: OpenPart) {
         let mut status = open.owner.lock();
         if status.dropped || status.error.is_some() {
             return;

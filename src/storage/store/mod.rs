@@ -91,8 +91,8 @@ pub(super) struct Inner {
     pub applier: Mutex<()>,
     pub apply_errors: ApplyErrors,
     pub membership: RwLock<Membership>,
-    /// The next request ID, without its top bit. A random start keeps requests of different runs
-    /// and members apart.
+    /// The counter from which request IDs are derived. A random start keeps requests of different
+    /// runs and members apart.
     pub next_request: AtomicU64,
     pub closed: AtomicBool,
 }
@@ -101,7 +101,7 @@ pub(super) struct Inner {
 #[derive(Default)]
 pub(super) struct Writer {
     /// The part of a batch that is not proposed yet.
-    open: Option<batch::OpenBatch>,
+    open: Option<batch::OpenPart>,
 }
 
 /// The result of running a transaction closure.
@@ -187,20 +187,20 @@ impl ReadTx {
     /// Counts the tasks last reported running on a node that is down. The result is cached.
     pub(crate) fn running_on_down_nodes(&self) -> Result<&summary::RunningOnDownNodes, StoreError> {
         let cached = &self.state.summary.running_on_down_nodes;
-        if let Some(lost) = cached.get() {
-            return Ok(lost);
+        if let Some(counts) = cached.get() {
+            return Ok(counts);
         }
-        let mut lost = summary::RunningOnDownNodes::new();
+        let mut counts = summary::RunningOnDownNodes::new();
         for node_id in self.down_node_ids()? {
             self.each::<Task>(By::NodeId(node_id.clone()), |task| {
                 let iteration = task.job_iteration.map(|version| version.index);
-                let count = lost
+                let count = counts
                     .entry((task.service_id.clone(), iteration))
                     .or_default();
                 *count += u64::from(task.status().state == TaskState::Running as i32);
             })?;
         }
-        Ok(cached.get_or_init(|| lost))
+        Ok(cached.get_or_init(|| counts))
     }
 
     /// Returns the sorted IDs of the nodes that are down. The result is cached.
@@ -237,7 +237,7 @@ impl ReadTx {
 
     /// Returns a service's task counts by state.
     pub(crate) fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
-        self.state.summary.tasks_of(service_id)
+        self.state.summary.task_counts_of_service(service_id)
     }
 
     /// Returns the service IDs that tasks refer to, including those of removed services.
@@ -267,7 +267,7 @@ impl Store {
         Store::open_with(db, &StoreOptions::default())
     }
 
-    /// Opens a store. Loads names and counts, but no objects.
+    /// Opens a store and upgrades an old layout. Loads names and counts, but no objects.
     pub fn open_with(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         upgrade(&db)?;
         Store::load(db, options)
@@ -334,7 +334,7 @@ impl Store {
         writer: &mut Writer,
         f: impl FnOnce(&mut Tx) -> Result<R, E>,
     ) -> Result<TxResult<R, E>, StoreError> {
-        self.flush_open_batch(writer, None);
+        self.flush_open_part(writer, None);
         let (mut tx, tx_start) = self.begin();
         match f(&mut tx) {
             Ok(value) if !tx.changes().is_empty() => {
@@ -422,7 +422,7 @@ impl Store {
         db.checkpoint(target)
     }
 
-    /// Clears the snapshot install marker. Call it once the log has been durably reset.
+    /// Deletes a snapshot's `INSTALLING` record. Call it once the log has been durably reset.
     pub fn finish_install(&self) -> Result<(), StoreError> {
         let db = self.db();
         let mut changes = db.changes();
@@ -435,7 +435,7 @@ impl Store {
         Ok(self.db().sync_wal()?)
     }
 
-    /// Frees the disk space of deleted objects; see [`Db::reclaim_space`]. Blocks.
+    /// Compacts the database if worthwhile and returns whether it did. Blocks.
     pub(crate) fn reclaim_space(&self, cancelled: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         Ok(self.db().reclaim_space(cancelled)?)
     }

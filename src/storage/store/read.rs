@@ -164,7 +164,7 @@ impl Reader<'_> {
             _ => MULTI_GET_ROWS,
         };
         for ids in ids.chunks(chunk_rows) {
-            // Skip dangling index entries; `check` reports them as corruption.
+            // Skip dangling index entries; `swarm-db check` reports them as corruption.
             for object in self
                 .multi_get(table, ids, fill_cache)?
                 .into_iter()
@@ -290,7 +290,7 @@ impl Reader<'_> {
         Ok(self.ids(table, by)?.len())
     }
 
-    /// Returns the owner of a unique value, given as plain `T I value`.
+    /// Returns the ID of the object that has a unique value, given as plain `T I value`.
     pub fn unique_owner(&self, value: &[u8]) -> Result<Option<Id>, StoreError> {
         for overlay in self.overlays.iter().rev() {
             if let Some(entry) = overlay.index.get(value) {
@@ -345,7 +345,7 @@ impl Reader<'_> {
             }
             By::CustomPrefix { index, value: text } => {
                 let key_prefix = value(Index::Custom).text(index).text_prefix(text);
-                Ok(unique_ids(
+                Ok(dedup_ids(
                     self.ids_with_prefix(&key_prefix, BTreeMap::new()),
                 ))
             }
@@ -411,7 +411,7 @@ impl Reader<'_> {
     /// Returns the owners of the plain keys that start with `prefix`, merged with `derived`.
     fn ids_with_prefix(&self, prefix: &[u8], mut derived: BTreeMap<Key, Id>) -> Vec<Id> {
         let mut entries = BTreeMap::new();
-        for (key, owner) in self.state.summary.prefix(prefix) {
+        for (key, owner) in self.state.summary.entries_with_prefix(prefix) {
             entries.insert(key.clone(), owner.clone());
         }
         for (key, entry) in self.overlay_index(prefix) {
@@ -452,7 +452,7 @@ impl Reader<'_> {
         Ok(entries)
     }
 
-    /// Returns the IDs in a table that start with a prefix, in order.
+    /// Returns the IDs in a table that start with `id_prefix`, in order.
     fn row_ids(&self, table: Table, id_prefix: &str) -> Result<Vec<Id>, StoreError> {
         let mut ids = Vec::new();
         self.merge_rows(table, id_prefix, |key, _| {
@@ -462,7 +462,7 @@ impl Reader<'_> {
         Ok(ids)
     }
 
-    /// Calls `f` with every object of a table whose ID has a prefix, in the order of the IDs.
+    /// Calls `f` with every object of a table whose ID starts with `id_prefix`, in ID order.
     fn each_row(
         &self,
         table: Table,
@@ -535,7 +535,7 @@ enum MergedRow<'a> {
     Stored(&'a [u8]),
 }
 
-fn unique_ids(mut ids: Vec<Id>) -> Vec<Id> {
+fn dedup_ids(mut ids: Vec<Id>) -> Vec<Id> {
     let mut seen = HashSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     ids

@@ -55,7 +55,7 @@ pub(crate) struct Summary {
     id_filter: Arc<IdBloomFilter>,
 }
 
-/// The summary records that a batch must rewrite.
+/// The summary records that must be rewritten along with the applied changes.
 #[derive(Default)]
 pub(crate) struct Dirty {
     services: BTreeSet<Id>,
@@ -92,8 +92,7 @@ impl Summary {
             .map(|(id, tasks)| (&**id, &tasks.counts))
     }
 
-    /// Returns a service's task counts by state.
-    pub fn tasks_of(&self, service_id: &str) -> TaskCounts {
+    pub fn task_counts_of_service(&self, service_id: &str) -> TaskCounts {
         self.service_tasks
             .get(service_id)
             .map(|tasks| tasks.counts.clone())
@@ -132,12 +131,12 @@ impl Summary {
             self.down_node_ids = Arc::default();
             self.running_on_down_nodes = Arc::default();
         }
-        if self.may_be_lost(&change.change.object)
+        if self.may_run_on_down_node(&change.change.object)
             || change
                 .change
                 .old
                 .as_ref()
-                .is_some_and(|old| self.may_be_lost(old))
+                .is_some_and(|old| self.may_run_on_down_node(old))
         {
             self.running_on_down_nodes = Arc::default();
         }
@@ -147,8 +146,9 @@ impl Summary {
         }
     }
 
-    /// Returns whether `object` is a running task on a node that is not known to be up.
-    fn may_be_lost(&self, object: &AnyObject) -> bool {
+    /// Returns whether `object` is a running task whose node is down. Until `down_node_ids` is
+    /// filled, every node counts as down.
+    fn may_run_on_down_node(&self, object: &AnyObject) -> bool {
         let AnyObject::Task(task) = object else {
             return false;
         };
@@ -267,13 +267,13 @@ impl Summary {
         }
     }
 
-    /// Returns the owner of a unique value, given as a plain index key.
+    /// Returns the ID of the object that has a unique name, given as a plain index key.
     pub fn owner(&self, value: &[u8]) -> Option<&Id> {
         self.prefixes.get(value)
     }
 
     /// Iterates over the name and custom index entries whose plain key starts with `prefix`.
-    pub fn prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
+    pub fn entries_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
         self.prefixes.range::<_, [u8]>(range(&prefix_range(prefix)))
     }
 

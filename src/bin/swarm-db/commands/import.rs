@@ -214,7 +214,7 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
     let (source, target) = (&arguments.source, &arguments.state_dir);
     fs::read_dir(source).with_context(|| format!("cannot open {}", source.display()))?;
     ensure!(
-        docker::is_swarm_directory(source),
+        docker::is_docker_directory(source),
         "{} is not the swarm directory of a Docker Engine, such as /var/lib/docker/swarm",
         source.display()
     );

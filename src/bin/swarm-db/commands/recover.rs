@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::Outcome;
 use crate::directory::Directory;
-use crate::docker::is_swarm_directory;
+use crate::docker::is_docker_directory;
 use crate::print::{self, Format, FormatArgument};
 use swarm_manager::cli::output::table;
 use swarm_manager::cli::unlock::UnlockArgs;
@@ -51,10 +51,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         scratch.push(dir.docker);
         survivors.push(dir.inspection);
     }
-    // Name each Docker directory instead of its temporary conversion.
+    // In the output, replace the path of each temporary conversion with that of its source.
     let with_source_paths = |mut text: String| {
         for (path, survivor) in arguments.plan.iter().zip(&survivors) {
-            if is_swarm_directory(path) {
+            if is_docker_directory(path) {
                 text = text.replace(
                     &*survivor.dir().path().to_string_lossy(),
                     &path.to_string_lossy(),
@@ -102,7 +102,7 @@ fn print_text(out: &mut impl Write, plan: &RecoveryPlan) -> anyhow::Result<()> {
         return Ok(());
     }
     let dir = &plan.survivors[plan.start_from].state_dir;
-    let command = if is_swarm_directory(Path::new(dir)) {
+    let command = if is_docker_directory(Path::new(dir)) {
         format!("swarm-db import-docker {dir} /var/lib/swarmd --takeover")
     } else {
         format!("swarmd --state-dir {dir} --force-new-cluster (and its usual flags)")

@@ -91,7 +91,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let mut verification = match &inspection.docker {
         Some(docker) => docker_verification(&docker.summary),
         None => inspection.verify(&mut |progress| {
-            bar.set_message(progress.part.names().0);
+            bar.set_message(progress.part.name_and_unit().0);
             bar.set_length(progress.total_bytes);
             bar.set_position(progress.done_bytes);
         })?,
@@ -150,7 +150,7 @@ fn docker_verification(summary: &Summary) -> Verification {
 
 fn print_text(out: &mut impl Write, report: &Verification) -> anyhow::Result<()> {
     let rows = report.parts.iter().map(|part| {
-        let (name, unit) = part.part.names();
+        let (name, unit) = part.part.name_and_unit();
         let faults = report.faults.iter().filter(|fault| fault.part == part.part);
         vec![
             name.to_owned(),

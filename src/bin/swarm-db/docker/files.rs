@@ -45,7 +45,7 @@ impl Corruption {
 }
 
 /// Returns whether a Docker Engine or SwarmKit wrote this directory.
-pub fn is_swarm_directory(dir: &Path) -> bool {
+pub fn is_docker_directory(dir: &Path) -> bool {
     let has_log = LAYOUT_SUFFIXES
         .iter()
         .any(|layout| dir.join(format!("raft/wal{layout}")).is_dir());

@@ -22,5 +22,5 @@ mod testutil;
 mod wal;
 
 pub use convert::{Mode, Scratch, Summary, convert};
-pub use files::{Corruption, is_swarm_directory};
+pub use files::{Corruption, is_docker_directory};
 pub use source::{OnCorruption, Source};

@@ -61,7 +61,7 @@ pub fn back_up_stopped(
     // Stage under a partial backup name, so that the next backup cleans up after a crash. The name
     // is backdated so that it differs from that of the real backup.
     let backdated = OffsetDateTime::now_utc() - Duration::SECOND;
-    let name = BackupName::begin(&info.node_id, backdated)?.partial();
+    let name = BackupName::new(&info.node_id, backdated)?.partial();
     let staging = options.directory.join(name.to_string());
     let _partial_lock = PartialLock::acquire(&staging)?;
     let result = stage_and_write(&staging, dir, &stores, ring, &info, options, observe);

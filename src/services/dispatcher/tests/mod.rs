@@ -185,6 +185,7 @@ impl Harness {
         (RunningTerm { cancel, task }, loaded)
     }
 
+    /// Starts a term and waits until the dispatcher is ready.
     async fn lead(&mut self) {
         let (running_term, loaded) = self.start_term();
         loaded.await.unwrap();
@@ -232,8 +233,7 @@ impl Harness {
         self.get::<Task>(id).status.as_ref().unwrap().state()
     }
 
-    /// Returns the number of log entries written.
-    fn log_entries(&self) -> usize {
+    fn log_entry_count(&self) -> usize {
         self.store.proposer().history().len()
     }
 
@@ -320,9 +320,9 @@ fn update(task_id: &str, state: TaskState) -> TaskStatusUpdate {
 async fn next<T>(feed: &mut Feed<T>) -> T {
     let message = tokio::time::timeout(seconds(60), feed.next()).await;
     message
-        .expect("a message")
-        .expect("a stream")
-        .expect("no error")
+        .expect("timed out")
+        .expect("the stream ended")
+        .expect("the stream failed")
 }
 
 /// Returns whether the stream yields nothing for `time`.
@@ -335,7 +335,7 @@ async fn read_to_end<T>(feed: &mut Feed<T>) -> (Vec<T>, Status) {
     let mut messages = Vec::new();
     loop {
         let item = tokio::time::timeout(seconds(1), feed.next()).await;
-        match item.expect("an end within a second") {
+        match item.expect("the stream did not end") {
             Some(Ok(message)) => messages.push(message),
             Some(Err(status)) => {
                 assert!(feed.next().now_or_never().flatten().is_none());

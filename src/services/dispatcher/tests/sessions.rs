@@ -141,7 +141,7 @@ async fn concurrent_registrations_share_writes() {
         .map(|id| (id.as_str(), NodeState::Unknown))
         .collect();
     let harness = Harness::leading(Settings::default(), &nodes).await;
-    let before = harness.log_entries();
+    let before = harness.log_entry_count();
     let start = Instant::now();
     let registrations = ids.iter().map(|id| harness.register(id));
     let sessions = futures::future::join_all(registrations).await;
@@ -149,7 +149,7 @@ async fn concurrent_registrations_share_writes() {
     assert_eq!(sessions.len(), 200);
     assert_eq!(harness.dispatcher.registered_count(), Some(200));
     assert!(
-        harness.log_entries() - before <= 4,
+        harness.log_entry_count() - before <= 4,
         "registrations share their writes"
     );
 }

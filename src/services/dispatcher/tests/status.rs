@@ -88,20 +88,20 @@ async fn repeated_reports_cost_no_write() {
         .iter()
         .map(|id| update(id, TaskState::Running))
         .collect();
-    let before = harness.log_entries();
+    let before = harness.log_entry_count();
     harness
         .report("n1", &session_id, updates.clone())
         .await
         .unwrap();
     wait_for_flush().await;
-    let entries = harness.log_entries() - before;
+    let entries = harness.log_entry_count() - before;
     assert!(
         (5..=6).contains(&entries),
         "1000 changes took {entries} log entries, at up to 200 per entry"
     );
     harness.report("n1", &session_id, updates).await.unwrap();
     wait_for_flush().await;
-    assert_eq!(harness.log_entries() - before, entries);
+    assert_eq!(harness.log_entry_count() - before, entries);
     assert_eq!(harness.dispatcher.totals().task_reports, 2000);
 }
 

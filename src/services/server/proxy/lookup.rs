@@ -43,7 +43,7 @@ impl Group for Handle {
     }
 
     fn members(&self) -> Option<Vec<Member>> {
-        if !self.is_member() {
+        if !self.is_running() {
             return None;
         }
         let status = self.status();

@@ -34,7 +34,7 @@ const PROGRESS_ROWS: u64 = 4096;
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Verification {
     pub parts: Vec<PartSummary>,
-    /// The first faults.
+    /// The first `LISTED_FAULTS_MAX` faults.
     pub faults: Vec<Fault>,
     /// Total number of faults.
     pub fault_count: u64,
@@ -75,8 +75,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// Returns the part's display name and unit.
-    pub fn names(self) -> (&'static str, &'static str) {
+    pub fn name_and_unit(self) -> (&'static str, &'static str) {
         match self {
             Part::LogFiles => ("log files", "batches"),
             Part::LogEntries => ("log entries", "entries"),
@@ -183,7 +182,7 @@ impl Inspection {
             }
             (None, Ok(())) => {}
         }
-        self.note_leftovers(&mut report);
+        self.note_unused_databases(&mut report);
         if let Some(error) = self.startup_error()
             && report.is_clean()
         {
@@ -248,8 +247,8 @@ impl Inspection {
 
     fn verify_watermark(&self, report: &mut Verification) {
         let path = self.dir().raft_watermark();
-        // The watermark file records the durable end of the log in two slots. A log without a
-        // member has no such file; in other cases the startup check reports its absence.
+        // The watermark file records the durable end of the log in two slots. It is absent until a
+        // member claims the log; after that, the startup check reports a missing file.
         match WatermarkFile::corrupt_slots(&path) {
             Ok(0) => {}
             Ok(1) => report.notes.push(format!(
@@ -262,8 +261,7 @@ impl Inspection {
         }
     }
 
-    /// Adds a note for each unused database.
-    fn note_leftovers(&self, report: &mut Verification) {
+    fn note_unused_databases(&self, report: &mut Verification) {
         for path in self.unused_databases() {
             report.notes.push(format!(
                 "{}: a database that is no longer in use; the next start removes it",
@@ -363,10 +361,10 @@ fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
         }
     };
     let name = name.trim_end();
-    let is_name = name.strip_prefix("MANIFEST-").is_some_and(|digits| {
+    let is_valid_name = name.strip_prefix("MANIFEST-").is_some_and(|digits| {
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     });
-    if !is_name {
+    if !is_valid_name {
         report.add_fault(Part::Manifest, &current, Some(0), "invalid manifest name");
         return Ok(());
     }

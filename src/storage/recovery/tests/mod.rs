@@ -220,6 +220,7 @@ fn purge_of_many_files_leaves_no_gap() {
     let image = TempDir::new().unwrap();
     copy_dir(temp.path(), image.path());
     drop(stores);
+    // The purge deleted all but the last few files.
     assert!(log_files(image.path()).len() < 4);
     check_log(&open(image.path(), &options()).unwrap(), 2000);
 }
@@ -243,7 +244,7 @@ fn interrupted_first_start_is_repeated() {
     check_log(&stores, 1);
 }
 
-/// A torn write was never acknowledged.
+/// Dropping a torn write is safe, because it was never acknowledged.
 #[test]
 fn torn_last_write_is_dropped() {
     let temp = TempDir::new().unwrap();
@@ -335,7 +336,7 @@ fn data_of_another_cluster_or_format_is_rejected() {
 }
 
 #[test]
-fn log_and_database_may_be_new_file_systems() {
+fn lost_and_found_in_log_and_database_directories_is_ignored() {
     let temp = TempDir::new().unwrap();
     let paths = ["raft/log/lost+found", "raft/db/lost+found"].map(|path| temp.path().join(path));
     drop(StateDir::open(temp.path()).unwrap());
@@ -380,7 +381,7 @@ fn interrupted_snapshot_installation_is_finished() {
 
 /// Old log entries are hidden even if they extend past the snapshot.
 #[test]
-fn reading_shows_an_interrupted_snapshot_installation_as_finished() {
+fn read_only_open_shows_an_interrupted_snapshot_installation_as_finished() {
     for index in [6, 40] {
         let temp = TempDir::new().unwrap();
         interrupted_installation(temp.path(), Applied { index, term: 3 });
