@@ -55,7 +55,7 @@ pub(super) fn has_node(dir: &StateDir) -> bool {
     has_certificate(dir.path()) || key_path(dir.path()).exists() || dir.has_raft_data()
 }
 
-/// Returns whether the node key is encrypted.
+/// Returns whether the node key is encrypted. This is unrelated to the directory's file lock.
 pub(super) fn is_locked(dir: &StateDir) -> bool {
     find_kek(dir.path(), &[]).is_err()
 }
@@ -181,7 +181,7 @@ impl LockedServer {
     }
 
     /// Waits for a client to send the correct key.
-    pub async fn key(&mut self) -> Option<UnlockKey> {
+    pub async fn wait_for_key(&mut self) -> Option<UnlockKey> {
         self.keys.recv().await
     }
 
@@ -222,13 +222,13 @@ fn routes(locked: LockedAdmin) -> Routes {
     let health = HealthService::default();
     health.set_serving(health::CONTROL_API, false);
     health.set_serving(health::RAFT, false);
-    let reject = async || locked_status().into_http::<axum::body::Body>();
+    let reject = async || locked_error().into_http::<axum::body::Body>();
     Routes::from(axum::Router::new().fallback(reject))
         .add_service(health.server())
         .add_service(AdminServer::new(locked))
 }
 
-fn locked_status() -> Status {
+fn locked_error() -> Status {
     Status::failed_precondition(LOCKED_MESSAGE)
 }
 
@@ -287,21 +287,21 @@ impl Admin for LockedAdmin {
         &self,
         _: Request<RotateDataKeyRequest>,
     ) -> Result<Response<RotateDataKeyResponse>, Status> {
-        Err(locked_status())
+        Err(locked_error())
     }
 
     async fn create_backup(
         &self,
         _: Request<CreateBackupRequest>,
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
-        Err(locked_status())
+        Err(locked_error())
     }
 
     async fn list_backups(
         &self,
         _: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
-        Err(locked_status())
+        Err(locked_error())
     }
 }
 
@@ -329,9 +329,9 @@ mod tests {
     enum Change {
         /// The unlock key is rotated or removed.
         UnlockKey,
-        BeginDataKey,
-        FinishDataKey,
-        RequestDataKey,
+        BeginDekRotation,
+        FinishDekRotation,
+        RequestDekRotation,
         Certificate,
     }
 
@@ -392,19 +392,19 @@ mod tests {
         fn change(&self, key_file: &KeyFile, change: Change, pair: &CertAndKey) {
             match change {
                 Change::UnlockKey => drop(key_file.follow_kek(self.kek.clone()).unwrap()),
-                Change::BeginDataKey => key_file
+                Change::BeginDekRotation => key_file
                     .update_deks(|deks| {
                         deks.begin_rotation().unwrap();
                         Ok(())
                     })
                     .unwrap(),
-                Change::FinishDataKey => key_file
+                Change::FinishDekRotation => key_file
                     .update_deks(|deks| {
                         deks.finish_rotation();
                         Ok(())
                     })
                     .unwrap(),
-                Change::RequestDataKey => key_file.request_rotation().unwrap(),
+                Change::RequestDekRotation => key_file.request_rotation().unwrap(),
                 Change::Certificate => {
                     let kek = Some(self.kek.clone()).filter(|kek| kek.version > 0);
                     key_file
@@ -416,8 +416,13 @@ mod tests {
     }
 
     /// Returns whether the stored data keys are those from before or after a change. Either set
-    /// decrypts the data, because a pending key is stored next to the current one.
-    fn is_one_of(stored: &DekHeaders, before: &DekHeaders, after: Option<&DekHeaders>) -> bool {
+    /// decrypts the data, because a pending key is stored next to the current one. After a crash,
+    /// `after` is `None` and any keys match.
+    fn matches_before_or_after(
+        stored: &DekHeaders,
+        before: &DekHeaders,
+        after: Option<&DekHeaders>,
+    ) -> bool {
         let same =
             |other: &DekHeaders| stored.current == other.current && stored.pending == other.pending;
         same(before) || after.is_none_or(same)
@@ -435,9 +440,9 @@ mod tests {
             for step in 1..=CHANGES as u64 {
                 let change = match random.random_range(0..8) {
                     0..=3 => Change::UnlockKey,
-                    4 => Change::BeginDataKey,
-                    5 => Change::FinishDataKey,
-                    6 => Change::RequestDataKey,
+                    4 => Change::BeginDekRotation,
+                    5 => Change::FinishDekRotation,
+                    6 => Change::RequestDekRotation,
                     _ => Change::Certificate,
                 };
                 let key_file = files.start([&previous, &files.kek]);
@@ -466,7 +471,7 @@ mod tests {
                 let started = files.start([&previous, &files.kek]);
                 let stored = started.deks();
                 assert!(
-                    is_one_of(&stored, &before, after.as_ref()),
+                    matches_before_or_after(&stored, &before, after.as_ref()),
                     "{seed}: {history:?}"
                 );
                 if result.is_ok() && matches!(change, Change::UnlockKey) {

@@ -30,7 +30,6 @@ use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::state_dir::{StateDir, create_dir};
 
-/// A running node.
 pub struct Node {
     agent: AgentHandle,
     security: Arc<SecurityConfig>,
@@ -60,13 +59,13 @@ impl Node {
         state_dir: Arc<StateDir>,
         cancel: CancellationToken,
     ) -> Result<Node, NodeError> {
-        let (security, is_new) = cancel
+        let (security, is_new_identity) = cancel
             .run_until_cancelled(checked_identity(&config, &state_dir))
             .await
             .ok_or(NodeError::Interrupted)??;
         let worker_key = open_worker_key(&state_dir, &security)?;
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
-        let remotes = known_managers(&config, &state_dir, is_new)?;
+        let remotes = known_managers(&config, &state_dir, is_new_identity)?;
 
         // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
         let runtime = TaskRuntime::new(config.executor.clone(), &state_dir, worker_key, &security)?;
@@ -104,7 +103,13 @@ impl Node {
         );
 
         let agent = start_agent(
-            &config, is_new, &state_dir, runtime, &security, broker, &cancel,
+            &config,
+            is_new_identity,
+            &state_dir,
+            runtime,
+            &security,
+            broker,
+            &cancel,
         )
         .await;
         let agent = match agent {
@@ -145,12 +150,10 @@ impl Node {
         Ok(self.agent.ready().await?)
     }
 
-    /// Returns the node's credentials.
     pub fn security(&self) -> &Arc<SecurityConfig> {
         &self.security
     }
 
-    /// Returns the local manager, if one is running.
     pub fn manager(&self) -> Option<RunningManager> {
         self.running.borrow().clone()
     }
@@ -187,8 +190,8 @@ impl Node {
         leave::demote(&self.security, &self.running).await
     }
 
-    /// Removes the node's tasks, stops it and erases its state. Tasks that cannot be removed are an
-    /// error unless `force` is set, in which case their number is returned.
+    /// Removes the node's tasks, stops it and erases its state. With `force`, a manager's state is
+    /// quarantined instead, and tasks that cannot be removed are counted rather than an error.
     pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
         let tasks_left = match self.agent.leave().await? {
             LeaveOutcome::Clean => 0,
@@ -211,18 +214,18 @@ impl Node {
 
     /// Stops the agent, then the manager. Tasks keep running.
     pub async fn stop(self) -> Result<(), NodeError> {
-        let agent = self.agent.stop().await;
-        self.stop_manager(agent).await
+        let agent_result = self.agent.stop().await;
+        self.stop_manager(agent_result).await
     }
 
     /// Stops the manager and returns its error, or else the agent's.
-    async fn stop_manager(self, agent: Result<(), AgentError>) -> Result<(), NodeError> {
+    async fn stop_manager(self, agent_result: Result<(), AgentError>) -> Result<(), NodeError> {
         self.cancel.cancel();
         self.supervision.await.map_err(|_| NodeError::Interrupted)?;
         if let Some(error) = self.failed.borrow().clone() {
             return Err(NodeError::Supervisor(error));
         }
-        Ok(agent?)
+        Ok(agent_result?)
     }
 }
 
@@ -310,7 +313,7 @@ async fn load_identity(
 fn known_managers(
     config: &NodeConfig,
     state_dir: &StateDir,
-    is_new: bool,
+    is_new_identity: bool,
 ) -> Result<SharedRemotes, NodeError> {
     let saved = || load(&state_dir.state_json());
     let Some(addr) = &config.join_addr else {
@@ -324,7 +327,7 @@ fn known_managers(
         node_id: String::new(),
         addr: addresses::with_default_port(addr),
     }]);
-    if !is_new {
+    if !is_new_identity {
         // `--join-addr` is also the remedy for an unreadable list.
         remotes.add_fallbacks(saved().unwrap_or_default());
     }
@@ -377,7 +380,7 @@ impl TaskRuntime {
 
 async fn start_agent(
     config: &NodeConfig,
-    is_new: bool,
+    is_new_identity: bool,
     state_dir: &StateDir,
     runtime: TaskRuntime,
     security: &Arc<SecurityConfig>,
@@ -402,7 +405,7 @@ async fn start_agent(
         dependencies: runtime.dependencies,
         tls_info: tls_info_rx,
         // An existing member tries other managers if one belongs to a different cluster.
-        fail_if_untrusted: config.join_addr.is_some() && is_new,
+        fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
     })
     .await?)
 }

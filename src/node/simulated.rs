@@ -30,10 +30,9 @@ const MAX_CONCURRENT_JOINS: usize = 32;
 /// election.
 const JOIN_RETRY: ConstantBuilder = ConstantBuilder::new().with_max_times(10);
 
-/// The configuration of a [`Fleet`].
 pub struct FleetConfig {
     pub count: usize,
-    /// The hostname prefix, followed by the node's number.
+    /// The hostname prefix. Each node appends its number.
     pub name: String,
     /// A manager, `HOST[:PORT]`.
     pub join_addr: String,
@@ -43,7 +42,6 @@ pub struct FleetConfig {
     pub capacity: Capacity,
 }
 
-/// An error while starting a fleet.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetError {
     #[error(transparent)]
@@ -108,7 +106,7 @@ impl Fleet {
         self.nodes.iter().map(|node| node.id.as_str())
     }
 
-    /// Makes all nodes reopen their sessions at once.
+    /// Makes all nodes reopen their sessions at once, by changing their node descriptions.
     pub fn reconnect(&self) {
         for node in &self.nodes {
             node.executor.change_description();

@@ -13,7 +13,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub struct LogRateLimiter(Option<Instant>);
 
 impl LogRateLimiter {
-    /// Returns whether the message may be logged now.
+    /// Returns whether the message may be logged now, and if so starts a new interval.
     pub fn allow(&mut self, now: Instant) -> bool {
         let is_due = self.0.is_none_or(|last| now - last >= REPEAT_INTERVAL);
         if is_due {
@@ -26,12 +26,12 @@ impl LogRateLimiter {
 /// Returns the logger for raft-rs. Debug records, one per raft message, are dropped unformatted.
 /// Info records, which dump internal state, are logged at debug level.
 pub fn logger() -> slog::Logger {
-    slog::Logger::root(Bridge, slog::o!())
+    slog::Logger::root(TracingBridge, slog::o!())
 }
 
-struct Bridge;
+struct TracingBridge;
 
-impl Drain for Bridge {
+impl Drain for TracingBridge {
     type Ok = ();
     type Err = Never;
 

@@ -31,7 +31,7 @@ impl FailureKind {
     pub(super) fn of_io(error: &io::Error) -> FailureKind {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => FailureKind::Corruption,
-            _ => FailureKind::of_errno(|errno| Errno::from_io_error(error) == Some(errno)),
+            _ => FailureKind::of_matching_errno(|errno| Errno::from_io_error(error) == Some(errno)),
         }
     }
 
@@ -40,7 +40,7 @@ impl FailureKind {
         match error.kind() {
             Corruption | InvalidArgument | NotFound | NotSupported => FailureKind::Corruption,
             // RocksDB's C API exposes an OS error only as its `strerror` text.
-            _ => FailureKind::of_errno(|errno| {
+            _ => FailureKind::of_matching_errno(|errno| {
                 let message = errno.to_string();
                 let text = message.split(" (os error").next();
                 text.is_some_and(|text| error.as_ref().contains(text))
@@ -57,7 +57,7 @@ impl FailureKind {
         }
     }
 
-    fn of_errno(matches: impl Fn(Errno) -> bool) -> FailureKind {
+    fn of_matching_errno(matches: impl Fn(Errno) -> bool) -> FailureKind {
         let row = OS_ERRORS.into_iter().find(|(errno, _)| matches(*errno));
         row.map_or(FailureKind::Inaccessible, |(_, kind)| kind)
     }

@@ -63,7 +63,7 @@ fn killed_agent_reattaches_to_its_tasks() {
     );
     let before = wait_state(&node, "sleeper", "RUNNING");
     wait_state(&node, "exiter", "RUNNING");
-    wait_for("both scripts have begun", TIMEOUT, || {
+    wait_for("both scripts have started", TIMEOUT, || {
         if start_count(&sleeper_pids) == 1 && start_count(&exiter_pids) == 1 {
             Ok(())
         } else {
@@ -72,12 +72,12 @@ fn killed_agent_reattaches_to_its_tasks() {
     });
 
     node.kill();
-    let pid = std::fs::read_to_string(&sleeper_pids).expect("a process ID");
+    let pid = std::fs::read_to_string(&sleeper_pids).expect("read the PID file");
     assert!(
         Path::new("/proc").join(pid.trim()).exists(),
         "the task died with the agent"
     );
-    std::fs::write(&exit_trigger, "").expect("a file");
+    std::fs::write(&exit_trigger, "").expect("create the exit trigger");
     wait_for("one task ends while the agent is down", TIMEOUT, || {
         if exit_marker.exists() {
             Ok(())
@@ -103,7 +103,7 @@ fn killed_agent_reattaches_to_its_tasks() {
 
     // Removing the service stops the task.
     node.ctl(&["service", "rm", "sleeper"]);
-    wait_for("the program is gone", TIMEOUT, || {
+    wait_for("the process is gone", TIMEOUT, || {
         if Path::new("/proc").join(pid.trim()).exists() {
             Err("still there".to_string())
         } else {

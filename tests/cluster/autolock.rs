@@ -24,25 +24,26 @@ fn key_file(node: &Swarmd) -> String {
 
 fn is_locked(node: &Swarmd) -> bool {
     ParsedKeyFile::parse(key_file(node).as_bytes())
-        .expect("a key")
+        .expect("parse the key file")
         .is_locked()
 }
 
 fn is_locked_with(node: &Swarmd, key: &UnlockKey) -> bool {
-    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
+    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("parse the key file");
     parsed.is_locked() && parsed.find_kek(std::slice::from_ref(key)).is_ok()
 }
 
 fn data_keys(node: &Swarmd, key: Option<&UnlockKey>) -> DekHeaders {
     let kek = Kek::new(key.map_or(&[], |key| key.as_bytes()), 0);
-    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("a key");
+    let parsed = ParsedKeyFile::parse(key_file(node).as_bytes()).expect("parse the key file");
     parsed.deks(&kek).expect("data keys")
 }
 
 /// Returns the unlock key that a manager reports.
 fn fetch_unlock_key(node: &Swarmd, args: &[&str]) -> UnlockKey {
     let shown = node.ctl_json(&[&["unlock-key"], args].concat());
-    UnlockKey::parse(shown["unlockKey"].as_str().expect("a key")).expect("a key")
+    UnlockKey::parse(shown["unlockKey"].as_str().expect("autolock is on"))
+        .expect("parse the unlock key")
 }
 
 /// Enables autolock and waits until `nodes` have encrypted their key files.
@@ -54,7 +55,7 @@ pub fn enable_autolock(nodes: &[Swarmd]) -> UnlockKey {
 }
 
 fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
-    wait_for("the managers follow the unlock key", TIMEOUT, || {
+    wait_for("the managers adopt the unlock key", TIMEOUT, || {
         if nodes.iter().all(|node| is_locked_with(node, key)) {
             Ok(())
         } else {
@@ -64,9 +65,9 @@ fn wait_locked_with(nodes: &[Swarmd], key: &UnlockKey) {
 }
 
 /// Writes `key` to a file and returns the flags that refer to it.
-pub fn key_flags(node: &Swarmd, key: &UnlockKey) -> [String; 2] {
+pub fn write_unlock_key(node: &Swarmd, key: &UnlockKey) -> [String; 2] {
     let path = node.dir.path().join("unlock.key");
-    std::fs::write(&path, format!("{}\n", key.text().as_str())).expect("a file");
+    std::fs::write(&path, format!("{}\n", key.text().as_str())).expect("write the unlock key");
     ["--unlock-key-file".to_owned(), path.display().to_string()]
 }
 
@@ -82,16 +83,16 @@ fn unlock(node: &Swarmd, text: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .expect("swarmctl runs");
-    let mut stdin = child.stdin.take().expect("a pipe");
-    stdin.write_all(text.as_bytes()).expect("a write");
+    let mut stdin = child.stdin.take().expect("piped stdin");
+    stdin.write_all(text.as_bytes()).expect("write to stdin");
     drop(stdin);
     child.wait_with_output().expect("an exit status")
 }
 
 /// Secrets that must never be logged, as (description, bytes) for several encodings.
-struct Needles(Vec<(String, Vec<u8>)>);
+struct SecretPatterns(Vec<(String, Vec<u8>)>);
 
-impl Needles {
+impl SecretPatterns {
     fn add(&mut self, name: &str, secret: &[u8]) {
         let base64 = data_encoding::BASE64_NOPAD.encode(secret);
         let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -133,18 +134,18 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.env = variables.map(|(a, b)| (a.to_owned(), b.to_owned())).into();
     node.spawn();
     node.wait_ready();
-    let mut needles = Needles(Vec::new());
-    needles.add("the passphrase", passphrase.as_bytes());
+    let mut secrets = SecretPatterns(Vec::new());
+    secrets.add("the passphrase", passphrase.as_bytes());
     let mut log = Vec::new();
     let first_dek = data_keys(&node, None).current.expect("a data key");
-    needles.add("the first data key", first_dek.as_bytes());
+    secrets.add("the first data key", first_dek.as_bytes());
     let id = id_of(&node);
 
     // Locking encrypts the key file and rotates the data key, which was stored in plaintext.
     let started = Instant::now();
     node.ctl(&["cluster", "update", "--autolock"]);
     let key = fetch_unlock_key(&node, &[]);
-    needles.add("the unlock key", key.as_bytes());
+    secrets.add("the unlock key", key.as_bytes());
     wait_for("a locked manager with another data key", TIMEOUT, || {
         let is_done = is_locked_with(&node, &key) && {
             let deks = data_keys(&node, Some(&key));
@@ -161,7 +162,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         started.elapsed()
     );
     let locked_dek = data_keys(&node, Some(&key)).current.expect("a data key");
-    needles.add("the second data key", locked_dek.as_bytes());
+    secrets.add("the second data key", locked_dek.as_bytes());
     let text = node.ctl(&["cluster", "status"]);
     assert!(text.contains("CA key:     under the passphrase"), "{text}");
     let refused = unlock(&node, &key.text());
@@ -185,7 +186,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     };
     let health = HealthClient::new(node.channel().await).check(request).await;
     assert_eq!(
-        health.expect("a response").into_inner().status(),
+        health.expect("health check").into_inner().status(),
         ServingStatus::NotServing
     );
     let refused = error_of(&leave(&node, &[]));
@@ -196,7 +197,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
 
     // A malformed key, a wrong key, then the correct key.
     assert!(error_of(&unlock(&node, "SWMKEY")).contains("invalid key string"));
-    let other = UnlockKey::generate().expect("a key");
+    let other = UnlockKey::generate().expect("generate a key");
     let refused = error_of(&unlock(&node, &other.text()));
     assert!(refused.contains("the one that was valid at"), "{refused}");
     let unlocked = unlock(&node, &key.text());
@@ -208,16 +209,19 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     // A wrong key fails startup. The key can also come from a command.
     log.extend_from_slice(node.read_log());
     assert!(node.stop().0.success());
-    let output = node.command().args(key_flags(&node, &other)).output();
+    let output = node
+        .command()
+        .args(write_unlock_key(&node, &other))
+        .output();
     let refused = error_of(&output.expect("swarmd runs"));
     assert!(refused.contains("the unlock key is wrong"), "{refused}");
     log.extend(refused.lines().map(str::to_owned));
-    let [_, file] = key_flags(&node, &key);
+    let [_, file] = write_unlock_key(&node, &key);
     let flags = ["--unlock-key-command".to_owned(), format!("cat {file}")];
     node.flags.extend(flags);
     // Also supply a new CA passphrase, which the next leader applies.
     let new_passphrase = "needle-of-another-root";
-    needles.add("the next passphrase", new_passphrase.as_bytes());
+    secrets.add("the next passphrase", new_passphrase.as_bytes());
     node.env = vec![
         ("SWARM_ROOT_CA_PASSPHRASE".into(), new_passphrase.into()),
         ("SWARM_ROOT_CA_PASSPHRASE_PREV".into(), passphrase.into()),
@@ -246,7 +250,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     node.restart();
     log.extend_from_slice(node.read_log());
     assert!(log.len() > 1000, "trace logging is off");
-    let found = needles.find_in(&log);
+    let found = secrets.find_in(&log);
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -287,7 +291,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     wait_locked_with(&nodes[..2], &second);
     assert!(is_locked_with(&nodes[2], &first));
     // It rejoins and adopts the current key.
-    let flags = key_flags(&nodes[2], &first);
+    let flags = write_unlock_key(&nodes[2], &first);
     nodes[2].flags.extend(flags);
     nodes[2].flags.push("--rejoin".to_owned());
     nodes[2].restart();
@@ -298,7 +302,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // A manager that is down when autolock is disabled needs its key one last time.
     nodes[2].kill();
     nodes[0].ctl(&["cluster", "update", "--autolock=false"]);
-    key_flags(&nodes[2], &second);
+    write_unlock_key(&nodes[2], &second);
     nodes[2].restart();
     wait_for("an unencrypted key file", TIMEOUT, || {
         if is_locked(&nodes[2]) {
@@ -328,12 +332,14 @@ async fn locked_cluster_rotates_key_and_recovers() {
     survivor.flags.push("--force-new-cluster".to_owned());
     let wrong = survivor
         .command()
-        .args(key_flags(&survivor, &first))
+        .args(write_unlock_key(&survivor, &first))
         .output();
     assert!(error_of(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
     rearm(&survivor, "force-new-cluster");
     let mut dry_run = survivor.command();
-    dry_run.arg("--dry-run").args(key_flags(&survivor, &second));
+    dry_run
+        .arg("--dry-run")
+        .args(write_unlock_key(&survivor, &second));
     let dry_run = dry_run.output().expect("swarmd runs");
     assert!(
         dry_run.status.success(),
@@ -359,8 +365,12 @@ async fn locked_cluster_rotates_key_and_recovers() {
     // Restoring and starting a backup needs the manager's unlock key.
     let backups = survivor.dir.path().join("backups");
     survivor.ctl(&["backup", "create", "--dir", &backups.display().to_string()]);
-    let mut backup = std::fs::read_dir(&backups).expect("a directory");
-    let backup = backup.next().expect("a backup").expect("an entry").path();
+    let mut backup = std::fs::read_dir(&backups).expect("list the directory");
+    let backup = backup
+        .next()
+        .expect("a backup")
+        .expect("read the entry")
+        .path();
     let mut restored = Swarmd::prepare(NO_EXECUTOR);
     let restore = |flags: &[String]| {
         Command::new(env!("CARGO_BIN_EXE_swarm-db"))
@@ -372,7 +382,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
             .expect("swarm-db runs")
     };
     assert!(error_of(&restore(&[])).contains("--unlock-key-file"));
-    let flags = key_flags(&restored, &second);
+    let flags = write_unlock_key(&restored, &second);
     let output = restore(&flags);
     assert!(output.status.success(), "{output:?}");
     survivor.kill();
@@ -391,7 +401,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     assert!(survivor.wait_exit().success());
     assert!(!survivor.state_dir().join("certificates").exists());
     let quarantine =
-        std::fs::read_dir(survivor.state_dir().join("quarantine")).expect("a directory");
+        std::fs::read_dir(survivor.state_dir().join("quarantine")).expect("list the directory");
     assert_eq!(quarantine.count(), 1);
 }
 
@@ -409,10 +419,14 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
         assert!(!node.state_dir().join("certificates").exists());
     }
     let quarantine = std::fs::read_dir(node.state_dir().join("quarantine"));
-    let quarantine = quarantine.expect("a directory").next().expect("a node");
-    let quarantine = quarantine.expect("an entry").path();
-    let text = std::fs::read(quarantine.join("certificates/swarm-node.key")).expect("its key");
-    let parsed = ParsedKeyFile::parse(&text).expect("a key");
+    let quarantine = quarantine
+        .expect("list the directory")
+        .next()
+        .expect("a quarantined copy");
+    let quarantine = quarantine.expect("read the entry").path();
+    let text =
+        std::fs::read(quarantine.join("certificates/swarm-node.key")).expect("read the node key");
+    let parsed = ParsedKeyFile::parse(&text).expect("parse the key file");
     assert!(parsed.find_kek(std::slice::from_ref(&key)).is_ok());
     assert!(quarantine.join("raft/db").is_dir());
 }
@@ -425,7 +439,7 @@ async fn crash_during_unlock_key_rotation() {
     let mut old = enable_autolock(&nodes);
     let node = &mut nodes[0];
     for round in 0..scaled(100) {
-        let flags = key_flags(node, &old);
+        let flags = write_unlock_key(node, &old);
         node.flags.truncate(NO_EXECUTOR.len());
         node.flags.extend(flags);
         let new = fetch_unlock_key(node, &["--rotate"]);
@@ -438,7 +452,7 @@ async fn crash_during_unlock_key_rotation() {
         );
         // The file may hold both keys, so the operator need not know which one applies.
         let both = format!("{}\n{}\n", old.text().as_str(), new.text().as_str());
-        std::fs::write(node.dir.path().join("unlock.key"), both).expect("a file");
+        std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
         node.restart();
         wait_locked_with(std::slice::from_ref(node), &new);
         old = new;

@@ -1,6 +1,6 @@
 //! Recovery from expired certificates and wrong clocks.
 
-use super::autolock::{enable_autolock, key_flags};
+use super::autolock::{enable_autolock, write_unlock_key};
 use super::forced::start_error;
 use super::handbook::run_recipe;
 use super::leave::error_of;
@@ -36,7 +36,7 @@ async fn manager_reissues_its_own_certificate() {
     node.restart();
     let id = id_of(&node);
     create_config(&node, "kept").await;
-    let flags = key_flags(&node, &enable_autolock(std::slice::from_ref(&node)));
+    let flags = write_unlock_key(&node, &enable_autolock(std::slice::from_ref(&node)));
     assert!(error_of(&renew_certs(&node, &flags)).contains("in use by"));
     node.stop();
     node.flags.extend(flags.clone());
@@ -75,12 +75,12 @@ async fn manager_reissues_its_own_certificate() {
     // A truncated file, then a missing one. `renew-certs` takes the node's identity from the Raft
     // log.
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
-    let pem = std::fs::read(&certificate).expect("a certificate");
-    std::fs::write(&certificate, &pem[..pem.len() / 2]).expect("half a file");
+    let pem = std::fs::read(&certificate).expect("read the certificate");
+    std::fs::write(&certificate, &pem[..pem.len() / 2]).expect("truncate the certificate");
     let reason = start_error(&mut node);
     assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());
-    std::fs::remove_file(&certificate).expect("a certificate");
+    std::fs::remove_file(&certificate).expect("remove the certificate");
     let reason = start_error(&mut node);
     assert!(reason.contains("swarm-db renew-certs"), "{reason}");
     assert!(renew_certs(&node, &flags).status.success());

@@ -22,7 +22,7 @@ fn any_manager_explains_pending_tasks() {
         "2",
     ];
     follower.ctl(&[&create[..], &spec].concat());
-    let report = wait_for("the task needs a node", TIMEOUT, || {
+    let report = wait_for("the task waits for scheduling", TIMEOUT, || {
         let report = follower.ctl_json(&["task", "explain", "web.1"]);
         if report["stage"] == "scheduling" {
             Ok(report)

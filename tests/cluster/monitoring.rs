@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use super::autolock::{enable_autolock, key_flags};
+use super::autolock::{enable_autolock, write_unlock_key};
 use crate::harness::members::{NO_EXECUTOR, id_of, kill_together, wait_converged};
 use crate::harness::mounts::SmallDisk;
 use crate::harness::swarmd::Swarmd;
@@ -157,7 +157,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
     );
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
-    let [flag, file] = key_flags(&nodes[1], &key);
+    let [flag, file] = write_unlock_key(&nodes[1], &key);
     nodes[1].ctl(&["unlock", &flag, &file]);
     nodes.iter().for_each(wait_no_findings);
 

@@ -169,7 +169,7 @@ async fn force_flag_stays_used_after_demotion() {
     wait_config(&nodes[2], "acked");
     assert_eq!(status(&nodes[2])["epoch"], epoch);
 
-    // A start by hand, without the flag, does not let the flag in a unit file act again.
+    // A manual start without the flag does not rearm it.
     kill_together(&mut nodes);
     set_flags(&mut nodes[2], &[]);
     nodes[2].restart_manager();
@@ -281,7 +281,7 @@ async fn restore_beside_a_live_majority_is_refused() {
 }
 
 #[test]
-fn manager_that_a_restored_cluster_lacks_rejoins_with_a_token() {
+fn manager_added_after_the_backup_rejoins_with_a_token() {
     let mut first = Swarmd::start(NO_EXECUTOR);
     let backup = back_up(&first);
     let mut late = join(&first, "manager");
@@ -344,6 +344,7 @@ async fn contradictory_identities_never_erase_data() {
     std::fs::remove_file(&certificate).unwrap();
     assert_contains(&start_error(&mut node), "renew-certs");
     std::fs::write(&certificate, pem).unwrap();
+    // A leftover log directory of an Engine is only reported.
     std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
     set_flags(&mut node, &[]);
     node.restart();
@@ -399,6 +400,7 @@ fn locked_peers_are_not_mistaken_for_lost_ones() {
     assert!(!error.contains(FORCE), "{error}");
     let dir = nodes[0].dir.path().join("backups");
     let backup = nodes[0].ctl_output(&["backup", "create", "--dir", dir.to_str().unwrap()]);
+    // The "2" is the first digit of a timestamp.
     assert_contains(&output_text(&backup), "no leader since 2");
 }
 
@@ -483,6 +485,7 @@ fn rotated_token_is_reported_as_replaced() {
     let mut worker = Swarmd::prepare(&[]);
     set_join_flags(&mut worker, &manager, "worker");
     manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
+    // The "2" is the first digit of a timestamp.
     assert_contains(&start_error(&mut worker), "was replaced at 2");
 }
 
@@ -517,6 +520,7 @@ fn certificate_expiry_of_a_down_node_is_reported() {
     let manager = Swarmd::start(NO_EXECUTOR);
     manager.ctl(&["cluster", "update", "--dispatcher-heartbeat", "1s"]);
     join(&manager, "worker").kill();
+    // The "2" is the first digit of a timestamp.
     assert_contains(&manager.ctl(&["ca", "show"]), "Next expiry:  2");
     wait_output(&manager, &["node", "ls"], "the first expires at 2");
 }
@@ -595,6 +599,7 @@ fn deleted_objects_free_their_space() {
     wait_for("space is freed", 3 * TIMEOUT, || {
         let dir = node.state_dir();
         let (db, total) = (disk_usage(&dir.join("raft/db")), disk_usage(&dir));
+        // The configs took at least 32 MB in the database. The total includes the raft log.
         if db < 28_000_000 && total < 100_000_000 {
             Ok(())
         } else {

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 /// Overwrites a part of the newest file of the raft log.
 pub fn corrupt_log(node: &Swarmd) {
-    let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("a log");
+    let entries = std::fs::read_dir(node.state_dir().join("raft/log")).expect("list the log files");
     let logs = entries.flatten().map(|entry| entry.path());
     let newest = logs
         .filter(|path| path.extension().is_some_and(|e| e == "raftlog"))
         .max()
         .expect("a log file");
-    let mut bytes = std::fs::read(&newest).expect("a log file");
+    let mut bytes = std::fs::read(&newest).expect("read the log file");
     bytes[100..300].fill(0xa5);
-    std::fs::write(&newest, bytes).expect("a corrupt file");
+    std::fs::write(&newest, bytes).expect("write the log file");
 }
 
 /// Starts a node, asserts that it fails, and returns its log.
@@ -92,8 +92,8 @@ async fn outdated_copy_catches_up_under_a_new_leader() {
 
 /// Replaces the state of a stopped node with an earlier copy.
 fn roll_back(node: &Swarmd, earlier: &Swarmd) {
-    std::fs::remove_dir_all(node.state_dir()).expect("a directory");
-    std::fs::rename(earlier.state_dir(), node.state_dir()).expect("a rename");
+    std::fs::remove_dir_all(node.state_dir()).expect("remove the state");
+    std::fs::rename(earlier.state_dir(), node.state_dir()).expect("restore the earlier state");
 }
 
 #[test]
@@ -212,7 +212,8 @@ async fn member_without_raft_data_joins_again() {
         let id = id_of(&nodes[index]);
         let before = raft_ids(&nodes[1])[&id].clone();
         nodes[index].kill();
-        std::fs::remove_dir_all(nodes[index].state_dir().join("raft")).expect("an emptied disk");
+        std::fs::remove_dir_all(nodes[index].state_dir().join("raft"))
+            .expect("remove the raft data");
         nodes[index].restart_manager();
         wait_converged(&nodes);
         assert_ne!(raft_ids(&nodes[1])[&id], before);
@@ -278,6 +279,7 @@ async fn rejoin_survives_kills() {
         nodes[2].restart_manager();
         wait_converged(&nodes);
         assert_eq!(config_count(&nodes[2]).await, 1);
+        // The limit is `quarantine::COPIES_MAX`.
         assert!(quarantined(&nodes[2]).len() <= 3);
         // Without the flag, the raft ID stays.
         nodes[2].flags.retain(|arg| arg != "--rejoin");
@@ -290,7 +292,7 @@ async fn rejoin_survives_kills() {
 }
 
 /// Returns two managers that have lost a write to a disk rollback, the stopped manager that still
-/// holds it, and the name of the config that it created.
+/// holds it, and the name of the config that the write created.
 async fn lose_write_to_a_rollback() -> (Vec<Swarmd>, Swarmd, String) {
     let mut nodes = start_managers(3);
     nodes[0].compact_often().await;

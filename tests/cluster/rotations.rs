@@ -45,7 +45,7 @@ fn rotations_and_kills_in_any_order() {
     nodes.push(join_worker(&nodes[0], NO_EXECUTOR));
     for manager in &mut nodes[..MANAGERS] {
         let file = manager.dir.path().join("unlock.keys");
-        std::fs::write(&file, "").expect("a file");
+        std::fs::write(&file, "").expect("write the unlock keys");
         manager
             .flags
             .push(format!("--unlock-key-file={}", file.display()));
@@ -71,7 +71,7 @@ fn rotations_and_kills_in_any_order() {
         let recent = keys[keys.len().saturating_sub(RECENT_KEYS)..].join("\n");
         for manager in &nodes[..MANAGERS] {
             let file = manager.dir.path().join("unlock.keys");
-            std::fs::write(&file, &recent).expect("a file");
+            std::fs::write(&file, &recent).expect("write the unlock keys");
         }
         nodes[victim].spawn();
         wait_ready(&nodes);

@@ -305,7 +305,7 @@ impl Daemon {
         };
         let next = loop {
             let command = tokio::select! {
-                Some(key) = server.key() => break unlocked(key, None),
+                Some(key) = server.wait_for_key() => break unlocked(key, None),
                 command = self.next_command() => command,
             };
             match command {

@@ -165,7 +165,7 @@ impl Monitor<'_> {
                 false
             });
         }
-        pairing.replace_stale_mounts().await
+        pairing.kill_tasks_with_stale_socket().await
     }
 
     fn respond(&self, reply: &mut Option<Reply>, result: Result<(), Error>) {

@@ -92,7 +92,6 @@ impl Pairing {
         }
     }
 
-    /// Fails unless the Engine responds.
     pub async fn check_reachable(&self) -> anyhow::Result<()> {
         self.swarm_info().await.map(drop)
     }
@@ -114,7 +113,7 @@ impl Pairing {
             .is_ok_and(|swarm| swarm.control_available)
     }
 
-    /// Returns whether the last pairing found this Engine to be a manager, or any to be the leader.
+    /// Returns whether, at the last pairing, this Engine was a manager or the leader was an Engine.
     /// An Engine leader cannot record the pair, and erases the record when it updates either node.
     pub fn is_migrating(&self) -> bool {
         self.migrating.load(Ordering::Relaxed)
@@ -132,7 +131,8 @@ impl Pairing {
         Ok(())
     }
 
-    /// Checks a join beside an Engine manager. A join that fails later leaves a node in the swarm.
+    /// Validates the join of a `swarmd` whose Engine is a manager. This is done up front, because a
+    /// join that fails midway leaves a stray node in the swarm.
     pub async fn check_migration_join(&self, launch: &Launch) -> anyhow::Result<()> {
         ensure!(
             launch.config.allow_engine_managers,
@@ -206,7 +206,7 @@ impl Pairing {
         match paired {
             Ok(()) => {
                 let engine_id = self.save_engine_id(swarm.node_id.clone())?;
-                self.check_managers(&swarm, advertise).await?;
+                self.check_knows_a_manager(&swarm, advertise).await?;
                 Ok(engine_id)
             }
             Err(status) if status.code() == Code::NotFound => bail!(self.other_swarm_message()),
@@ -216,6 +216,7 @@ impl Pairing {
 
     /// Joins an inactive Engine with the token that has just admitted this node as a worker. An
     /// Engine that has already joined stays a separate node until this node is promoted.
+    /// Returns the Engine's node ID if this call joined it.
     pub async fn join_as_worker(
         &self,
         config: &NodeConfig,
@@ -248,7 +249,7 @@ impl Pairing {
         Ok(())
     }
 
-    /// Waits until the Engine exits.
+    /// Waits until the Engine exits. Returns at once if it is unreachable.
     pub async fn engine_stopped(&self) {
         if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
             let mut events = response.into_body().into_data_stream();
@@ -259,7 +260,7 @@ impl Pairing {
     /// Kills the task containers that mount a previous process's API socket. A file mount pins the
     /// inode, so they can never connect again. A graceful stop could exit with status 0, which the
     /// `on-failure` restart policy would not replace.
-    pub async fn replace_stale_mounts(&self) -> anyhow::Result<()> {
+    pub async fn kill_tasks_with_stale_socket(&self) -> anyhow::Result<()> {
         let Some((socket, bound_at)) = self.created_socket.lock().clone() else {
             return Ok(());
         };
@@ -333,7 +334,7 @@ impl Pairing {
     /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
     /// addresses only through a session, and making it join again would stop its tasks and change
     /// its ID.
-    async fn check_managers(
+    async fn check_knows_a_manager(
         &self,
         engine: &SwarmInfo,
         advertise: SocketAddr,
@@ -408,8 +409,8 @@ impl Pairing {
     }
 }
 
-/// Makes an Engine leader, which cannot record a pair, assign this host's tasks to its Engine. A new
-/// Engine first inherits labels and availability, and the next call drains the `swarmd` node.
+/// Directs tasks to this host's Engine while the leader is an Engine, which cannot record a pair.
+/// The first call gives a new Engine its labels and availability; the next drains `swarmd`.
 async fn redirect_tasks(
     manager: Channel,
     swarmd_id: &str,

@@ -78,8 +78,9 @@ impl Epoch {
         })
     }
 
-    /// Returns whether this epoch was forked from `epoch` in `term`. A covered log that ends in an
-    /// earlier term may hold committed entries that a disk rollback erased from the other members.
+    /// Returns whether this epoch was forked from `epoch` in `term`. Only then is a covered log
+    /// that ends in `term` safe to erase: one that ends in an earlier term may hold committed
+    /// entries that a disk rollback erased from the other members.
     pub fn was_forked_in(&self, epoch: u64, term: u64) -> bool {
         self.forks
             .iter()

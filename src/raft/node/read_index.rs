@@ -6,7 +6,7 @@ use raft::ReadState;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Rounds that may wait for a quorum. Further readers are rejected.
+/// The most rounds that may wait for a quorum. Further readers are rejected.
 const ROUNDS_MAX: usize = 1024;
 
 type Reader = oneshot::Sender<Result<u64, ProposeError>>;
@@ -22,7 +22,7 @@ pub(super) struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Starts a round and returns its raft-rs context, or rejects the readers.
+    /// Starts a round and returns its raft-rs context, unless `readers` is empty or is rejected.
     pub fn begin_round(&mut self, readers: Vec<Reader>, is_leader: bool) -> Option<Vec<u8>> {
         if readers.is_empty() || !is_leader {
             respond(readers, &Err(ProposeError::LostLeadership));

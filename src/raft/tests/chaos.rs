@@ -112,12 +112,12 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
         }
         // A member that receives nothing.
         1 => {
-            edit_faults(&|f| f.one_way.extend(ids.iter().map(|id| (*id, victim))));
+            edit_faults(&|f| f.cut_links.extend(ids.iter().map(|id| (*id, victim))));
             wait_out_fault();
         }
         // A member whose messages are all lost.
         2 => {
-            edit_faults(&|f| f.one_way.extend(ids.iter().map(|id| (victim, *id))));
+            edit_faults(&|f| f.cut_links.extend(ids.iter().map(|id| (victim, *id))));
             wait_out_fault();
         }
         3 => {

@@ -15,10 +15,10 @@ use crate::raft::convert;
 /// The injected network faults.
 #[derive(Default)]
 pub struct Faults {
-    /// Isolated members.
+    /// Members that can neither send nor receive.
     pub isolated: BTreeSet<u64>,
-    /// Directed links that drop everything.
-    pub one_way: BTreeSet<(u64, u64)>,
+    /// Directed `(from, to)` links that drop everything.
+    pub cut_links: BTreeSet<(u64, u64)>,
     pub loss_percent: u32,
     /// The maximum random delay, which reorders messages.
     pub delay_max: Duration,
@@ -28,7 +28,7 @@ impl Faults {
     fn allows(&self, from: u64, to: u64) -> bool {
         !self.isolated.contains(&from)
             && !self.isolated.contains(&to)
-            && !self.one_way.contains(&(from, to))
+            && !self.cut_links.contains(&(from, to))
     }
 }
 
@@ -198,7 +198,7 @@ impl FaultyGroup {
         self.start(id, log, machine);
     }
 
-    /// Waits for a leader that `predicate` accepts.
+    /// Waits for a leader whose raft ID satisfies `predicate`. Also returns its term and machine.
     pub fn leader(&self, predicate: impl Fn(u64) -> bool) -> (Handle, u64, RecordingMachine) {
         let deadline = Instant::now() + TIMEOUT;
         loop {

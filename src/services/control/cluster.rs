@@ -26,7 +26,7 @@ use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::services::ca::change;
 use crate::services::ca::history::History;
 use crate::services::ca::progress::lacks_rotation_support;
-use crate::services::dispatcher::settings::HEARTBEAT_PERIOD;
+use crate::services::dispatcher::settings::DEFAULT_HEARTBEAT_PERIOD;
 use crate::services::keys::kek_rotation;
 use crate::services::keys::root_key::ca_keys_mut;
 use crate::services::members::find_engine_manager;
@@ -139,7 +139,7 @@ impl ControlService {
 fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     let custom_period = |spec: &ClusterSpec| {
         let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
-        (!period.is_zero() && period != HEARTBEAT_PERIOD).then_some(period)
+        (!period.is_zero() && period != DEFAULT_HEARTBEAT_PERIOD).then_some(period)
     };
     if let (Some(previous), None) = (
         cluster.spec.as_ref().and_then(custom_period),

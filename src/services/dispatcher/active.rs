@@ -206,7 +206,8 @@ impl ActiveTerm {
     fn reconnect_grace(&self) -> Duration {
         let period = self.jittered_period();
         let nodes = u32::try_from(self.store.len(Table::Node)).unwrap_or(u32::MAX);
-        let base = (period * self.settings.grace_periods_unknown).max(period + RECONNECT_TIME);
+        let base =
+            (period * self.settings.grace_periods_after_election).max(period + RECONNECT_TIME);
         base + RECONNECT_TIME_PER_NODE * nodes
     }
 
@@ -243,7 +244,7 @@ impl ActiveTerm {
             .and_then(time::to_system)
             .and_then(|updated_at| time::system_now().duration_since(updated_at).ok())
             .unwrap_or_default();
-        self.settings.node_down_period.saturating_sub(down_for)
+        self.settings.orphan_tasks_after.saturating_sub(down_for)
     }
 
     /// Marks all nodes that are not down as unknown, and waits for the commit.
@@ -397,7 +398,7 @@ impl ActiveTerm {
             .saturating_duration_since(Instant::now());
         extra_grace
             .max(cluster_wide)
-            .min(self.settings.node_down_period)
+            .min(self.settings.orphan_tasks_after)
     }
 
     fn handle_deadlines(&self) {
@@ -407,7 +408,7 @@ impl ActiveTerm {
             for node_id in registry.grant_extra_grace(now, grace) {
                 self.queue_node_state(&node_id, NodeState::Disconnected, MESSAGE_LATE);
             }
-            let expiries = registry.expire(now, self.settings.node_down_period);
+            let expiries = registry.expire(now, self.settings.orphan_tasks_after);
             for expiry in &expiries {
                 if let Expiry::HeartbeatTimeout { node_id, message } = expiry {
                     self.queue_node_state(node_id, NodeState::Down, message);

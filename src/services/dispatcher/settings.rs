@@ -9,8 +9,7 @@ use crate::api::time;
 use crate::api::types::{Cluster, Node};
 use crate::services::secret_driver::SecretDrivers;
 
-/// Default heartbeat period.
-pub const HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
+pub const DEFAULT_HEARTBEAT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum jitter, which spreads heartbeats out. Capped at a tenth of the period.
 const JITTER_MAX: Duration = Duration::from_millis(500);
@@ -23,7 +22,7 @@ const HEARTBEAT_PERIOD_BOUNDS: (Duration, Duration) =
 /// Time after which an agent abandons a heartbeat, a dial or a registration.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time that an agent may need to replace a hung manager, whatever the heartbeat period: a
+/// Time that an agent may need to fail over from a hung manager, whatever the heartbeat period: a
 /// heartbeat and a dial that time out, up to 8 s of backoff, and the registration.
 pub const RECONNECT_TIME: Duration = Duration::from_secs(20);
 
@@ -49,13 +48,13 @@ pub struct Settings {
     /// Periods without a heartbeat after which a node is down.
     pub grace_periods: u32,
     /// The same for a node that has not registered since leadership changed.
-    pub grace_periods_unknown: u32,
+    pub grace_periods_after_election: u32,
     /// Registrations allowed per node within [`Settings::rate_limit_period`].
     pub rate_limit_count: u32,
     /// Time after the last accepted registration that resets the count. Zero disables the limit.
     pub rate_limit_period: Duration,
     /// Time after which a down node's tasks are orphaned.
-    pub node_down_period: Duration,
+    pub orphan_tasks_after: Duration,
     /// Maximum batching delay for status writes.
     pub write_interval: Duration,
     /// Number of queued task or node writes that triggers an immediate flush.
@@ -82,10 +81,10 @@ impl Default for Settings {
     fn default() -> Self {
         Settings {
             grace_periods: 3,
-            grace_periods_unknown: 6,
+            grace_periods_after_election: 6,
             rate_limit_count: 3,
             rate_limit_period: Duration::from_secs(8),
-            node_down_period: Duration::from_secs(24 * 60 * 60),
+            orphan_tasks_after: Duration::from_secs(24 * 60 * 60),
             write_interval: Duration::from_millis(100),
             write_items_max: 10_000,
             queued_reports_max: 40_000,
@@ -105,7 +104,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> Duration {
     let configured = cluster.spec().dispatcher().heartbeat_period.as_ref();
     let period = time::to_std_or_zero(configured);
     if period.is_zero() {
-        return HEARTBEAT_PERIOD;
+        return DEFAULT_HEARTBEAT_PERIOD;
     }
     let (lowest, highest) = HEARTBEAT_PERIOD_BOUNDS;
     period.clamp(lowest, highest)
@@ -178,7 +177,7 @@ mod tests {
     #[test]
     fn jitter_is_bounded() {
         for _ in 0..1000 {
-            let period = jittered_period(HEARTBEAT_PERIOD);
+            let period = jittered_period(DEFAULT_HEARTBEAT_PERIOD);
             assert!(period >= Duration::from_millis(4500) && period < Duration::from_millis(5500));
             let short = jittered_period(Duration::from_millis(100));
             assert!(short >= Duration::from_millis(90) && short < Duration::from_millis(110));
@@ -189,15 +188,18 @@ mod tests {
     fn configured_period_is_defaulted_and_clamped() {
         let duration = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         for (configured, expected) in [
-            (None, HEARTBEAT_PERIOD),
-            (duration(0, 0), HEARTBEAT_PERIOD),
-            (duration(-3, 0), HEARTBEAT_PERIOD),
+            (None, DEFAULT_HEARTBEAT_PERIOD),
+            (duration(0, 0), DEFAULT_HEARTBEAT_PERIOD),
+            (duration(-3, 0), DEFAULT_HEARTBEAT_PERIOD),
             (duration(30, 0), Duration::from_secs(30)),
             (duration(0, 1), Duration::from_millis(100)),
             (duration(i64::MAX, 0), Duration::from_secs(86_400)),
         ] {
             assert_eq!(heartbeat_period(&cluster(configured)), expected);
         }
-        assert_eq!(heartbeat_period(&Cluster::default()), HEARTBEAT_PERIOD);
+        assert_eq!(
+            heartbeat_period(&Cluster::default()),
+            DEFAULT_HEARTBEAT_PERIOD
+        );
     }
 }

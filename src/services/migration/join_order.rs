@@ -85,13 +85,14 @@ async fn is_blocked(store: &Store, member: &Handle, node_id: &str) -> bool {
         && let Some(join_addr) = pair::join_addr(&node)
         && let Ok(mut resolved) = tokio::net::lookup_host(join_addr).await
     {
-        return resolved.any(|addr| pending_hosts(addr, &members).any(has_other_engine));
+        return resolved.any(|addr| hosts_awaiting_engine(addr, &members).any(has_other_engine));
     }
     false
 }
 
-/// Returns the members on the host of `addr`, if that is an Engine port where none responds yet.
-fn pending_hosts(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
+/// Returns the members on the host of `addr`, if `addr` has the Engine's port and no reachable
+/// member has that address yet.
+fn hosts_awaiting_engine(addr: SocketAddr, members: &[Member]) -> impl Iterator<Item = &Member> {
     let addr_of = |member: &Member| member.addr.parse::<SocketAddr>().ok();
     let responds = |member: &Member| member.reachable && addr_of(member) == Some(addr);
     let is_pending = addr.port() == ENGINE_PORT && !members.iter().any(responds);

@@ -1,9 +1,9 @@
 //! The manager's side of a migration from and to Docker Engine managers.
 //!
 //! An Engine leader does not know that a `swarmd` and the Engine on its host form a [`pair`], and
-//! would evict the `node.role == manager` tasks of a paired Engine that is a worker. Engines
-//! therefore change their roles in one transaction: a demotion after the last Engine has left the
-//! raft group, a promotion before the first joins it. If a demotion is interrupted, the Engines
+//! would evict the `node.role == manager` tasks of a paired Engine that is a worker. All Engines
+//! therefore change roles in one transaction: they are demoted after the last has left the raft
+//! group, and promoted before the first joins it. If a demotion is interrupted, the Engines
 //! that were removed are still managers and rejoin by themselves.
 
 mod join_order;
@@ -64,7 +64,7 @@ impl MigrationService {
         MigrationServer::new(self.clone())
     }
 
-    /// Adds the request checks that a group with Engine managers needs, if it may have any.
+    /// Adds the request checks that a mixed group needs, if Engine managers are allowed.
     pub fn intercept(&self, routes: Routes) -> Routes {
         if !self.allow_engine_managers {
             return routes;
@@ -207,7 +207,7 @@ impl MigrationService {
 /// Sets both the desired and the observed role, which the role manager would do node by node.
 fn set_role(tx: &mut Tx, id: &str, role: NodeRole) -> Result<(), StoreError> {
     let mut node = Arc::unwrap_or_clone(tx.get::<Node>(id)?.ok_or(StoreError::NotExist)?);
-    // An Engine leader that promoted the swarmd did not update the Engine's copy of that role.
+    // Refresh the Engine's copy of its swarmd's role, which an Engine leader does not update.
     if let Some(id) = pair::swarmd_id(&node)
         && let Some(swarmd) = tx.get::<Node>(id)?
     {

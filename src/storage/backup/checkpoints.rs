@@ -6,7 +6,7 @@
 //! ```text
 //! raft/checkpoints/<index>/  named after its applied index
 //!   CHECKPOINT               metadata; written last
-//!   certificates             symlink to the node's directory, which holds the database key
+//!   certificates             symlink to the node's directory, which holds the data key
 //!   raft/FORMAT, raft/db/    as in a state directory
 //! ```
 //!
@@ -34,11 +34,11 @@ pub const KEPT_MAX: u64 = 100;
 /// The staging directory.
 const PARTIAL: &str = ".partial";
 /// Maximum size of a `CHECKPOINT` file.
-const LABEL_BYTES_MAX: u64 = 64 << 10;
+const METADATA_BYTES_MAX: u64 = 64 << 10;
 
-/// A checkpoint's metadata, stored as JSON in its `CHECKPOINT` file.
+/// The JSON contents of a `CHECKPOINT` file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
+pub struct CheckpointMetadata {
     /// The applied index.
     pub index: u64,
     pub term: u64,
@@ -110,15 +110,15 @@ impl Checkpoints {
         symlink("../../../certificates", &link)
             .map_err(|error| StateDirError::io("create", &link, error))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let label = Label {
+        let metadata = CheckpointMetadata {
             index: info.applied,
             term: info.applied_term,
             created_unix_s: now.map_or(0, |now| now.as_secs()),
             objects: info.objects,
         };
-        let text = serde_json::to_vec_pretty(&label).unwrap_or_default();
+        let text = serde_json::to_vec_pretty(&metadata).unwrap_or_default();
         write(CHECKPOINT_FILE, &text)?;
-        Ok(label.index)
+        Ok(metadata.index)
     }
 
     /// Removes all but the newest `count` checkpoints. Blocks on disk I/O.
@@ -145,12 +145,12 @@ impl Checkpoints {
 }
 
 /// Lists checkpoints, oldest first, skipping those with unreadable metadata.
-pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, Label)>, StateDirError> {
+pub fn list(dir: &StateDir) -> Result<Vec<(PathBuf, CheckpointMetadata)>, StateDirError> {
     let root = dir.raft_checkpoints();
     let checkpoints = list_indexes(&root)?.into_iter().filter_map(|index| {
         let path = root.join(index.to_string());
         let file = path.join(CHECKPOINT_FILE);
-        let within_limit = fs::metadata(&file).is_ok_and(|file| file.len() <= LABEL_BYTES_MAX);
+        let within_limit = fs::metadata(&file).is_ok_and(|file| file.len() <= METADATA_BYTES_MAX);
         let text = within_limit.then(|| fs::read(&file).ok()).flatten()?;
         Some((path, serde_json::from_slice(&text).ok()?))
     });
@@ -212,12 +212,12 @@ mod tests {
         let listed = list(&dir).unwrap();
         let summary: Vec<_> = listed
             .iter()
-            .map(|(_, label)| (label.index, label.objects[Table::Service.name()]))
+            .map(|(_, metadata)| (metadata.index, metadata.objects[Table::Service.name()]))
             .collect();
         assert_eq!(summary, [(first, 1), (second, 2), (third, 1)]);
-        for (path, label) in &listed {
+        for (path, metadata) in &listed {
             let found = service_ids(path);
-            assert_eq!(found.contains(&"b".to_owned()), label.index == second);
+            assert_eq!(found.contains(&"b".to_owned()), metadata.index == second);
             assert!(found.contains(&"a".to_owned()));
         }
 

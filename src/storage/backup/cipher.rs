@@ -41,7 +41,6 @@ const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
 #[derive(Clone)]
 pub struct Passphrase(Zeroizing<Vec<u8>>);
 
-/// An invalid passphrase length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PassphraseError {
     #[error("passphrase must be at least {PASSPHRASE_BYTES_MIN} bytes")]
@@ -91,6 +90,7 @@ pub struct CipherParams {
 pub struct ChunkPosition<'a> {
     /// 0 for the manifest; files are numbered from 1 in manifest order.
     pub file: u32,
+    /// The file's path or, for the manifest, the backup's plaintext metadata.
     pub name: &'a str,
     pub chunk: u64,
     pub is_last: bool,

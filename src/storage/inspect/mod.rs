@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::backup::checkpoints::{self, Label};
+use super::backup::checkpoints::{self, CheckpointMetadata};
 use super::crypto::seal::DekRing;
 use super::db::{Applied, Db};
 use super::log::scan::{self, Queue};
@@ -69,7 +69,7 @@ pub struct CheckpointReport {
     /// RFC 3339.
     pub created: String,
     #[serde(flatten)]
-    pub label: Label,
+    pub label: CheckpointMetadata,
 }
 
 /// The predicted outcome of starting a manager on the directory.
@@ -88,7 +88,6 @@ pub enum Part<T> {
     Unreadable(String),
 }
 
-/// The raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogReport {
     /// `None` if the log belongs to no member yet.
@@ -118,7 +117,6 @@ pub struct MemberReport {
     pub created: String,
 }
 
-/// The database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DbReport {
     pub path: String,
@@ -173,7 +171,6 @@ impl Inspection {
         self.stores.log.as_ref().map_or(1, RaftLog::first_index)
     }
 
-    /// Returns the term of a log entry, if available.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         self.stores.log.as_ref().ok()?.term(index).ok()
     }
@@ -188,10 +185,10 @@ impl Inspection {
                 .is_ok_and(|log| matches!(log.marker(RESTORED_MARKER), Ok(Some(_))))
     }
 
-    /// Returns findings that do not prevent a start. Reads the whole log.
+    /// Returns problems that do not prevent a start. Reads the whole log.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if snapshot::install_bytes(&self.dir) > 0 {
+        if snapshot::space_needed_to_install(&self.dir) > 0 {
             warnings.push(
                 "snapshot install pending: the next start replaces the state shown here".to_owned(),
             );
@@ -290,7 +287,6 @@ impl Inspection {
         &self.dir
     }
 
-    /// Returns the database if it could be opened.
     pub(super) fn opened_database(&self) -> Option<&Arc<Db>> {
         self.stores.db.as_ref().ok()
     }
@@ -336,7 +332,6 @@ impl Inspection {
         }))
     }
 
-    /// Returns an error if the database could not be opened.
     pub fn check_database_open(&self) -> Result<(), StoreError> {
         self.require_database().map(drop)
     }
@@ -352,7 +347,7 @@ impl Inspection {
     }
 
     /// Streams a table's objects, or their read errors, to `f` in ID order. Returns an error if the
-    /// scan itself fails.
+    /// scan itself fails, but yields nothing if the database could not be opened.
     pub fn each_object(
         &self,
         table: Table,
@@ -377,7 +372,7 @@ impl Inspection {
         check::check(&self.require_database()?.view())
     }
 
-    /// Counts a table's rows, including unreadable ones.
+    /// Counts a table's rows, including unreadable ones. Returns 0 if the database did not open.
     pub fn count(&self, table: Table) -> Result<u64, StoreError> {
         let Ok(db) = &self.stores.db else {
             return Ok(0);

@@ -245,7 +245,7 @@ fn open_log(
 /// Checks that there is space to flush the database's WAL and install a pending snapshot.
 fn require_space(dir: &StateDir) -> Result<(), OpenError> {
     let unflushed = active_database(dir)?.map_or(0, |path| total_file_bytes(&path, ".log"));
-    let needed = unflushed + snapshot::install_bytes(dir) + OPEN_BYTES_MIN;
+    let needed = unflushed + snapshot::space_needed_to_install(dir) + OPEN_BYTES_MIN;
     let free = dir.free_bytes()?;
     if free < needed {
         return Err(OpenError::NoSpace {

@@ -51,11 +51,11 @@ const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
 const FIELD_VERSION: u32 = 1;
 const FIELD_MEMBERSHIP: u32 = 2;
 const FIELD_STORE: u32 = 3;
-/// Spool file names while receiving, once complete and once accepted by raft.
+/// The spool file's successive names: in transfer, complete, and accepted by raft.
 const PARTIAL: &str = "part";
 const RECEIVED: &str = "received";
 const ACCEPTED: &str = "accepted";
-/// The associated data of a spooled chunk, followed by its number.
+/// The prefix of a spooled chunk's associated data. The chunk's number follows it.
 const CONTEXT: &[u8] = b"incoming snapshot";
 
 /// An error receiving or installing a snapshot.
@@ -145,7 +145,6 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the raft snapshot metadata.
     pub fn metadata(&self) -> raftpb::SnapshotMetadata {
         raftpb::SnapshotMetadata {
             conf_state: Some(self.membership.conf_state.clone()),
@@ -201,7 +200,7 @@ fn wrap_chunk(objects: &[u8]) -> Vec<u8> {
     chunk
 }
 
-/// The receiver for snapshots, one at a time.
+/// The receiving side of snapshot transfers. It handles one snapshot at a time.
 pub struct Incoming {
     dir: PathBuf,
     state_dir: Arc<StateDir>,
@@ -291,7 +290,7 @@ impl Incoming {
         &self,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<Membership>, SnapshotError> {
-        if self.state_dir.free_bytes()? < install_bytes(&self.state_dir) + RESERVE_BYTES {
+        if self.state_dir.free_bytes()? < space_needed_to_install(&self.state_dir) + RESERVE_BYTES {
             return Err(SnapshotError::Full);
         }
         let should_continue = || {
@@ -306,7 +305,7 @@ impl Incoming {
 }
 
 impl Spool {
-    /// Seals and appends a chunk.
+    /// Seals and appends a chunk. Skips an empty one, which would read as the end marker.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         if chunk.is_empty() {
             return Ok(());
@@ -381,7 +380,7 @@ fn rename(dir: &Path, from: &str, to: &str) -> Result<(), SnapshotError> {
 
 /// Estimates the disk space needed to install the accepted snapshot, or 0 if there is none. Objects
 /// are written twice, to the WAL and to SST files, and barely compress individually.
-pub(super) fn install_bytes(dir: &StateDir) -> u64 {
+pub(super) fn space_needed_to_install(dir: &StateDir) -> u64 {
     let Ok(file) = File::open(dir.raft_incoming().join(ACCEPTED)) else {
         return 0;
     };
@@ -497,7 +496,6 @@ fn build_accepted(
     result
 }
 
-/// Removes all spool files.
 fn clear_spool(incoming: &Path) -> Result<(), SnapshotError> {
     remove(incoming)?;
     Ok(state_dir::create_dir(incoming)?)
@@ -507,7 +505,6 @@ fn remove(path: &Path) -> Result<(), SnapshotError> {
     files::remove_directory(path).map_err(file_error("remove", path))
 }
 
-/// A reader for a spooled snapshot.
 struct SpoolReader {
     file: BufReader<File>,
     path: PathBuf,

@@ -39,7 +39,6 @@ pub enum Payload {
     Membership(Membership),
 }
 
-/// A committed entry of the log.
 #[derive(Debug, Clone)]
 pub struct CommittedEntry {
     pub index: u64,
@@ -72,11 +71,10 @@ impl ApplyErrors {
     }
 }
 
-/// The net effect of a batch.
 #[derive(Default)]
 struct NetChanges<'a> {
     rows: Vec<(u64, &'a TxChange)>,
-    index: Vec<(&'a IndexKey, Option<&'a Id>)>,
+    index_entries: Vec<(&'a IndexKey, Option<&'a Id>)>,
 }
 
 /// The changes of one entry.
@@ -100,8 +98,7 @@ struct ApplyBatch {
     applied: u64,
     term: u64,
     membership: Option<Membership>,
-    /// True if the batch includes locally proposed transactions.
-    has_local: bool,
+    has_local_proposals: bool,
 }
 
 impl ApplyBatch {
@@ -116,13 +113,12 @@ impl ApplyBatch {
             applied: base.applied,
             term: base.applied_term,
             membership: None,
-            has_local: false,
+            has_local_proposals: false,
             base,
         }
     }
 
-    /// Adds an entry's changes to the batch.
-    fn commit(&mut self, index: u64, changes: Arc<[TxChange]>) {
+    fn add_entry(&mut self, index: u64, changes: Arc<[TxChange]>) {
         for change in changes.iter() {
             self.summary.apply(change, &mut self.dirty);
         }
@@ -144,7 +140,7 @@ impl ApplyBatch {
                 _ => return Err(StoreError::Rule("unrecognized action type").into()),
             }
         }
-        self.commit(index, tx.into_changes().into());
+        self.add_entry(index, tx.into_changes().into());
         Ok(())
     }
 
@@ -155,7 +151,7 @@ impl ApplyBatch {
         for commit in self.commits.iter().rev() {
             for change in commit.changes.iter().rev() {
                 net.rows.push((commit.index, change));
-                net.index.extend(
+                net.index_entries.extend(
                     change
                         .index
                         .iter()
@@ -166,8 +162,8 @@ impl ApplyBatch {
         // The sorts are stable, so the newest change to each key comes first and is kept.
         net.rows.sort_by_key(|&(_, change)| &change.row);
         net.rows.dedup_by_key(|&mut (_, change)| &change.row);
-        net.index.sort_by_key(|&(key, _)| &key.plain);
-        net.index.dedup_by_key(|&mut (key, _)| &key.plain);
+        net.index_entries.sort_by_key(|&(key, _)| &key.plain);
+        net.index_entries.dedup_by_key(|&mut (key, _)| &key.plain);
         net
     }
 
@@ -181,7 +177,7 @@ impl ApplyBatch {
                 None => changes.delete(rows::family_of_row(row), row),
             }
         }
-        for (key, owner) in &net_changes.index {
+        for (key, owner) in &net_changes.index_entries {
             let key = key.as_ref();
             if !key.is_stored() {
                 continue;
@@ -240,17 +236,18 @@ impl Store {
             if entry.index <= batch.applied {
                 continue;
             }
-            let mut is_marker = false;
+            let mut is_hash_marker = false;
             match entry.payload {
                 Payload::Membership(membership) => batch.membership = Some(membership),
                 Payload::Request(data) if !data.is_empty() => {
                     self.apply_request(&mut batch, entry.index, entry.term, data)?;
                 }
-                Payload::Empty | Payload::Request(_) => is_marker = entry.term == batch.term,
+                // Every empty entry is a hash marker, except the first entry of a term.
+                Payload::Empty | Payload::Request(_) => is_hash_marker = entry.term == batch.term,
             }
             batch.applied = entry.index;
             batch.term = entry.term;
-            if is_marker {
+            if is_hash_marker {
                 self.write_and_publish(batch)?;
                 if let Some(marker_states) = &*self.inner.marker_states.lock() {
                     // Skip this marker if the previous one is still queued.
@@ -267,7 +264,7 @@ impl Store {
         let _applier = self.inner.applier.lock();
         let mut batch = ApplyBatch::new(self.inner.state.load_full());
         batch.applied += 1;
-        batch.commit(batch.applied, changes.into());
+        batch.add_entry(batch.applied, changes.into());
         self.write_and_publish(batch)
     }
 
@@ -281,8 +278,8 @@ impl Store {
         let id = proposal::id_of(&data).unwrap_or_default();
         let prepared = self.inner.pipeline.lock().commit(id, term);
         if let Some(changes) = prepared {
-            batch.commit(index, changes);
-            batch.has_local = true;
+            batch.add_entry(index, changes);
+            batch.has_local_proposals = true;
             return Ok(());
         }
         let request = match proposal::decode(data) {
@@ -325,7 +322,7 @@ impl Store {
         }
         for (index, change) in net_changes.rows {
             let object = change.stored().map(|object| (object, change.payload.len()));
-            batch.base.cache.change(&change.row, object, index);
+            batch.base.cache.apply_change(&change.row, object, index);
         }
         self.inner.state.store(Arc::new(State {
             view: db.view(),
@@ -338,7 +335,7 @@ impl Store {
             let changes = commit.changes.iter().map(|change| &change.change);
             self.inner.events.publish(commit.index, changes);
         }
-        if batch.has_local {
+        if batch.has_local_proposals {
             let replies = self.inner.pipeline.lock().retire();
             self.inner.capacity.notify_one();
             WakeList::wake(replies);
@@ -351,7 +348,6 @@ impl Store {
         self.inner.membership.read().clone()
     }
 
-    /// Returns the counters of discarded entries.
     pub(crate) fn apply_errors(&self) -> &ApplyErrors {
         &self.inner.apply_errors
     }

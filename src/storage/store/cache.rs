@@ -16,7 +16,7 @@ const SHARDS: usize = 16;
 /// Larger objects, typically secrets and configs, are not cached.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Estimated per-entry overhead: key, map slot and list links.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 struct Entry {
     object: AnyObject,
@@ -84,7 +84,7 @@ impl ObjectCache {
         (entry.index <= applied).then(|| entry.object.clone())
     }
 
-    /// Caches an object read by a view at `applied`, unless it may be stale.
+    /// Caches an object written at `index` and read by a view at `applied`, unless it may be stale.
     pub fn fill(
         &self,
         row: &[u8],
@@ -99,8 +99,9 @@ impl ObjectCache {
         }
     }
 
-    /// Applies a change from entry `index` before it is published. `None` removes the object.
-    pub fn change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
+    /// Applies a change from log entry `index` before it is published. `object` is the new version
+    /// and its encoded size, or `None` for a removal.
+    pub fn apply_change(&self, row: &Key, object: Option<(&AnyObject, usize)>, index: u64) {
         let mut shard = self.shard(row).lock();
         shard.last_change_index = index;
         match object {
@@ -151,7 +152,7 @@ impl ObjectCache {
 
 /// Estimates an entry's memory. The payload is doubled to cover per-string allocation overhead.
 fn entry_bytes(object: &AnyObject, payload_bytes: usize) -> usize {
-    ENTRY_BYTES + object.inline_bytes() + 2 * payload_bytes
+    ENTRY_OVERHEAD_BYTES + object.inline_bytes() + 2 * payload_bytes
 }
 
 fn evict(shard: &mut Shard, row: &[u8]) {
@@ -227,25 +228,27 @@ mod tests {
     fn view_sees_neither_newer_nor_stale_objects() {
         let cache = ObjectCache::new(1 << 20);
         let (row, object) = node("a");
-        cache.change(&row, Some((&object, 10)), 5);
+        cache.apply_change(&row, Some((&object, 10)), 5);
         assert!(cache.get(&row, 4).is_none());
         assert_eq!(cache.get(&row, 5), Some(object.clone()));
 
         // A view at index 5 that reads late must not put the removed object back.
-        cache.change(&row, None, 6);
+        cache.apply_change(&row, None, 6);
         cache.fill(&row, &object, 10, 5, 5);
         assert!(cache.get(&row, 6).is_none());
+        // The cache trusts a view that is up to date.
         cache.fill(&row, &object, 10, 5, 6);
         assert!(cache.get(&row, 6).is_some());
     }
 
     #[test]
     fn stays_within_its_budget() {
+        // Four entries fit in a shard. Nodes use only half of the shards.
         let budget = 2 * SHARDS * 4 * entry_bytes(&node("0").1, 100);
         let cache = ObjectCache::new(budget);
         for number in 0..1000 {
             let (row, object) = node(&number.to_string());
-            cache.change(&row, Some((&object, 100)), 1);
+            cache.apply_change(&row, Some((&object, 100)), 1);
         }
         let (objects, bytes) = cache.usage();
         assert!(
@@ -255,7 +258,7 @@ mod tests {
         assert!(objects > SHARDS);
 
         let (row, object) = node("large");
-        cache.change(&row, Some((&object, PAYLOAD_BYTES_MAX + 1)), 2);
+        cache.apply_change(&row, Some((&object, PAYLOAD_BYTES_MAX + 1)), 2);
         assert!(cache.get(&row, 2).is_none());
     }
 

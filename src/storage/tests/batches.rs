@@ -20,7 +20,7 @@ fn padded_service(id: &str, padding: usize) -> Service {
     service
 }
 
-/// Drains the queued event batches and returns each one's index and size.
+/// Drains the queued event batches and returns each one's index and number of changes.
 fn drain_events(events: &mut Subscription) -> Vec<(u64, usize)> {
     std::iter::from_fn(|| events.try_recv().unwrap())
         .map(|batch| (batch.index, batch.changes.len()))
@@ -38,7 +38,7 @@ async fn many_creations_become_few_entries() {
         created.unwrap();
     }
     batch.commit().await.unwrap();
-    // There is one event batch per entry.
+    // There is one event batch per entry. The test store's index advances by 3 per entry.
     assert_eq!(drain_events(&mut events), [(3, 200), (6, 200), (9, 5)]);
     assert_eq!(store.proposer().history().len(), 3);
     assert_eq!(store.len(Table::Task), 405);
@@ -55,6 +55,7 @@ async fn large_changes_are_split_below_the_limit() {
     }
     batch.commit().await.unwrap();
     let history = store.proposer().history();
+    // 10,000 KiB do not fit in six entries of 1.5 MiB.
     assert!(history.len() >= 7, "{} entries", history.len());
     for (index, data) in &history {
         assert!(data.len() <= MAX_REQUEST_BYTES, "{index}: {}", data.len());
@@ -126,6 +127,7 @@ async fn request_size_limit_is_enforced() {
         largest_accepted >= MAX_REQUEST_BYTES - 2,
         "{largest_accepted} bytes passed"
     );
+    // About 16 probes exceed the limit; the exact number depends on the timestamps.
     assert!(rejections >= 8, "{rejections} were refused");
 }
 
@@ -145,6 +147,7 @@ async fn committed_parts_survive_a_later_failure() {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let mut batch = store.batch();
+    // The first 200 changes fill an entry; the next 8 are never proposed.
     for number in 1..=209 {
         let result = batch
             .update::<(), StoreError>(|tx| {
@@ -213,6 +216,7 @@ async fn batch_stays_failed_after_commit_error() {
         }
         failed += u64::from(created.is_err());
     }
+    // The first entry is refused at about call 200. Later calls fail even once refusals stop.
     assert!(failed >= 249, "{failed}");
     assert!(matches!(
         batch.commit().await,

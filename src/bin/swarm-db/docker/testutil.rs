@@ -137,12 +137,12 @@ impl Writer {
         }
         .encode_to_vec();
         let padding = record.len().next_multiple_of(8) - record.len();
-        let mut word = (record.len() as u64).to_le_bytes();
+        let mut length_field = (record.len() as u64).to_le_bytes();
         if padding > 0 {
-            word[7] = 0x80 | padding as u8;
+            length_field[7] = 0x80 | padding as u8;
         }
         self.segment
-            .extend([&word[..], &record, &[0; 8][..padding]].concat());
+            .extend([&length_field[..], &record, &[0; 8][..padding]].concat());
     }
 
     /// Encrypts and appends a normal entry.
@@ -198,7 +198,7 @@ impl Writer {
         path
     }
 
-    /// Writes a snapshot that holds these configs.
+    /// Writes a snapshot that holds the configs `ids`, and returns its path.
     pub fn snapshot(&mut self, index: u64, term: u64, ids: &[&str]) -> PathBuf {
         let configs = ids.iter().copied().map(config).collect();
         let store = Some(StoreSnapshot {

@@ -271,7 +271,7 @@ async fn resumed_session_keeps_id_and_skips_rate_limit() {
 #[tokio::test(start_paused = true)]
 async fn tasks_of_down_node_are_orphaned() {
     let settings = Settings {
-        node_down_period: seconds(1),
+        orphan_tasks_after: seconds(1),
         ..Default::default()
     };
     let harness = Harness::leading(settings, &[("n1", NodeState::Unknown)]).await;
@@ -310,7 +310,7 @@ async fn tasks_of_down_node_are_orphaned() {
 #[tokio::test(start_paused = true)]
 async fn returning_node_keeps_tasks() {
     let settings = Settings {
-        node_down_period: seconds(30),
+        orphan_tasks_after: seconds(30),
         ..Default::default()
     };
     let harness = Harness::leading(settings, &[("n1", NodeState::Unknown)]).await;
