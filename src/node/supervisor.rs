@@ -63,7 +63,6 @@ impl RunningManager {
         &self.store
     }
 
-    /// Returns the advertised address.
     pub fn advertise(&self) -> SocketAddr {
         self.advertise
     }
@@ -83,7 +82,6 @@ pub struct Supervisor {
     pub cancel: CancellationToken,
 }
 
-/// The reason for stopping a manager.
 enum StopReason {
     Shutdown,
     /// The node has a worker certificate.

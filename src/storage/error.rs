@@ -37,7 +37,6 @@ pub enum StoreError {
     /// An I/O error or a corrupt record.
     #[error("{1}")]
     Disk(FailureKind, String),
-    /// The store has been closed.
     #[error("the store is closed")]
     Closed,
 }

@@ -24,12 +24,10 @@ use crate::storage::{Store, StoreError};
 /// Maximum number of faults listed. Further ones are only counted.
 pub(crate) const LISTED_FAULTS_MAX: usize = 100;
 
-/// The result of a check.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// Readable objects by table, in table order.
     pub objects: TableCounts,
-    /// Total number of index entries.
     pub index_entries: u64,
     /// The first `LISTED_FAULTS_MAX` faults.
     pub faults: Vec<Fault>,
@@ -38,7 +36,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns true if no fault was found.
     pub fn is_clean(&self) -> bool {
         self.fault_count == 0
     }
@@ -67,7 +64,6 @@ pub struct Fault {
     pub kind: FaultKind,
 }
 
-/// The kind of an inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
     /// An expected entry is absent.
@@ -257,7 +253,6 @@ impl DerivedData {
 /// An entry's column family, key and decrypted value.
 type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
-/// Computes all entries derived from an object.
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {

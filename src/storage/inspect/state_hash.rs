@@ -43,7 +43,6 @@ impl fmt::Debug for StateHash {
 }
 
 impl MarkerState {
-    /// Returns the marker's index.
     pub fn index(&self) -> u64 {
         self.0.applied
     }

@@ -27,7 +27,6 @@ pub struct Watermark {
     pub hard_state_term: u64,
 }
 
-/// A watermark file error.
 #[derive(Debug, thiserror::Error)]
 pub enum WatermarkError {
     #[error("{0} is missing")]
@@ -62,7 +61,6 @@ fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Watermark
     }
 }
 
-/// An open watermark file.
 #[derive(Debug)]
 pub struct WatermarkFile {
     path: PathBuf,

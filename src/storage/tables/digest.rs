@@ -22,7 +22,6 @@ pub struct TaskCounts {
 }
 
 impl TaskCounts {
-    /// Counts all tasks.
     pub fn total(&self) -> u64 {
         self.cells.iter().map(|(_, _, count)| count).sum()
     }

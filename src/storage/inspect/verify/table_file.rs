@@ -27,7 +27,6 @@ const COMPRESSION_NONE: u8 = 0;
 const COMPRESSION_LZ4: u8 = 4;
 const COMPRESSION_ZSTD: u8 = 7;
 
-/// A corrupt region of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct CorruptRegion {
     pub offset: u64,
@@ -41,7 +40,6 @@ pub struct BlockReport {
     pub corruptions: Vec<CorruptRegion>,
 }
 
-/// Verifies an SST file.
 pub fn verify(path: &Path) -> io::Result<BlockReport> {
     let file = File::open(path)?;
     let size = file.metadata()?.len();
