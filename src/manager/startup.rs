@@ -566,7 +566,7 @@ async fn force(
         tracing::warn!(
             fork_index = plan.fork.index,
             former_members = plan.members.len(),
-            uncommitted = plan.uncertain,
+            uncommitted = plan.uncertain_entries,
             discarded = discard,
             "forced a new cluster"
         );

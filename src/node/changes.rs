@@ -21,7 +21,7 @@ pub struct ChangeHandler {
 
 impl ChangeHandler {
     /// Runs until the agent stops or `cancel` fires.
-    pub async fn follow(self, mut changes: NodeChanges, cancel: CancellationToken) {
+    pub async fn run(self, mut changes: NodeChanges, cancel: CancellationToken) {
         let mut credentials = self.security.subscribe();
         let mut desired = None;
         loop {
@@ -49,7 +49,7 @@ impl ChangeHandler {
                 *desired = Some(role_of(role));
                 self.reconcile_role(*desired);
             }
-            // The CA now issues this role, so retry a pending renewal immediately.
+            // The CA now issues certificates with this role, so retry a pending renewal at once.
             NodeChange::Role(role) => {
                 if self.renew.expected_role() == Some(role_of(role)) {
                     self.renew.request();
@@ -72,7 +72,6 @@ impl ChangeHandler {
         }
     }
 
-    /// Installs new root certificates.
     fn update_roots(&self, roots: &[u8]) {
         let current = self.security.current();
         if current.root().roots_pem() == roots {

@@ -126,7 +126,7 @@ impl Node {
             security: security.clone(),
             renew,
         };
-        tokio::spawn(changes.follow(agent.changes(), cancel.clone()));
+        tokio::spawn(changes.run(agent.changes(), cancel.clone()));
         let (failure, failed) = watch::channel(None);
         let supervision = tokio::spawn(async move {
             if let Err(error) = supervisor.run(manager).await {

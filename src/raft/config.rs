@@ -6,19 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Entry bytes per append message, as in SwarmKit. A larger entry is sent alone.
+/// Maximum entry bytes per append message, as in SwarmKit. A larger entry is sent alone.
 const MESSAGE_BYTES_MAX: u64 = 65_535;
-/// Append messages in flight to one voter.
+/// Maximum append messages in flight to one voter.
 pub(super) const INFLIGHT_MAX: usize = 256;
 /// Uncommitted bytes at which raft-rs would drop proposals. The raft loop stops taking proposals
 /// far below it; a limit is set only because raft-rs does not track the uncommitted size otherwise.
 const UNCOMMITTED_BYTES_LIMIT: u64 = 256 * 1024 * 1024;
-/// Committed bytes per `Ready`.
+/// Maximum size of the committed entries in one raft-rs `Ready`.
 const COMMITTED_BYTES_PER_READY: u64 = 4 * 1024 * 1024;
 
 /// A callback that receives the cause of a fatal error; see [`Config::on_fatal`].
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
-/// A callback that describes known corruption in the state machine.
+/// A callback that describes the corruption found in the state machine so far, if any.
 pub type CorruptionCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Settings of one member.

@@ -14,8 +14,7 @@ pub static LEADER_CHANGES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     ))
 });
 
-/// The latency of log writes.
-pub static LOG_WRITES: LatencyHistogram = LazyLock::new(|| {
+pub static LOG_WRITE_LATENCY: LatencyHistogram = LazyLock::new(|| {
     registered(prometheus::register_histogram!(
         "swarm_raft_log_write_seconds",
         "Latency of raft log writes, including fsync"
@@ -30,7 +29,7 @@ pub static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     ))
 });
 
-pub(super) static SNAPSHOTS: LatencyHistogram = LazyLock::new(|| {
+pub(super) static SNAPSHOT_SEND_LATENCY: LatencyHistogram = LazyLock::new(|| {
     histogram(
         "swarm_raft_snapshot_latency_seconds",
         "Time to send a snapshot to another manager",
@@ -49,7 +48,7 @@ pub(crate) fn register() {
     for counter in [&LEADER_CHANGES, &LOG_REPAIRS, &SNAPSHOT_BYTES] {
         LazyLock::force(counter);
     }
-    for histogram in [&LOG_WRITES, &SNAPSHOTS] {
+    for histogram in [&LOG_WRITE_LATENCY, &SNAPSHOT_SEND_LATENCY] {
         LazyLock::force(histogram);
     }
 }

@@ -20,10 +20,10 @@ use super::files::{self, children};
 use super::safety::EpochHistory;
 use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 
-/// Number of copies of one kind after an eviction, counting the copy that it makes room for.
+/// The limit on copies of one kind. Only `evict_oldest` enforces it, leaving room for one new copy.
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
-const PARTIAL: &str = ".partial";
+const PARTIAL_SUFFIX: &str = ".partial";
 /// The name prefix of the log copies that `--accept-log-loss` leaves in `raft/`.
 pub(super) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
 /// The other entries of `raft/` that this program creates.
@@ -46,7 +46,7 @@ pub enum Kind {
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
-    /// All state of a locked node, or of a manager that left by force.
+    /// All state of a node that left while locked, or of a manager that left by force.
     Node,
 }
 
@@ -74,14 +74,14 @@ pub(crate) fn evict_oldest(dir: &StateDir, kind: Kind) -> Result<(), StateDirErr
     Ok(())
 }
 
-/// Moves state into a new copy and returns its path.
+/// Moves state into a new copy and returns its path. Evicts old copies only for `Superseded`.
 pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
     resume(dir)?;
     if kind == Kind::Superseded {
         evict_oldest(dir, kind)?;
     }
     let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
-    let name = format!("{}{}{PARTIAL}", kind.prefix(), time.replace(':', ""));
+    let name = format!("{}{}{PARTIAL_SUFFIX}", kind.prefix(), time.replace(':', ""));
     let partial = dir.quarantine().join(name);
     create_dir(&partial)?;
     finish_move(dir, kind, &partial)
@@ -91,7 +91,7 @@ pub fn create(dir: &StateDir, kind: Kind) -> Result<PathBuf, StateDirError> {
 pub fn resume(dir: &StateDir) -> Result<(), StateDirError> {
     for kind in Kind::ALL {
         for path in list(dir, kind)? {
-            if path.to_string_lossy().ends_with(PARTIAL) {
+            if path.to_string_lossy().ends_with(PARTIAL_SUFFIX) {
                 finish_move(dir, kind, &path)?;
             }
         }
@@ -110,7 +110,7 @@ pub(crate) fn list_in(root: &Path, kind: Kind) -> Result<Vec<PathBuf>, StateDirE
     copies.retain(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let time = name.strip_prefix(kind.prefix());
-        time.is_some_and(|time| time.ends_with('Z') || time.ends_with(PARTIAL))
+        time.is_some_and(|time| time.ends_with('Z') || time.ends_with(PARTIAL_SUFFIX))
     });
     copies.sort();
     Ok(copies)
@@ -127,8 +127,8 @@ pub fn erase_superseded(dir: &StateDir) -> Result<(), StateDirError> {
     Ok(())
 }
 
-/// Erases the state of a node that leaves its cluster. The certificates go after the data, so an
-/// interrupted run can be repeated. Quarantined data that no quorum is known to hold is kept.
+/// Erases the state of a node that leaves its cluster. The data is erased before the certificates,
+/// so an interrupted run can be repeated. Quarantined copies are kept, except `Superseded` ones.
 pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
     resume(dir)?;
     erase_superseded(dir)?;
@@ -229,7 +229,7 @@ fn move_into(path: &Path, parent: &Path) -> io::Result<()> {
     files::sync_directory(files::parent_of(path))
 }
 
-/// Creates the directory `parent` and returns the place of `path` in it.
+/// Creates the directory `parent` and returns `parent/<file name of path>`.
 fn prepare_target(parent: &Path, path: &Path) -> io::Result<PathBuf> {
     create_dir(parent).map_err(io::Error::other)?;
     Ok(parent.join(path.file_name().unwrap_or_default()))

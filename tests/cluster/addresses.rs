@@ -177,7 +177,7 @@ async fn moved_managers_find_each_other_through_a_third() {
 #[test]
 fn advertised_address_outside_the_listener_is_rejected() {
     let node = Swarmd::prepare(&["--advertise-addr", "fd42::1"]);
-    let error = crate::leave::error_of(&node.command().output().unwrap());
+    let error = crate::leave::failure_stderr(&node.command().output().unwrap());
     assert!(error.contains("does not cover it"), "{error}");
 }
 

@@ -5,7 +5,7 @@ use crate::harness::members::{
 };
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, scaled, wait_for};
-use crate::leave::{error_of, leave};
+use crate::leave::{failure_stderr, leave};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -166,7 +166,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let text = node.ctl(&["cluster", "status"]);
     assert!(text.contains("CA key:     under the passphrase"), "{text}");
     let refused = unlock(&node, &key.text());
-    assert!(error_of(&refused).contains("not locked"));
+    assert!(failure_stderr(&refused).contains("not locked"));
 
     // Without the key, the process stays up and reports that it is locked.
     log.extend_from_slice(node.read_log());
@@ -179,7 +179,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         (&true.into(), &id.as_str().into())
     );
     assert!(node.ctl(&["cluster", "status"]).contains("swarmctl unlock"));
-    assert!(error_of(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
+    assert!(failure_stderr(&node.ctl_output(&["node", "ls"])).contains(LOCKED));
     assert!(std::net::TcpStream::connect(node.remote()).is_err());
     let request = HealthCheckRequest {
         service: "ControlAPI".into(),
@@ -189,16 +189,16 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         health.expect("health check").into_inner().status(),
         ServingStatus::NotServing
     );
-    let refused = error_of(&leave(&node, &[]));
+    let refused = failure_stderr(&leave(&node, &[]));
     assert!(
         refused.contains("locked") && refused.contains("--force"),
         "{refused}"
     );
 
     // A malformed key, a wrong key, then the correct key.
-    assert!(error_of(&unlock(&node, "SWMKEY")).contains("invalid key string"));
+    assert!(failure_stderr(&unlock(&node, "SWMKEY")).contains("invalid key string"));
     let other = UnlockKey::generate().expect("generate a key");
-    let refused = error_of(&unlock(&node, &other.text()));
+    let refused = failure_stderr(&unlock(&node, &other.text()));
     assert!(refused.contains("the one that was valid at"), "{refused}");
     let unlocked = unlock(&node, &key.text());
     assert!(unlocked.status.success(), "{unlocked:?}");
@@ -213,7 +213,7 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
         .command()
         .args(write_unlock_key(&node, &other))
         .output();
-    let refused = error_of(&output.expect("swarmd runs"));
+    let refused = failure_stderr(&output.expect("swarmd runs"));
     assert!(refused.contains("the unlock key is wrong"), "{refused}");
     log.extend(refused.lines().map(str::to_owned));
     let [_, file] = write_unlock_key(&node, &key);
@@ -334,7 +334,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         .command()
         .args(write_unlock_key(&survivor, &first))
         .output();
-    assert!(error_of(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
+    assert!(failure_stderr(&wrong.expect("swarmd runs")).contains("the unlock key is wrong"));
     rearm(&survivor, "force-new-cluster");
     let mut dry_run = survivor.command();
     dry_run
@@ -381,7 +381,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
             .output()
             .expect("swarm-db runs")
     };
-    assert!(error_of(&restore(&[])).contains("--unlock-key-file"));
+    assert!(failure_stderr(&restore(&[])).contains("--unlock-key-file"));
     let flags = write_unlock_key(&restored, &second);
     let output = restore(&flags);
     assert!(output.status.success(), "{output:?}");

@@ -3,7 +3,7 @@
 use super::autolock::{enable_autolock, write_unlock_key};
 use super::forced::start_error;
 use super::handbook::run_recipe;
-use super::leave::error_of;
+use super::leave::failure_stderr;
 use super::nodes::{join_worker, wait_state};
 use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, config_count, create_config, id_of};
@@ -37,7 +37,7 @@ async fn manager_reissues_its_own_certificate() {
     let id = id_of(&node);
     create_config(&node, "kept").await;
     let flags = write_unlock_key(&node, &enable_autolock(std::slice::from_ref(&node)));
-    assert!(error_of(&renew_certs(&node, &flags)).contains("in use by"));
+    assert!(failure_stderr(&renew_certs(&node, &flags)).contains("in use by"));
     node.stop();
     node.flags.extend(flags.clone());
 
@@ -47,9 +47,9 @@ async fn manager_reissues_its_own_certificate() {
         reason.contains("expired") && reason.contains("swarm-db renew-certs"),
         "{reason}"
     );
-    assert!(error_of(&renew_certs(&node, &[])).contains("--unlock-key-file"));
+    assert!(failure_stderr(&renew_certs(&node, &[])).contains("--unlock-key-file"));
     node.env.pop();
-    let reason = error_of(&renew_certs(&node, &flags));
+    let reason = failure_stderr(&renew_certs(&node, &flags));
     assert!(
         reason.contains("cannot decrypt the root CA key"),
         "{reason}"
@@ -145,7 +145,7 @@ async fn cluster_restarts_after_a_year() {
     }
 
     assert!(start_error(&mut workers[0]).contains("A worker must rejoin"));
-    assert!(error_of(&renew_certs(&workers[0], &[])).contains("is a worker"));
+    assert!(failure_stderr(&renew_certs(&workers[0], &[])).contains("is a worker"));
     assert!(start_error(&mut group.nodes[0]).contains("swarm-db renew-certs"));
     for node in &group.nodes {
         run_recipe("expired", node, &[]);

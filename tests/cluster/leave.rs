@@ -16,15 +16,15 @@ pub fn leave(node: &Swarmd, extra: &[&str]) -> Output {
         .expect("swarmd runs")
 }
 
-pub fn error_of(output: &Output) -> String {
+pub fn failure_stderr(output: &Output) -> String {
     assert!(!output.status.success());
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Lists the state directory, excluding the lock file.
 fn remaining_files(node: &Swarmd) -> Vec<String> {
-    let entries = std::fs::read_dir(node.state_dir()).expect("a directory");
-    let names = entries.map(|entry| entry.expect("an entry").file_name());
+    let entries = std::fs::read_dir(node.state_dir()).expect("list the state directory");
+    let names = entries.map(|entry| entry.expect("read a directory entry").file_name());
     names
         .map(|name| name.to_string_lossy().into_owned())
         .filter(|name| name != "LOCK")
@@ -32,7 +32,7 @@ fn remaining_files(node: &Swarmd) -> Vec<String> {
 }
 
 #[test]
-fn a_worker_leaves_with_its_tasks() {
+fn leaving_worker_stops_its_tasks_and_erases_its_state() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let (address, token) = (manager.remote(), manager.token("worker"));
     let flags = ["--join-addr", &address, "--join-token", &token];
@@ -51,9 +51,9 @@ fn a_worker_leaves_with_its_tasks() {
     let pid = wait_for_file(&pid_file);
 
     let output = leave(&worker, &[]);
-    assert!(output.status.success(), "{}", error_of(&output));
+    assert!(output.status.success(), "{}", failure_stderr(&output));
     assert!(String::from_utf8_lossy(&output.stdout).contains("swarmctl node rm"));
-    wait_for("the node has ended", TIMEOUT, || {
+    wait_for("the node has exited", TIMEOUT, || {
         if worker.is_running() {
             Err("still running".into())
         } else {
@@ -62,7 +62,7 @@ fn a_worker_leaves_with_its_tasks() {
     });
     assert!(
         !Path::new("/proc").join(pid.trim()).exists(),
-        "its task is gone"
+        "the task is still running"
     );
     assert!(
         remaining_files(&worker).is_empty(),
@@ -70,7 +70,7 @@ fn a_worker_leaves_with_its_tasks() {
         remaining_files(&worker)
     );
     // The node has already left.
-    let text = error_of(&leave(&worker, &[]));
+    let text = failure_stderr(&leave(&worker, &[]));
     assert!(text.contains("start it first"), "{text}");
     // The directory is reusable.
     worker.restart();
@@ -79,13 +79,13 @@ fn a_worker_leaves_with_its_tasks() {
 #[test]
 fn the_last_manager_leaves_only_by_force() {
     let mut manager = Swarmd::start(&["--executor", "none"]);
-    let text = error_of(&leave(&manager, &[]));
+    let text = failure_stderr(&leave(&manager, &[]));
     assert!(text.contains("last manager"), "{text}");
     assert!(text.contains("--force"), "{text}");
     assert_eq!(manager.ctl_json(&["node", "ls"])[0]["status"], "READY");
     let output = leave(&manager, &["--force"]);
-    assert!(output.status.success(), "{}", error_of(&output));
-    wait_for("the node has ended", TIMEOUT, || {
+    assert!(output.status.success(), "{}", failure_stderr(&output));
+    wait_for("the node has exited", TIMEOUT, || {
         if manager.is_running() {
             Err("still running".into())
         } else {

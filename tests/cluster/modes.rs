@@ -15,9 +15,12 @@ fn global_services_and_jobs_from_the_command_line() {
     };
     let service_row = |name: &str| {
         let services = node.ctl_json(&["service", "ls"]);
-        let mut services = services.as_array().expect("a list").iter();
+        let mut services = services
+            .as_array()
+            .expect("the output is a JSON array")
+            .iter();
         let found = services.find(|service| service["name"] == name);
-        found.expect("the service").clone()
+        found.expect("the service is listed").clone()
     };
 
     let args = [
@@ -74,7 +77,7 @@ fn rebalance_moves_tasks_to_new_node() {
     let manager = Swarmd::start(&[]);
     create_sleep_service(&manager, "4");
     let _worker = join_worker(&manager, &[]);
-    let plan = wait_for("both nodes are known", TIMEOUT, || {
+    let plan = wait_for("the plan moves two tasks", TIMEOUT, || {
         let plan = manager.ctl_json(&["service", "rebalance", "--dry-run"]);
         match plan["moves"].as_array().map_or(0, Vec::len) {
             2 => Ok(plan),
@@ -92,7 +95,7 @@ fn rebalance_moves_tasks_to_new_node() {
         "-f",
         "desired-state=running",
     ]);
-    let tasks = tasks.as_array().expect("a list");
+    let tasks = tasks.as_array().expect("the output is a JSON array");
     let nodes = tasks.iter().map(|task| task["node"].to_string());
     let nodes: BTreeSet<String> = nodes.collect();
     assert_eq!((tasks.len(), nodes.len()), (4, 2), "{tasks:?}");

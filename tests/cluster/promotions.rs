@@ -22,7 +22,7 @@ fn join_worker(manager: &Swarmd, extra_flags: &[&str]) -> Swarmd {
 async fn unreachable_nodes_do_not_become_voters() {
     let first = Swarmd::start(NO_EXECUTOR);
     let reachable: Vec<Swarmd> = (0..2).map(|_| join_worker(&first, &[])).collect();
-    let mut blocked: Vec<Swarmd> = (0..2)
+    let mut unreachable_nodes: Vec<Swarmd> = (0..2)
         .map(|_| {
             let dead_addr = format!("127.0.0.1:{}", free_port());
             join_worker(&first, &["--advertise-remote-api", &dead_addr])
@@ -31,14 +31,18 @@ async fn unreachable_nodes_do_not_become_voters() {
     let started = Instant::now();
     let writer = Writer::start(&first, "w", started);
     // Promote the unreachable nodes first.
-    let ids: Vec<String> = blocked.iter().chain(&reachable).map(id_of).collect();
+    let ids: Vec<String> = unreachable_nodes
+        .iter()
+        .chain(&reachable)
+        .map(id_of)
+        .collect();
     let mut promote = vec!["node", "promote"];
     promote.extend(ids.iter().map(String::as_str));
     first.ctl(&promote);
     let mut voters = vec![first];
     voters.extend(reachable);
     wait_converged(&voters);
-    for node in &mut blocked {
+    for node in &mut unreachable_nodes {
         node.wait_line("could not connect to prospective new cluster member");
     }
     let (written, failures) = writer.finish().await;
@@ -46,7 +50,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     println!("{} writes in {:?}", written.len(), started.elapsed());
     let members = status(&voters[0])["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
-    // The node list shows pending promotions.
+    // The node list shows the two pending promotions as "Unknown".
     let listed = voters[0].ctl(&["node", "ls"]);
     assert_eq!(listed.matches("Unknown").count(), 2, "{listed}");
     // A single manager with a pending unreachable node still accepts writes.
@@ -80,17 +84,17 @@ async fn metrics_port_conflict_does_not_lose_quorum() {
     assert_eq!(
         status(&first)["members"].as_array().map(Vec::len),
         Some(1),
-        "the node was added to the group"
+        "the node must not join while its metrics port is taken"
     );
     drop(listener);
     wait_converged(&[first, second]);
 }
 
-// The leader is not yet in the returning member's log.
+// The returning member's log lacks the entry that added the current leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = start_managers(3);
-    let mut returning = nodes.pop().expect("a member");
+    let mut returning = nodes.pop().expect("there are three managers");
     returning.kill();
     let joiner = {
         let (address, token) = (nodes[0].remote(), nodes[0].token("manager"));
@@ -137,7 +141,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
             Err(status(&nodes[3]).to_string())
         }
     });
-    let found = nodes[3].read_log();
-    let found = found.iter().any(|line| line.contains("unlisted peer"));
+    let log = nodes[3].read_log();
+    let found = log.iter().any(|line| line.contains("unlisted peer"));
     assert!(found, "the leader was already in its member list");
 }

@@ -13,18 +13,20 @@ const CONFIGS: usize = 200;
 /// Returns the PEM headers of the node key that hold the data keys and their rotation state.
 fn key_headers(node: &Swarmd) -> Vec<String> {
     let path: PathBuf = node.state_dir().join("certificates/swarm-node.key");
-    let text = std::fs::read_to_string(path).expect("the node key");
+    let text = std::fs::read_to_string(path).expect("read the node key");
     let lines = text.lines().filter(|line| line.starts_with("raft-dek"));
     lines.map(str::to_owned).collect()
 }
 
 async fn rotation_status(node: &Swarmd) -> DataKeyRotation {
     let status = node.admin().await.status(StatusRequest {}).await;
-    let status = status.expect("a status").into_inner();
-    status.data_key_rotation.expect("a rotation status")
+    let status = status.expect("get the status").into_inner();
+    status
+        .data_key_rotation
+        .expect("the status includes the rotation")
 }
 
-/// Waits until the key file holds a single key that differs from `before`.
+/// Waits until the key file holds a single data key that differs from `before`.
 async fn wait_rotated(node: &Swarmd, before: &[String]) {
     let deadline = std::time::Instant::now() + crate::harness::TIMEOUT;
     loop {
@@ -43,7 +45,7 @@ async fn assert_configs_intact(node: &Swarmd) {
         .await
         .list_configs(ListConfigsRequest::default())
         .await
-        .expect("a list")
+        .expect("list configs")
         .into_inner()
         .configs;
     assert!(configs.len() >= CONFIGS);
@@ -67,15 +69,18 @@ async fn data_key_rotates_on_request() {
             ..Default::default()
         };
         let request = CreateConfigRequest { spec: Some(spec) };
-        client.create_config(request).await.expect("a write");
+        client
+            .create_config(request)
+            .await
+            .expect("create a config");
     }
-    let first = key_headers(&node);
-    assert_eq!(first.len(), 1);
+    let initial_headers = key_headers(&node);
+    assert_eq!(initial_headers.len(), 1);
     assert_eq!(rotation_status(&node).await.phase, "idle");
     let request = || RotateDataKeyRequest {};
     let mut admin = node.admin().await;
     node.ctl(&["cluster", "rotate-data-key"]);
-    wait_rotated(&node, &first).await;
+    wait_rotated(&node, &initial_headers).await;
     assert_configs_intact(&node).await;
     let shown = node.ctl(&["cluster", "status"]);
     assert!(shown.contains("Data key:"), "{shown}");
@@ -84,14 +89,14 @@ async fn data_key_rotates_on_request() {
     assert_eq!(progress.corrupt, 0);
 
     // Crash once the request is durable. The next start completes the rotation.
-    let second = key_headers(&node);
+    let rotated_headers = key_headers(&node);
     admin
         .rotate_data_key(request())
         .await
-        .expect("a rotation request");
+        .expect("request a rotation");
     node.kill();
     node.restart();
-    wait_rotated(&node, &second).await;
+    wait_rotated(&node, &rotated_headers).await;
     assert_configs_intact(&node).await;
     let (status, _) = node.stop();
     assert!(status.success());
@@ -113,18 +118,18 @@ async fn data_key_rotates_on_request() {
 #[tokio::test]
 async fn rotation_retries_when_key_file_is_unwritable() {
     let mut node = Swarmd::start(&["--executor", "none"]);
-    let first = key_headers(&node);
+    let initial_headers = key_headers(&node);
     let (status, _) = node.stop();
     assert!(status.success());
     {
-        let dir = StateDir::open(node.state_dir()).expect("a stopped node");
+        let dir = StateDir::open(node.state_dir()).expect("open the state directory");
         let keys = KeyFile::new(&dir.certificates(), Kek::default());
-        keys.read().expect("the node's key");
-        keys.request_rotation().expect("a rotation request");
+        keys.read().expect("read the node key");
+        keys.request_rotation().expect("request a rotation");
     }
     // A directory at the temporary file's path makes writing the key file fail.
     let obstacle = node.state_dir().join("certificates/.tmp-swarm-node.key");
-    std::fs::create_dir(&obstacle).expect("a directory");
+    std::fs::create_dir(&obstacle).expect("create the obstacle");
     node.spawn();
     let expected = ["will retry", "node is ready"];
     wait_for(
@@ -150,7 +155,7 @@ async fn rotation_retries_when_key_file_is_unwritable() {
     let request = CreateConfigRequest { spec: Some(spec) };
     let written = node.control().await.create_config(request).await;
     written.expect("writes still work");
-    std::fs::remove_dir(&obstacle).expect("the directory");
-    wait_rotated(&node, &first).await;
+    std::fs::remove_dir(&obstacle).expect("remove the obstacle");
+    wait_rotated(&node, &initial_headers).await;
     assert!(node.is_running());
 }

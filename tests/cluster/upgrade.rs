@@ -13,7 +13,7 @@ use swarm_manager::api::types::node_status::State;
 const OLD: &str = "0.1.0:1";
 const NEW: &str = "0.2.0:2";
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
-/// The expected convergence time. A loaded machine occasionally exceeds it.
+/// The limit on the median convergence time. Single rounds may take longer on a loaded machine.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Restarts a manager as `release`.
@@ -40,8 +40,8 @@ async fn view(group: &Group, index: usize) -> Option<View> {
     ))
 }
 
-/// Waits until all managers agree on a leader and all members. Returns the active level and the
-/// elapsed time, and adds every observed level to `levels`.
+/// Waits until all managers agree on the leader and each member's release. Returns the active
+/// feature level and the elapsed time, and adds every observed level to `levels`.
 async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, Duration) {
     let started = Instant::now();
     loop {
@@ -64,7 +64,7 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
     }
 }
 
-// Two new managers and one old one run under load, with changing leaders.
+// Two managers run the new release and one the old, under load and with changing leaders.
 #[tokio::test(flavor = "multi_thread")]
 async fn oldest_release_limits_feature_level() {
     let mut group = Group::start(3).await;
@@ -84,7 +84,7 @@ async fn oldest_release_limits_feature_level() {
         times.push(wait_for_agreement(&group, &mut levels).await.1);
         let mut control = group.nodes[leader].control().await;
         let nodes = control.list_nodes(ListNodesRequest::default()).await;
-        for node in nodes.expect("a list").into_inner().nodes {
+        for node in nodes.expect("list nodes").into_inner().nodes {
             let state = node.status.as_ref().map(|status| status.state());
             assert_ne!(state, Some(State::Down), "{node:?}");
         }

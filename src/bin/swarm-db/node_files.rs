@@ -14,15 +14,15 @@ use swarm_manager::storage::safety::EpochHistory;
 
 /// Checks the certificate chain, the keys, the history of forced recoveries and the manager list,
 /// and that the raft data belongs to the node in the certificate.
-pub fn check(inspection: &Inspection, keys: &[UnlockKey]) -> anyhow::Result<()> {
+pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Result<()> {
     let dir = inspection.dir();
     let certificates = dir.certificates();
-    let key = Zeroizing::new(fs::read(
+    let key_pem = Zeroizing::new(fs::read(
         KeyFile::new(&certificates, Kek::default()).key_path(),
     )?);
-    let kek = ParsedKeyFile::parse(&key)
+    let kek = ParsedKeyFile::parse(&key_pem)
         .context("invalid node key")?
-        .find_kek(keys)?;
+        .find_kek(unlock_keys)?;
     let key_file = KeyFile::new(&certificates, kek.clone());
 
     let error_context = |path: &std::path::Path| {

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use swarm_manager::cli::output::table;
 
-/// Number of table rows aligned together.
-pub const PAGE_LINES: usize = 1000;
+/// Rows per table page. Each page has its own header and column widths.
+pub const PAGE_ROWS: usize = 1000;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -74,7 +74,7 @@ fn yaml<T: Serialize>(value: &T) -> io::Result<String> {
 /// A JSON or YAML document written incrementally, in constant memory.
 pub struct Document<W> {
     out: W,
-    yaml: bool,
+    is_yaml: bool,
     open_levels: Vec<Level>,
 }
 
@@ -89,7 +89,7 @@ impl<W: Write> Document<W> {
     pub fn new(out: W, format: Format, is_list: bool) -> io::Result<Document<W>> {
         let mut document = Document {
             out,
-            yaml: format == Format::Yaml,
+            is_yaml: format == Format::Yaml,
             open_levels: Vec::new(),
         };
         document.begin(None, is_list)?;
@@ -110,13 +110,13 @@ impl<W: Write> Document<W> {
         if let Some(key) = key {
             self.write_separator()?;
             let quoted = serde_json::to_string(key)?;
-            if self.yaml {
+            if self.is_yaml {
                 write!(self.out, "{}{key}:", self.indent())?
             } else {
                 write!(self.out, "{quoted}:")?
             }
         }
-        if !self.yaml {
+        if !self.is_yaml {
             write!(self.out, "{}", if is_list { '[' } else { '{' })?;
         }
         self.open_levels.push(Level {
@@ -129,7 +129,7 @@ impl<W: Write> Document<W> {
     /// Adds a value to the current map. `key` must not need quoting in YAML.
     pub fn field<T: Serialize>(&mut self, key: &str, value: &T) -> io::Result<()> {
         self.write_separator()?;
-        if self.yaml {
+        if self.is_yaml {
             let text = yaml(&BTreeMap::from([(key, value)]))?;
             let indent = self.indent();
             return self.write_indented(&text, &indent, &indent);
@@ -142,7 +142,7 @@ impl<W: Write> Document<W> {
     /// Adds a value to the current list.
     pub fn item<T: Serialize>(&mut self, value: &T) -> io::Result<()> {
         self.write_separator()?;
-        if self.yaml {
+        if self.is_yaml {
             let indent = self.indent();
             let (first, rest) = (format!("{indent}- "), format!("{indent}  "));
             return self.write_indented(&yaml(value)?, &first, &rest);
@@ -157,14 +157,14 @@ impl<W: Write> Document<W> {
         };
         let is_root = self.open_levels.is_empty();
         let brackets = if level.is_list { "[]" } else { "{}" };
-        match (self.yaml, level.is_empty) {
+        match (self.is_yaml, level.is_empty) {
             (true, true) if is_root => writeln!(self.out, "{brackets}"),
             (true, true) => writeln!(self.out, " {brackets}"),
             (true, false) => Ok(()),
             (false, true) => write!(self.out, "{}", &brackets[1..]),
             (false, false) => write!(self.out, "\n{}", &brackets[1..]),
         }?;
-        if is_root && !self.yaml {
+        if is_root && !self.is_yaml {
             writeln!(self.out)
         } else {
             Ok(())
@@ -178,7 +178,7 @@ impl<W: Write> Document<W> {
             return Ok(());
         };
         let first = std::mem::replace(&mut level.is_empty, false);
-        match (self.yaml, first) {
+        match (self.is_yaml, first) {
             (false, true) => writeln!(self.out),
             (false, false) => writeln!(self.out, ","),
             // End the line that holds the parent key.
@@ -191,12 +191,12 @@ impl<W: Write> Document<W> {
         "  ".repeat(self.open_levels.len().saturating_sub(1))
     }
 
-    fn write_indented(&mut self, text: &str, first: &str, rest: &str) -> io::Result<()> {
+    fn write_indented(&mut self, text: &str, first_prefix: &str, prefix: &str) -> io::Result<()> {
         for (number, line) in text.lines().enumerate() {
             match number {
-                0 => writeln!(self.out, "{first}{line}")?,
+                0 => writeln!(self.out, "{first_prefix}{line}")?,
                 _ if line.is_empty() => writeln!(self.out)?,
-                _ => writeln!(self.out, "{rest}{line}")?,
+                _ => writeln!(self.out, "{prefix}{line}")?,
             }
         }
         Ok(())
@@ -240,7 +240,7 @@ impl<'a, W: Write> List<'a, W> {
         match &mut self.target {
             Target::Table { page, .. } => {
                 page.push(cells(value));
-                if page.len() == PAGE_LINES {
+                if page.len() == PAGE_ROWS {
                     self.print_page()
                 } else {
                     Ok(())

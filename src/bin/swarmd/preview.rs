@@ -39,7 +39,7 @@ pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
         let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
         println!("Last entry: about {age} ago");
     }
-    if preview.plan.uncertain > 0 {
+    if preview.plan.uncertain_entries > 0 {
         let outcome = if flags.discard_uncommitted {
             "are dropped"
         } else {
@@ -47,7 +47,7 @@ pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
         };
         println!(
             "Entries of unknown outcome: {}. They may have been acknowledged, and {outcome}.",
-            preview.plan.uncertain
+            preview.plan.uncertain_entries
         );
     }
     println!(

@@ -1,4 +1,4 @@
-//! Validation of `init` and `join` requests. A rejected request changes nothing.
+//! Node start parameters, built from `init` and `join` requests. A rejected one changes nothing.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -158,7 +158,7 @@ impl Launch {
                 "advertise address must be a non-zero IP address or network interface (with \
                  optional port number)",
             )),
-            // The Docker CLI appends a hint with its own flag.
+            // Drop the hint about our flag: the Docker CLI appends one about its own.
             Err(error) => Err(Error::invalid(
                 error.to_string().replace(addresses::FLAG_HINT, ""),
             )),

@@ -3,9 +3,9 @@
 //! The caller gets its response when the change is applied on the leader. If leadership is lost
 //! first, the outcome is unknown.
 //!
-//! Removing a voter must leave a reachable quorum, unless it is forced. The leader does not trust
-//! earlier contact for this: it sends heartbeats and counts only the voters that respond, so a
-//! removal right after another voter died is rejected.
+//! Removing a voter must leave a reachable quorum, unless it is forced. The leader does not rely
+//! on earlier contact for this: it sends heartbeats and counts only the voters that respond. A
+//! voter that has only just died therefore does not count.
 
 use super::{Members, check_removal};
 use crate::api::raftpb;
@@ -136,7 +136,8 @@ impl ConfChanges {
         }
     }
 
-    /// Returns the entry to propose once the change is approved.
+    /// Returns the entry to propose once the change is approved. Fails a removal if too few voters
+    /// have responded by the deadline.
     pub fn poll(&mut self, leader: u64, members: &Members, now: Instant) -> Option<Entry> {
         let (change, stage) = self.current.as_mut()?;
         match stage {

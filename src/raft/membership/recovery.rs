@@ -1,9 +1,9 @@
 //! Forced recovery: turning one member, or a restored backup, into a group of one.
 //!
 //! The member takes a new raft ID and a new epoch (the ID of a raft history), and appends entries
-//! that add the new ID and remove all old ones. The whole log is then marked committed. Entries of
-//! unknown outcome are kept by default, because they may have been acknowledged. All of this is one
-//! atomic write.
+//! that add the new ID and remove all old ones. The whole log is then marked committed. Entries
+//! beyond the known commit index are kept by default, because they may have been acknowledged. All
+//! of this is one atomic write.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,12 @@ use crate::raft::convert::{self, ChangeKind};
 use crate::storage::Membership;
 use crate::storage::log::{Identity, LogError, LogPosition, RaftLog};
 
-/// Bytes of log entries read at a time.
-const READ_BYTES: u64 = 1024 * 1024;
+const READ_BATCH_BYTES: u64 = 1024 * 1024;
 
 /// A failed forced recovery. The log is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum ForceError {
-    /// The log is empty.
+    /// The log has no member identity or no committed entry.
     #[error("no raft data to recover")]
     NoData,
     /// A configuration change is malformed.
@@ -49,7 +48,7 @@ pub struct ForcePlan {
     /// The voters and learners at the fork point, including this member.
     pub members: Vec<RaftMember>,
     /// The number of entries beyond the known commit index.
-    pub uncertain: u64,
+    pub uncertain_entries: u64,
 }
 
 impl ForcePlan {
@@ -75,7 +74,7 @@ impl ForcePlan {
             },
             members: members_at(log, membership, applied, index)?,
             commit: committed,
-            uncertain: last - committed,
+            uncertain_entries: last - committed,
         })
     }
 
@@ -156,7 +155,7 @@ pub fn members_at<F: FileSystem>(
     );
     let mut next = applied + 1;
     while next <= end {
-        let entries = log.entries(next, end + 1, READ_BYTES)?;
+        let entries = log.entries(next, end + 1, READ_BATCH_BYTES)?;
         let Some(last) = entries.last() else { break };
         next = last.index + 1;
         for entry in entries {
@@ -199,7 +198,7 @@ mod tests {
     }
 
     /// Creates the log of member 2. A positive change adds that raft ID, a negative one removes it.
-    fn create(dir: &StateDir, changes: &[i64], commit: u64) -> RaftLog {
+    fn create_log(dir: &StateDir, changes: &[i64], commit: u64) -> RaftLog {
         let entry = |(id, index): (&i64, u64)| {
             let kind = if *id > 0 {
                 ConfChangeType::ConfChangeAddNode
@@ -247,9 +246,9 @@ mod tests {
         for (commit, discard) in [(2, true), (5, false), (6, true), (7, true), (9, false)] {
             let temp = tempfile::tempdir().unwrap();
             let dir = StateDir::open(temp.path()).unwrap();
-            let mut log = create(&dir, &changes, commit);
+            let mut log = create_log(&dir, &changes, commit);
             let plan = ForcePlan::new(&log, &no_members, 0, discard).unwrap();
-            assert_eq!(plan.uncertain, 9 - commit);
+            assert_eq!(plan.uncertain_entries, 9 - commit);
             plan.execute(&mut log, "b:1", false).unwrap();
             drop(log);
 
@@ -278,7 +277,7 @@ mod tests {
     fn empty_log_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::open(temp.path()).unwrap();
-        let plan = ForcePlan::new(&create(&dir, &[], 0), &Membership::default(), 0, false);
+        let plan = ForcePlan::new(&create_log(&dir, &[], 0), &Membership::default(), 0, false);
         assert!(matches!(plan, Err(ForceError::NoData)), "{plan:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Offline comparison of the survivors of a lost quorum.
+//! Offline comparison of the managers that survive a loss of quorum.
 //!
 //! The best survivor has the most up-to-date log, as in an election: it holds every committed
 //! entry that any survivor holds.
@@ -28,11 +28,12 @@ pub struct Survivor {
     pub state_dir: String,
     pub node_id: String,
     pub raft_id: u64,
+    /// The index of the last log entry.
     pub last: u64,
     pub last_term: u64,
     /// The known commit index.
     pub commit: u64,
-    /// The number of entries lost by recovering from this survivor.
+    /// The number of the best survivor's entries that this one lacks.
     pub loses: u64,
 }
 
@@ -153,7 +154,7 @@ impl RecoveryPlan {
 }
 
 /// Returns the last index, up to `last`, at which two logs match. Equal terms at an index imply
-/// equal prefixes, and compacted entries are committed.
+/// equal prefixes, which allows a binary search. Compacted entries are committed, so they match.
 fn last_common_index(survivor: &Inspection, other: &Inspection, last: u64) -> u64 {
     let first = survivor.first_index().max(other.first_index());
     let (mut matching, mut differing) = (first.saturating_sub(1), last + 1);

@@ -3,15 +3,15 @@
 //! With less free space than `Config::reserve_bytes`, only deletions are accepted. If a write to
 //! the log or the store fails, all proposals are rejected and the transactions in flight fail;
 //! those already in the log are still applied later. Reads continue in both cases, and a leader
-//! transfers leadership. A leader that cannot write its log stops sending instead, and is replaced
-//! after an election timeout.
+//! transfers leadership. A leader that cannot write its log stops sending messages instead, and is
+//! replaced after an election timeout.
 
 use super::inbox::{ApplyProgress, Restriction};
 use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// The minimum interval between free space checks; too short for writes to fill the reserve.
+/// The minimum interval between free space checks. Writes cannot use up the reserve this quickly.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A change in the ability to write.
@@ -70,7 +70,7 @@ impl DiskSpace {
         }
         self.next_poll = now + POLL_INTERVAL;
         match files::free_bytes(&self.dir) {
-            Ok(free) => self.observe_free(free),
+            Ok(free) => self.observe_free_bytes(free),
             Err(error) => {
                 tracing::debug!(%error, "cannot determine free disk space");
                 false
@@ -78,7 +78,7 @@ impl DiskSpace {
         }
     }
 
-    fn observe_free(&mut self, free: u64) -> bool {
+    fn observe_free_bytes(&mut self, free: u64) -> bool {
         let stop_below = self.reserve_bytes;
         let resume_at = stop_below.saturating_add(stop_below / 4);
         let required = if self.below_reserve.is_none() {
@@ -120,13 +120,13 @@ impl DiskSpace {
     /// Records the applier's state. The applier ends the term whenever a write fails, so the
     /// failure is reported even if writes have resumed since.
     pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
-        let failed = self.store_full_count != progress.disk_full_count;
-        if !failed && self.store_full == progress.disk_full_error {
+        let failed_since_last_call = self.store_full_count != progress.disk_full_count;
+        if !failed_since_last_call && self.store_full == progress.disk_full_error {
             return None;
         }
         self.store_full_count = progress.disk_full_count;
         self.store_full.clone_from(&progress.disk_full_error);
-        if !failed {
+        if !failed_since_last_call {
             return Some(Event::Resumed);
         }
         let reason = progress
@@ -145,7 +145,7 @@ mod tests {
     fn writes_resume_with_hysteresis() {
         let mut space = DiskSpace::new("/state".into(), 100 << 20, Instant::now());
         for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
-            space.observe_free(mib << 20);
+            space.observe_free_bytes(mib << 20);
             assert_eq!(space.restriction().is_some(), restricted, "{mib} MiB");
         }
     }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn deletions_are_allowed_until_a_write_fails() {
         let mut space = DiskSpace::new("/state".into(), 100, Instant::now());
-        space.observe_free(99);
+        space.observe_free_bytes(99);
         assert!(space.restriction().unwrap().allows_deletions);
         space.observe_log(Some("full".into()));
         assert!(!space.restriction().unwrap().allows_deletions);

@@ -31,7 +31,7 @@ use super::logging::{self, LogRateLimiter};
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
 use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
-use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITES};
+use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
 use crate::api::types::RaftMember;
@@ -582,7 +582,7 @@ impl<L: LogStore> Node<L> {
         }
         self.synced_commit = hard_state.commit;
         let took = started.elapsed();
-        observe(&LOG_WRITES, took);
+        observe(&LOG_WRITE_LATENCY, took);
         if took >= self.shared.election_timeout / 2 && self.slow_disk_log.allow(now) {
             tracing::warn!(?took, "slow raft log write may cause elections");
         }

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use super::*;
-use crate::raft::metrics::LOG_WRITES;
+use crate::raft::metrics::LOG_WRITE_LATENCY;
 
 fn no_space() -> DiskError {
     DiskError::Full("no space left on device".into())
@@ -223,7 +223,7 @@ fn applier_panic_is_fatal() {
 #[test]
 fn log_write_latency_is_recorded() {
     const SLOW: Duration = Duration::from_millis(200);
-    let seconds = || LOG_WRITES.as_ref().unwrap().get_sample_sum();
+    let seconds = || LOG_WRITE_LATENCY.as_ref().unwrap().get_sample_sum();
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     let before = seconds();

@@ -4,7 +4,7 @@
 //! a broken connection it reconnects and repeats the unacknowledged chunk. The receiver appends the
 //! chunks to a temporary file, the spool, which it keeps between calls. If either process restarts,
 //! the transfer starts over. If only the last acknowledgement is lost, the sender reports a failure
-//! and raft finds the peer caught up.
+//! and raft later learns that the peer has caught up.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -89,7 +89,7 @@ pub(super) async fn send(
     Ok(chunk.offset + chunk.data.len() as u64)
 }
 
-/// Writes full chunks to `output` until it is closed, and returns the remaining bytes.
+/// Writes full chunks to `output` and returns the final partial one. Stops if `output` is closed.
 fn read_chunks(
     snapshot: &OutgoingSnapshot,
     output: &mpsc::Sender<Vec<u8>>,
@@ -111,7 +111,7 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Delivers one chunk, reconnecting as needed.
+    /// Delivers one chunk. Reconnects and retries after a connection error, except at offset 0.
     async fn deliver(&mut self, chunk: &SnapshotChunk) -> Result<(), Status> {
         let deadline = Instant::now() + RESUME_TIMEOUT;
         let mut interrupted = false;
@@ -245,7 +245,7 @@ fn store_chunk(
     Ok(())
 }
 
-/// Deletes a transfer's spool once its sender has given up.
+/// Deletes a transfer's spool once no chunk has arrived for a whole `EXPIRY_INTERVAL`.
 async fn expire(slot: Weak<ReceiveSlot>, transfer_id: u64) {
     let mut received = 0;
     loop {

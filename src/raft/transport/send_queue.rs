@@ -42,7 +42,7 @@ impl Queue {
         true
     }
 
-    /// Waits for the next message. Cancel-safe.
+    /// Waits for the next message. Holds back a commit-only append for `COMMIT_DELAY`. Cancel-safe.
     pub async fn next(&self) -> Message {
         let mut deadline = None;
         loop {
@@ -88,13 +88,13 @@ impl Pending {
         if let Some(last) = self.messages.back_mut()
             && self.last_bytes + bytes <= MERGED_BYTES_MAX
         {
-            if continues(last, &message) {
+            if is_consecutive_append(last, &message) {
                 last.entries.extend(message.entries);
                 last.commit = last.commit.max(message.commit);
                 self.last_bytes += bytes;
                 return;
             }
-            if acknowledges_more(last, &message) {
+            if is_superseding_ack(last, &message) {
                 *last = message;
                 return;
             }
@@ -126,7 +126,7 @@ fn is_kind(message: &Message, kind: MessageType) -> bool {
 
 /// Returns whether both messages have the given type, the same sender, recipient and term, and no
 /// rejection or optional payload.
-fn is_plain_pair(one: &Message, other: &Message, kind: MessageType) -> bool {
+fn are_mergeable(one: &Message, other: &Message, kind: MessageType) -> bool {
     let is_plain = |message: &Message| {
         is_kind(message, kind)
             && message.snapshot.is_none()
@@ -140,17 +140,17 @@ fn is_plain_pair(one: &Message, other: &Message, kind: MessageType) -> bool {
 }
 
 /// Returns whether the entries of `next` directly follow those of `last`.
-fn continues(last: &Message, next: &Message) -> bool {
+fn is_consecutive_append(last: &Message, next: &Message) -> bool {
     let (index, term) = match last.entries.last() {
         Some(entry) => (entry.index, entry.term),
         None => (last.index, last.log_term),
     };
-    is_plain_pair(last, next, MessageType::MsgApp) && (index, term) == (next.index, next.log_term)
+    are_mergeable(last, next, MessageType::MsgApp) && (index, term) == (next.index, next.log_term)
 }
 
 /// Returns whether the acknowledgement `next` implies `last`.
-fn acknowledges_more(last: &Message, next: &Message) -> bool {
-    is_plain_pair(last, next, MessageType::MsgAppResp)
+fn is_superseding_ack(last: &Message, next: &Message) -> bool {
+    are_mergeable(last, next, MessageType::MsgAppResp)
         && last.index <= next.index
         && last.commit <= next.commit
 }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use crate::api::raftpb::Entry;
 
-    /// Returns an append of entries `from..=to` in term 3.
+    /// Returns an append of entries `from..=to` in term 3. With `to < from` it is commit-only.
     fn append(from: u64, to: u64, commit: u64) -> Message {
         let entry = |index| Entry {
             term: Some(3),

@@ -21,7 +21,7 @@ use crate::api::raftpb::{self, Message, MessageType};
 use crate::api::types::StreamRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 use crate::identity::tls::connect::connect_manager;
-use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOTS};
+use crate::raft::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SEND_LATENCY};
 use crate::runtime::blocking;
 use crate::storage::metrics::observe;
 use crate::storage::snapshot::OutgoingSnapshot;
@@ -57,7 +57,7 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     let delivered = match result {
         Ok(bytes) => {
             tracing::info!(raft_id = id, bytes, "sent snapshot");
-            observe(&SNAPSHOTS, start.elapsed());
+            observe(&SNAPSHOT_SEND_LATENCY, start.elapsed());
             if let Some(counter) = &*SNAPSHOT_BYTES {
                 counter.inc_by(bytes);
             }

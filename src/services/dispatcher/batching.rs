@@ -1,8 +1,8 @@
 //! Batching of stream events by time and count.
 //!
-//! All streams of a term share one [`Pacer`]. Under light load messages are sent almost immediately.
-//! Under heavy load each stream waits for a time slot and accumulates events, which bounds the
-//! message rate.
+//! All streams of a term share one [`Pacer`]. Under light load messages are sent almost
+//! immediately. Under heavy load each stream waits for a time slot and accumulates events, which
+//! bounds the message rate.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// Interval between slots. It is longer than a message takes to send: agents that receive more
+/// Interval between slots. It is deliberately longer than a send takes: agents that receive more
 /// tasks at once also report more statuses at once, which saves store writes.
 const SLOT_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -59,7 +59,7 @@ impl Batching {
         }
     }
 
-    /// Counts a relevant event. Returns whether the batch is full.
+    /// Counts an event; the first one reserves a send slot. Returns whether the batch is full.
     pub fn record_event(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
         self.due
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_batch_is_due_immediately() {
+    async fn record_event_reports_a_full_batch() {
         let pacer = Pacer::new(WAIT_MAX);
         let mut batching = Batching::new(3);
         let mut record_event = || batching.record_event(&pacer);

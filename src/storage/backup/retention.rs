@@ -1,4 +1,4 @@
-//! Backup retention. Removes only this node's complete or partial backups.
+//! Backup retention. Other nodes' backups and unrelated files are never removed.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -57,7 +57,7 @@ pub fn prune(
     keep: usize,
     newest: &Path,
 ) -> Result<Pruned, BackupError> {
-    let to_remove = surplus(list(directory)?, node_id, keep, newest);
+    let to_remove = select_for_removal(list(directory)?, node_id, keep, newest);
     // Rename first, so that a crash cannot leave a half-deleted backup that looks complete.
     let mut renamed = Vec::new();
     for path in to_remove {
@@ -70,8 +70,8 @@ pub fn prune(
     remove(directory, renamed)
 }
 
-/// Selects the backups to remove, oldest first.
-fn surplus(
+/// Selects the backups to remove, oldest first. `newest` counts toward `keep`.
+fn select_for_removal(
     mut listed: Vec<ListedBackup>,
     node_id: &str,
     keep: usize,

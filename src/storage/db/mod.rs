@@ -32,7 +32,7 @@ use super::failure::FailureKind;
 use super::{files, state_dir};
 use error::{ADVICE_CORRUPT, engine_error};
 use lease::PathLease;
-use options::{database_options, families, new_cache, range_options};
+use options::{database_options, family_descriptors, new_cache, range_options};
 
 pub(crate) use error::DbError;
 pub use options::DbOptions;
@@ -195,8 +195,9 @@ impl Db {
         engine_options.create_if_missing(true);
         engine_options.create_missing_column_families(true);
         engine_options.set_error_if_exists(true);
-        let db = DB::open_cf_descriptors(&engine_options, path, families(options, &cache))
-            .map_err(|error| engine_error("create", path, error))?;
+        let db =
+            DB::open_cf_descriptors(&engine_options, path, family_descriptors(options, &cache))
+                .map_err(|error| engine_error("create", path, error))?;
 
         let salt = new_salt().map_err(|error| sealed_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
@@ -237,8 +238,9 @@ impl Db {
         let lease = PathLease::acquire(path);
         let cache = new_cache(path, options)?;
         let engine_options = database_options(path, options)?;
-        let db = DB::open_cf_descriptors(&engine_options, path, families(options, &cache))
-            .map_err(|error| engine_error("open", path, error))?;
+        let db =
+            DB::open_cf_descriptors(&engine_options, path, family_descriptors(options, &cache))
+                .map_err(|error| engine_error("open", path, error))?;
         Db::from_open(lease, db, path, ring, cache, options, false)
     }
 
@@ -256,7 +258,7 @@ impl Db {
         let db = DB::open_cf_descriptors_read_only(
             &engine_options,
             path,
-            families(options, &cache),
+            family_descriptors(options, &cache),
             false,
         )
         .map_err(|error| engine_error("open", path, error))?;

@@ -37,8 +37,8 @@ pub(super) fn new_cache(path: &Path, options: &DbOptions) -> Result<Cache, DbErr
         .map_err(|error| engine_error("create the block cache of", path, error))
 }
 
-/// Manifest preallocation size. The default of 4 MiB suits larger databases.
-const MANIFEST_STEP_BYTES: usize = 64 << 10;
+/// RocksDB's default of 4 MiB suits larger databases.
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 
 /// Builds the database-wide options.
 pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Options, DbError> {
@@ -63,7 +63,7 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_stats_persist_period_sec(0);
     // Keep the manifest small; the default is 1 GiB.
     db.set_max_manifest_file_size(1 << 20);
-    db.set_manifest_preallocation_size(MANIFEST_STEP_BYTES);
+    db.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
     Ok(db)
 }
 
@@ -99,7 +99,10 @@ fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
     Ok(options)
 }
 
-pub(super) fn families(options: &DbOptions, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
+pub(super) fn family_descriptors(
+    options: &DbOptions,
+    cache: &Cache,
+) -> Vec<ColumnFamilyDescriptor> {
     let mut descriptors = vec![ColumnFamilyDescriptor::new(
         rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
         family_options(ColumnFamily::Meta, options, cache),
@@ -123,7 +126,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     };
     cf.set_write_buffer_size(buffer_bytes);
     cf.set_max_write_buffer_number(3);
-    // Small arena blocks keep an idle manager small.
+    // Small arena blocks keep an idle manager's memory use low.
     cf.set_arena_block_size(64 << 10);
     // Most transactional lookups are for absent keys, which the filter answers cheaply.
     cf.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);

@@ -6,7 +6,8 @@ use super::Inspection;
 use crate::storage::tables::diff::{Difference, Summary, diff_table};
 use crate::storage::{StoreError, Table};
 
-/// Calls `f` with each difference, by table and ID. Returns a summary of each completed table.
+/// Calls `f` with each difference, in table and ID order, until it breaks. Returns a summary of
+/// each table that was compared in full.
 pub fn diff(
     first: &Inspection,
     second: &Inspection,

@@ -175,6 +175,7 @@ async fn snapshot_round_trips() {
 
     // The concatenated chunks form one message, as SwarmKit reads it.
     let (encoded, count) = concat_chunks(&outgoing);
+    // The configs alone have 800 kB, which takes several chunks.
     assert!(count > 3, "{count}");
     let message = Snapshot::decode(encoded.as_slice()).unwrap();
     let objects = message.store.unwrap();
@@ -191,8 +192,8 @@ async fn snapshot_round_trips() {
         receive(&state_dir, &outgoing)
     };
     let spooled = fs::read(state_dir.raft_incoming().join(RECEIVED)).unwrap();
-    let readable = |text: &[u8]| spooled.windows(text.len()).any(|window| window == text);
-    assert!(!readable(b"name-c0000"), "sealed");
+    let spool_contains = |text: &[u8]| spooled.windows(text.len()).any(|window| window == text);
+    assert!(!spool_contains(b"name-c0000"), "the spool is not encrypted");
     assert!(incoming.accept(1000, 3).unwrap());
     drop(incoming);
 
@@ -213,9 +214,9 @@ async fn snapshot_round_trips() {
     assert_eq!(stores.applied.index, 1000);
 }
 
-/// A new cluster with one large service has few entries and many tasks.
+/// The chunk count can exceed the raft index, as in a new cluster with one large service.
 #[tokio::test]
-async fn snapshot_may_have_more_chunks_than_its_index() {
+async fn large_snapshot_at_a_low_raft_index_is_installed() {
     let store = TestStore::new();
     let create = |tx: &mut Tx| -> Result<(), StoreError> {
         for number in 0..3 {
@@ -240,11 +241,11 @@ async fn snapshot_may_have_more_chunks_than_its_index() {
 
 #[tokio::test]
 async fn online_install_publishes_the_difference() {
-    let named_config = |id: &str, data: &str| Config {
+    let named_config = |id: &str, name: &str| Config {
         id: id.into(),
         spec: Some(ConfigSpec {
             annotations: Some(Annotations {
-                name: format!("name-of-{data}"),
+                name: format!("name-of-{name}"),
                 ..Default::default()
             }),
             ..Default::default()
@@ -387,6 +388,7 @@ async fn incomplete_spool_changes_nothing() {
     let spool = fs::read(&path).unwrap();
     let mut start = 0;
     while let Some((sealed_len, _)) = next_lengths(&mut &spool[start..]).unwrap() {
+        // Each chunk starts with 8 bytes of lengths.
         let end = start + 8 + sealed_len as usize;
         let without_chunk = [&spool[..start], &spool[end..]].concat();
         for incomplete in [&spool[..start], &spool[..end - 1], &without_chunk] {
@@ -513,7 +515,7 @@ async fn accept_requires_matching_index_and_term() {
     // An aborted transfer does not affect the received snapshot.
     drop(incoming.begin(&outgoing.metadata()).unwrap());
     assert!(incoming.accept(1000, 3).unwrap());
-    assert!(!incoming.accept(1000, 3).unwrap(), "only once");
+    assert!(!incoming.accept(1000, 3).unwrap(), "accepted twice");
 }
 
 /// Returns the key and decrypted payload of every row.
@@ -530,7 +532,7 @@ fn payloads(db: &Arc<Db>) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Appends unknown fields, as a newer release might write them.
-fn put_unknown(message: &mut Vec<u8>) {
+fn append_unknown_fields(message: &mut Vec<u8>) {
     encode_key(15_999, WireType::LengthDelimited, message);
     encode_varint(6, message);
     message.extend(b"future");
@@ -545,9 +547,9 @@ fn objects_with_unknown_fields() -> [(Table, Bytes); 2] {
         ..Default::default()
     }
     .encode_to_vec();
-    put_unknown(&mut spec);
+    append_unknown_fields(&mut spec);
     let mut config = Vec::new();
-    put_unknown(&mut config);
+    append_unknown_fields(&mut config);
     encode_key(3, WireType::LengthDelimited, &mut config);
     encode_varint(spec.len() as u64, &mut config);
     config.extend(spec);
@@ -564,7 +566,7 @@ fn objects_with_unknown_fields() -> [(Table, Bytes); 2] {
         ..Default::default()
     }
     .encode_to_vec();
-    put_unknown(&mut task);
+    append_unknown_fields(&mut task);
     [(Table::Config, config.into()), (Table::Task, task.into())]
 }
 
@@ -610,9 +612,9 @@ async fn unknown_fields_survive_byte_for_byte() {
     let stores = open_stores(&state_dir);
     assert_eq!(stores.applied.index, 1000);
     assert!(payloads(&stores.db) == applied, "rows differ");
-    // Sending it on yields the same bytes.
+    // A snapshot of the installed database has the same bytes.
     let again = OutgoingSnapshot::from_database(&stores.db).unwrap();
-    assert!(concat_chunks(&again).0 == sent, "what is sent differs");
+    assert!(concat_chunks(&again).0 == sent, "the snapshots differ");
 }
 
 #[cfg(feature = "failpoints")]

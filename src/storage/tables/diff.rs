@@ -1,5 +1,5 @@
 //! Comparison of the objects in two databases, as a constant-memory merge in ID order. Objects are
-//! equal if their known fields are. Logs are not compared.
+//! compared without their unknown protobuf fields. Raft logs are not compared.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -130,7 +130,7 @@ pub(in crate::storage) fn diff_table(
 
 type KeyedRow = Option<(Vec<u8>, Result<DecryptedRow, StoreError>)>;
 
-/// Compares the two rows of one ID.
+/// Compares the two rows of one ID and counts the result in `summary`.
 fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Difference> {
     if let (Some((_, Ok(old))), Some((_, Ok(new)))) = (old, new)
         && old.payload == new.payload
@@ -148,7 +148,7 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Differe
         }))
     };
     match (decoded(old, Side::First), decoded(new, Side::Second)) {
-        // Docker Engines encode maps in random order.
+        // Equal objects can differ in bytes, because Docker Engines encode maps in random order.
         (Some(Ok(old)), Some(Ok(new))) if old == new => {
             summary.same += 1;
             Vec::new()

@@ -30,13 +30,14 @@ fn small_task(number: u64) -> Task {
 #[tokio::test]
 async fn status_change_is_small() {
     const TASKS: u64 = 50;
-    const CHANGES: u64 = 20;
+    const CHANGES_PER_TASK: u64 = 20;
     let store = TestStore::new();
     for number in 0..TASKS {
         create(&store, small_task(number)).await;
     }
-    let (before, proposed) = (wal_bytes(store.path()), store.proposer().history().len());
-    for change in 0..CHANGES {
+    let (wal_bytes_before, entries_before) =
+        (wal_bytes(store.path()), store.proposer().history().len());
+    for change in 0..CHANGES_PER_TASK {
         for number in 0..TASKS {
             let id = small_task(number).id;
             let updated = store.update::<_, StoreError>(|tx| {
@@ -52,10 +53,10 @@ async fn status_change_is_small() {
             updated.await.unwrap();
         }
     }
-    let changes = TASKS * CHANGES;
-    let db_bytes = (wal_bytes(store.path()) - before) / changes;
+    let changes = TASKS * CHANGES_PER_TASK;
+    let db_bytes = (wal_bytes(store.path()) - wal_bytes_before) / changes;
     let history = store.proposer().history();
-    let sealed = history[proposed..].iter().map(|(_, data)| {
+    let sealed = history[entries_before..].iter().map(|(_, data)| {
         let sealed = store.db().sealer().seal(&[b"entry"], b"", data);
         sealed.unwrap().len() as u64
     });
@@ -67,7 +68,7 @@ async fn status_change_is_small() {
     );
 }
 
-/// Deleted objects leave no row, index entry, record or cache entry.
+/// Deleted objects leave no row, index entry or cache entry.
 #[tokio::test]
 async fn deleted_objects_use_no_space() {
     let store = TestStore::new();
@@ -76,8 +77,8 @@ async fn deleted_objects_use_no_space() {
         for number in 0..20 {
             let id = format!("s{number}");
             let name = format!("service-{cycle}-{number}");
-            let mut labelled = service(&id, &name);
-            let spec = labelled.spec.get_or_insert_default();
+            let mut indexed_service = service(&id, &name);
+            let spec = indexed_service.spec.get_or_insert_default();
             let service_annotations = spec.annotations.get_or_insert_default();
             service_annotations.indices = vec![IndexEntry {
                 key: "team".into(),
@@ -104,7 +105,7 @@ async fn deleted_objects_use_no_space() {
             task.service_id = id;
             task.service_annotations = annotations(&name);
             let created = batch.update::<_, StoreError>(|tx| {
-                tx.create(labelled)?;
+                tx.create(indexed_service)?;
                 tx.create(network)?;
                 tx.create(secret)?;
                 tx.create(task).map(drop)
@@ -112,6 +113,7 @@ async fn deleted_objects_use_no_space() {
             created.await.unwrap();
         }
         batch.commit().await.unwrap();
+        // Most of the 80 objects are cached, so the check for an empty cache below is meaningful.
         assert!(store.cached_objects().0 >= 60);
         let removed = store.update::<_, StoreError>(|tx| {
             for number in 0..20 {
@@ -137,7 +139,7 @@ async fn deleted_objects_use_no_space() {
             let has_rows = view.all_rows(family).unwrap().next_row().unwrap().is_some();
             assert!(
                 !has_rows,
-                "{} holds something in cycle {cycle}",
+                "{} still has rows in cycle {cycle}",
                 family.name()
             );
         }

@@ -65,7 +65,7 @@ async fn supplied_creation_time_is_kept() {
 }
 
 #[tokio::test]
-async fn failing_closure_leaves_nothing() {
+async fn failing_closure_changes_nothing() {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let outcome = store
@@ -106,8 +106,8 @@ async fn transaction_sees_uncommitted_predecessor() {
     assert_eq!(stored, changed);
 }
 
-/// A rejected or read-only transaction returns only after the changes it saw commit, and fails if
-/// they do not.
+/// A rejected or read-only transaction returns only once the pending changes that it read are
+/// committed. It fails if they are not.
 #[tokio::test]
 async fn read_only_results_wait_for_pending_transactions() {
     async fn conflict_and_read(

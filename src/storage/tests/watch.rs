@@ -84,7 +84,7 @@ async fn view_plus_events_equals_final_state() {
             last = batch.index;
             for change in &batch.changes {
                 let AnyObject::Task(task) = &change.object else {
-                    panic!("a change of another table");
+                    panic!("expected a task change");
                 };
                 let before = match change.action {
                     Action::Remove => state.remove(&task.id),
@@ -154,8 +154,8 @@ async fn resumed_watch_replays_then_goes_live() {
     ));
 }
 
-/// Replayed updates have no old object, removals carry the last version, and discarded entries are
-/// skipped.
+/// Replayed updates have no old object, removals carry the object's last state, and discarded
+/// entries are skipped.
 #[tokio::test]
 async fn replay_contains_only_effective_changes() {
     let store = TestStore::new();
@@ -167,15 +167,15 @@ async fn replay_contains_only_effective_changes() {
     let removed: Result<(), StoreError> = store.update(|tx| tx.delete::<Service>("a")).await;
     removed.unwrap();
     let pending_create = start_uncommitted_create(&store, service("b", "two")).await;
-    let mut late = store.lose_leadership();
+    let mut old_leader_entries = store.lose_leadership();
     assert!(pending_create.await.unwrap().is_err());
     // Another service takes the name before the old leader's entry commits, so applying that entry
     // discards it.
     let same_name = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
-    late[0].index = 12;
-    store.proposer().add_to_history(late.clone());
-    store.apply(late).unwrap();
+    old_leader_entries[0].index = 12;
+    store.proposer().add_to_history(old_leader_entries.clone());
+    store.apply(old_leader_entries).unwrap();
     assert_eq!(store.apply_errors().count(), 1);
 
     let mut events = store.watch_from(0, &[Interest::All]).await.unwrap();
@@ -188,7 +188,7 @@ async fn replay_contains_only_effective_changes() {
     let remove = events.recv().await.unwrap();
     assert_eq!(remove.changes[0].action, Action::Remove);
     assert_eq!(remove.changes[0].get::<Service>(), Some(&updated));
-    assert!(events.is_live(), "the discarded entry is left out");
+    assert!(events.is_live(), "the discarded entry must not be replayed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

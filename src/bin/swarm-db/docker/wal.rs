@@ -37,7 +37,7 @@ const SEGMENT_BYTES: usize = 64_000_000;
 
 /// An open log. Its read locks keep an Engine from starting on it.
 pub(super) struct Wal {
-    dir: RaftFiles,
+    raft_files: RaftFiles,
     segments: Vec<Segment>,
 }
 
@@ -78,9 +78,9 @@ pub(super) struct Scan {
 
 impl Wal {
     /// Opens the segments. Fails if an Engine is using them.
-    pub fn open(dir: RaftFiles) -> anyhow::Result<Wal> {
+    pub fn open(raft_files: RaftFiles) -> anyhow::Result<Wal> {
         let mut segments = Vec::new();
-        for (sequence, first_index, path) in dir.files.iter().cloned() {
+        for (sequence, first_index, path) in raft_files.files.iter().cloned() {
             let bytes = checked_size(&path)?;
             let file =
                 File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
@@ -101,7 +101,10 @@ impl Wal {
                 bytes,
             });
         }
-        Ok(Wal { dir, segments })
+        Ok(Wal {
+            raft_files,
+            segments,
+        })
     }
 
     pub fn segment_count(&self) -> usize {
@@ -118,7 +121,7 @@ impl Wal {
             scan.corruption = Some(error.downcast()?);
         }
         // Terms never decrease along a log. Entries of an older term than the snapshot's are thus
-        // left from before the leader sent that snapshot, which replaces them.
+        // stale: a snapshot from the leader has replaced them.
         if scan
             .entries
             .first()
@@ -129,7 +132,7 @@ impl Wal {
         if scan.corruption.is_none() && scan.state.commit() > scan.last().index {
             let (commit, last) = (scan.state.commit(), scan.last().index);
             let reason = format!("index {commit} is committed, but the log ends at {last}");
-            scan.corruption = Some(Corruption::new(&self.dir.dir, reason));
+            scan.corruption = Some(Corruption::new(&self.raft_files.dir, reason));
         }
         Ok(scan)
     }
@@ -142,7 +145,7 @@ impl Wal {
             .rposition(|segment| segment.first_index <= next);
         let first = first.ok_or_else(|| {
             Corruption::new(
-                &self.dir.dir,
+                &self.raft_files.dir,
                 format!("no segment or snapshot holds entry {next}"),
             )
         })?;
@@ -175,7 +178,7 @@ impl Wal {
         let decode = || -> anyhow::Result<Entry> {
             let (record, _) = record_at(&frame, 0).context("the file has changed")?;
             let mut entry = raftpb::Entry::decode(record.data())?;
-            entry.data = Some(self.dir.decrypt(entry.data.unwrap_or_default())?);
+            entry.data = Some(self.raft_files.decrypt(entry.data.unwrap_or_default())?);
             Ok(entry_from_wire(entry)?)
         };
         Ok(decode().map_err(|error| Corruption::at(&segment.path, location.frame.start, error))?)
@@ -220,7 +223,7 @@ impl Segment {
                 "checksum mismatch"
             );
         } else {
-            // An Engine that repairs a segment shortens it and keeps the original.
+            // An Engine that repairs a segment truncates it and keeps the original as `.broken`.
             let is_repaired = self.path.with_extension("wal.broken").exists();
             let is_full = content.len() >= SEGMENT_BYTES;
             ensure!(is_full || is_repaired, "the file is truncated");

@@ -36,9 +36,9 @@ pub const HOSTS: usize = 5;
 /// Simulation steps per virtual second.
 pub const SECOND: u64 = 20;
 const STEP: Duration = Duration::from_millis(1000 / SECOND);
-/// Steps per raft tick. Five ticks are an election timeout.
-const TICK: u64 = 4;
-/// The time within which a connected majority must commit a write.
+/// The length of a raft tick. The election timeout is five ticks.
+const STEPS_PER_TICK: u64 = 4;
+/// The number of steps within which a connected majority must commit a write.
 const LIVENESS_TIMEOUT: u64 = 40 * SECOND;
 
 /// A safety mechanism that a test disables to show that the simulator notices.
@@ -59,11 +59,11 @@ pub enum Violation {
     #[error("{host} diverged from its epoch at index {index}")]
     Diverged { host: String, index: u64 },
     #[error("the connected majority around {0} commits nothing")]
-    NoLeader(String),
+    NoProgress(String),
     #[error("{0} returned to an epoch that it had left")]
-    Returned(String),
+    ReturnedToEpoch(String),
     #[error("a flag acted twice on {0}")]
-    ActedTwice(String),
+    FlagActedTwice(String),
     #[error("the repaired cluster does not converge")]
     NotConverged,
     #[error("raft member failed: {0}")]
@@ -164,9 +164,9 @@ pub struct Cluster {
     pub hosts: [Host; HOSTS],
     pub rng: SmallRng,
     /// The probability of losing a message, and of the applier skipping a step.
-    pub loss: f64,
+    pub loss_probability: f64,
     /// The longest extra message delay, in steps.
-    pub delay: u64,
+    pub delay_steps_max: u64,
     /// Notable events, each with its step.
     pub trace: Vec<(u64, String)>,
     disabled: Option<Mechanism>,
@@ -183,7 +183,7 @@ pub struct Cluster {
     discarded_writes: BTreeSet<u64>,
     /// The state hash by epoch and index.
     hashes: BTreeMap<(u64, u64), u64>,
-    /// The raft IDs that have applied their own admission.
+    /// The raft IDs of members that have applied the entry that added them.
     caught_up: BTreeSet<u64>,
     /// Whether a disk was rolled back, so that a leader may lack acknowledged writes.
     has_rollback: bool,
@@ -197,8 +197,8 @@ impl Cluster {
                 ..Host::default()
             }),
             rng: SmallRng::seed_from_u64(seed),
-            loss: 0.0,
-            delay: 0,
+            loss_probability: 0.0,
+            delay_steps_max: 0,
             trace: Vec::new(),
             disabled,
             origin: Instant::now(),
@@ -280,7 +280,7 @@ impl Cluster {
     // Operator and client actions
 
     /// Starts a host's manager by hand, killing it first if it runs. The flag in `request`, if any,
-    /// may act once more and stays in the unit file.
+    /// is rearmed and stays in the unit file.
     pub fn start(&mut self, host: usize, request: Request) -> Result {
         let flag = &mut self.hosts[host].flag;
         if request != Request::None {
@@ -312,7 +312,7 @@ impl Cluster {
     fn start_member(&mut self, host: usize, request: Request) -> Result {
         self.crash(host, false);
         self.hosts[host].demoted = false;
-        match self.choose(host, request) {
+        match self.choose_start_mode(host, request) {
             Ok(mode) => {
                 self.log(host, format!("starting in mode {mode:?}"));
                 self.start_in_mode(host, &mode, request)?;
@@ -352,7 +352,7 @@ impl Cluster {
     }
 
     /// Kills a host's manager and restores an earlier copy of its raft data. This is outside raft's
-    /// fault model, so the entries after that copy may be decided again.
+    /// fault model, so different entries may later be committed at the lost indexes.
     pub fn roll_back(&mut self, host: usize, data: Data) {
         self.has_rollback = true;
         self.hashes
@@ -362,7 +362,7 @@ impl Cluster {
     }
 
     /// Restarts a host's manager at a new address.
-    pub fn renumber(&mut self, host: usize) -> Result {
+    pub fn change_address(&mut self, host: usize) -> Result {
         self.hosts[host].addr.push('\'');
         self.start(host, Request::None)
     }
@@ -380,7 +380,7 @@ impl Cluster {
         }
         self.hosts[host].demoted = true;
         let raft_id = self.hosts[host].disk.lock().data.raft_id;
-        self.change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
+        self.request_conf_change(leader, ChangeKind::Remove, self.raft_member(host, raft_id));
     }
 
     /// Makes an applied entry unreadable, if the log has one before the applied index.
@@ -389,7 +389,7 @@ impl Cluster {
         data.sync_state();
         let applied = data.truncated.index + 1..data.state.applied.index;
         if !applied.is_empty() {
-            data.corrupt = Some(self.rng.random_range(applied));
+            data.corrupt_index = Some(self.rng.random_range(applied));
         }
     }
 
@@ -403,7 +403,7 @@ impl Cluster {
             term,
         };
         self.handle(host)?.propose(proposal).ok()?;
-        self.hosts[host].disk.lock().waiting.insert(write);
+        self.hosts[host].disk.lock().unacked_writes.insert(write);
         Some(write)
     }
 
@@ -415,7 +415,7 @@ impl Cluster {
             .push_request(request);
     }
 
-    fn change(&self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
+    fn request_conf_change(&self, leader: usize, mut kind: ChangeKind, member: RaftMember) {
         if kind == ChangeKind::AddLearner && self.disabled == Some(Mechanism::Learners) {
             kind = ChangeKind::Add;
         }
@@ -426,7 +426,7 @@ impl Cluster {
 
     /// Returns the running peers that `host` has a working address for.
     fn known_peers(&self, host: usize) -> Vec<usize> {
-        let members = self.hosts[host].disk.lock().data.last_members();
+        let members = self.hosts[host].disk.lock().data.members_at_log_end();
         let has_address = |peer: usize| {
             self.hosts[host].join_via == Some(peer)
                 || members
@@ -438,7 +438,11 @@ impl Cluster {
             .collect()
     }
 
-    fn choose(&self, host: usize, request: Request) -> std::result::Result<StartMode, StartError> {
+    fn choose_start_mode(
+        &self,
+        host: usize,
+        request: Request,
+    ) -> std::result::Result<StartMode, StartError> {
         let report = |peer| {
             let Member {
                 handle, directory, ..
@@ -459,7 +463,7 @@ impl Cluster {
             epoch: data.epoch.id,
             raft_id: data.raft_id,
             last: data.last(),
-            sole_member: data.last_members().len() == 1,
+            sole_member: data.members_at_log_end().len() == 1,
             ..LocalLog::default()
         };
         start_mode::choose(&StartFacts {
@@ -494,7 +498,7 @@ impl Cluster {
             StartMode::Force { .. } => {
                 self.use_flag(host)?;
                 let data = &mut disk.lock().data;
-                let former: Vec<_> = data.last_members().members().cloned().collect();
+                let former: Vec<_> = data.members_at_log_end().members().cloned().collect();
                 let ids: Vec<_> = former.iter().map(|member| member.raft_id).collect();
                 let (fork, mut hard_state) = (data.last(), data.hard_state.clone());
                 let entries = fork_entries(&own, &ids, fork.index, hard_state.term);
@@ -545,7 +549,7 @@ impl Cluster {
             fresh_id,
         );
         if let Some((kind, member)) = plan.changes.first().cloned() {
-            self.change(leader, kind, member);
+            self.request_conf_change(leader, kind, member);
         }
         plan
     }
@@ -569,7 +573,7 @@ impl Cluster {
             return Ok(());
         };
         let JoinPlan { raft_id, changes } = self.call_join(host, leader, joiner.raft_id, 0);
-        if !changes.is_empty() || self.rng.random_bool(self.loss) {
+        if !changes.is_empty() || self.rng.random_bool(self.loss_probability) {
             self.hosts[host].process = Process::Joining(Joiner { raft_id, ..joiner });
             return Ok(());
         }
@@ -580,7 +584,7 @@ impl Cluster {
             && entered_epochs.contains(&epoch.id)
             && entered_epochs.last() != Some(&epoch.id)
         {
-            return Err(Violation::Returned(name(host)));
+            return Err(Violation::ReturnedToEpoch(name(host)));
         }
         self.enter_epoch(host, epoch.id);
         let old = self.hosts[host].disk.lock().data.clone();
@@ -588,11 +592,11 @@ impl Cluster {
             self.discard(host, Discard::Quarantine)?;
         } else {
             if !self.has_rollback {
-                self.check_holds(&[leader], &old.writes(), host)?;
+                self.check_writes_stored_on(&[leader], &old.writes(), host)?;
             }
             let is_prefix =
                 old.lost.index == 0 && epoch.was_forked_in(old.epoch.id, old.last().term);
-            self.release(host, is_prefix || old.hard_state.commit == 0)?;
+            self.give_up_data(host, is_prefix || old.hard_state.commit == 0)?;
         }
         if std::mem::take(&mut self.hosts[host].interrupt_join) {
             self.log(host, "crashed while joining");
@@ -627,7 +631,7 @@ impl Cluster {
     fn use_flag(&mut self, host: usize) -> Result {
         let flag = self.hosts[host].flag.as_mut().unwrap();
         if std::mem::replace(&mut flag.has_acted, true) {
-            return Err(Violation::ActedTwice(name(host)));
+            return Err(Violation::FlagActedTwice(name(host)));
         }
         if self.disabled != Some(Mechanism::OneShotFlags) {
             flag.state = FlagState::Used;
@@ -644,7 +648,7 @@ impl Cluster {
             ..
         } = disk.lock().data.clone();
         let config = Config {
-            tick: STEP * TICK as u32,
+            tick: STEP * STEPS_PER_TICK as u32,
             election_ticks: 5,
             seed: self.rng.random(),
             reserve_bytes: 0,
@@ -698,7 +702,10 @@ impl Cluster {
             self.call_join(host, leader, hello.raft_id, status.last);
         }
         if leaderless_seconds >= 4
-            && matches!(self.choose(host, Request::None), Ok(StartMode::Rejoin(_)))
+            && matches!(
+                self.choose_start_mode(host, Request::None),
+                Ok(StartMode::Rejoin(_))
+            )
         {
             self.start_member(host, Request::None)?;
         }
@@ -770,7 +777,7 @@ impl Cluster {
     }
 
     fn send(&mut self, from: usize, mut message: raftpb::Message) {
-        let is_lost = self.rng.random_bool(self.loss);
+        let is_lost = self.rng.random_bool(self.loss_probability);
         let sender = self.member(from).unwrap();
         let Some(to) = self.route(from, message.to()).filter(|_| !is_lost) else {
             if message.snapshot.is_some() {
@@ -788,7 +795,7 @@ impl Cluster {
             state
         });
         let hello = sender.directory.hello().clone();
-        let due = self.step + 1 + self.rng.random_range(0..=self.delay);
+        let due = self.step + 1 + self.rng.random_range(0..=self.delay_steps_max);
         self.network.entry(due).or_default().push(Packet {
             from,
             to,
@@ -839,7 +846,7 @@ impl Cluster {
             for host in 0..HOSTS {
                 self.step_member(host)?;
                 if let Process::Joining(joiner) = &self.hosts[host].process
-                    && self.step.is_multiple_of(TICK)
+                    && self.step.is_multiple_of(STEPS_PER_TICK)
                 {
                     self.join(host, joiner.clone())?;
                 }
@@ -869,8 +876,9 @@ impl Cluster {
             .inbox
             .poll(node.wake_on(), node.deadline(now) <= now);
         let result = batch.map(|batch| node.step(batch, now)).transpose();
-        while !self.rng.random_bool(self.loss) && applier.step().unwrap() == ApplyStep::Progressed {
-        }
+        while !self.rng.random_bool(self.loss_probability)
+            && applier.step().unwrap() == ApplyStep::Progressed
+        {}
         let messages = std::mem::take(&mut *outbox.0.lock());
         for message in messages {
             self.send(host, message);
@@ -883,7 +891,7 @@ impl Cluster {
                 self.log(host, "removed");
                 self.crash(host, false);
                 let is_consistent = self.hosts[host].disk.lock().data.lost.index == 0;
-                self.release(host, is_consistent)?;
+                self.give_up_data(host, is_consistent)?;
                 if !self.hosts[host].demoted {
                     self.start_member(host, Request::None)?;
                 }
@@ -900,7 +908,8 @@ impl Cluster {
 
     // Invariants
 
-    /// Checks that members of one epoch have the same state at each index.
+    /// Records the host's acknowledged writes, and checks that members of one epoch have the same
+    /// state at each index.
     fn check_applied(&mut self, host: usize) -> Result {
         let disk = &mut *self.hosts[host].disk.lock();
         if disk.hashes.is_empty() {
@@ -949,11 +958,12 @@ impl Cluster {
         let needed = copies.fold(&writes - &self.discarded_writes, |needed, copy| {
             &needed - copy
         });
-        self.check_holds(&Vec::from_iter(0..HOSTS), &needed, host)
+        self.check_writes_stored_on(&Vec::from_iter(0..HOSTS), &needed, host)
     }
 
-    /// Gives up a host's raft data without an operator's command, which evicts no other copy.
-    fn release(&mut self, host: usize, is_superseded: bool) -> Result {
+    /// Gives up a host's raft data without an operator's command. The data is quarantined unless
+    /// `is_superseded`, and no older copy is evicted.
+    fn give_up_data(&mut self, host: usize, is_superseded: bool) -> Result {
         if !is_superseded {
             let writes = self.hosts[host].disk.lock().data.writes();
             self.hosts[host].quarantine.push(writes);
@@ -962,7 +972,12 @@ impl Cluster {
     }
 
     /// Checks that each of the acknowledged `writes` of `host` is on one of the `holders`.
-    fn check_holds(&self, holders: &[usize], writes: &BTreeSet<u64>, host: usize) -> Result {
+    fn check_writes_stored_on(
+        &self,
+        holders: &[usize],
+        writes: &BTreeSet<u64>,
+        host: usize,
+    ) -> Result {
         let stored_writes: BTreeSet<_> = holders
             .iter()
             .flat_map(|peer| self.hosts[*peer].disk.lock().data.writes())
@@ -1012,7 +1027,7 @@ impl Cluster {
     /// Ends message loss and disk faults, but not partitions or outages. Checks that each connected
     /// majority then commits a write, on a leader that has all acknowledged writes of its epoch.
     pub fn check_liveness(&mut self) -> Result {
-        (self.loss, self.delay) = (0.0, 0);
+        (self.loss_probability, self.delay_steps_max) = (0.0, 0);
         for host in &self.hosts {
             host.disk.lock().fault = None;
         }
@@ -1026,9 +1041,12 @@ impl Cluster {
             self.run(SECOND / 2)?;
             for (probe, leader) in probes.drain(..).filter(|(probe, _)| self.is_acked(*probe)) {
                 let epoch = self.acked[&probe];
-                let earlier = self.acked.range(..probe).filter(|(_, of)| **of == epoch);
+                let earlier = self
+                    .acked
+                    .range(..probe)
+                    .filter(|(_, acked_in)| **acked_in == epoch);
                 if self.leader_term(leader).is_some() {
-                    self.check_holds(
+                    self.check_writes_stored_on(
                         &[leader],
                         &earlier.map(|(write, _)| *write).collect(),
                         leader,
@@ -1040,7 +1058,9 @@ impl Cluster {
                 .find(|host| !live_epochs.contains(&self.epoch(*host)) && self.has_majority(*host))
             {
                 None => return Ok(()),
-                Some(host) if self.step >= deadline => return Err(Violation::NoLeader(name(host))),
+                Some(host) if self.step >= deadline => {
+                    return Err(Violation::NoProgress(name(host)));
+                }
                 Some(_) => {}
             }
         }

@@ -41,12 +41,13 @@ pub struct State {
 pub struct Data {
     pub raft_id: u64,
     pub epoch: Epoch,
+    /// The position just before the first of `entries`.
     pub truncated: LogPosition,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     pub state: State,
     /// The index of an unreadable entry.
-    pub corrupt: Option<u64>,
+    pub corrupt_index: Option<u64>,
     /// See [`LogStore::lost_position`].
     pub lost: LogPosition,
     pub term_starts: TermStarts,
@@ -76,7 +77,7 @@ impl Data {
     }
 
     /// Returns the configuration at the end of the log.
-    pub fn last_members(&self) -> Members {
+    pub fn members_at_log_end(&self) -> Members {
         let mut members = Members::from(&self.state.membership);
         for entry in &self.entries {
             if entry.index > self.state.applied.index && entry.entry_type != EntryType::EntryNormal
@@ -106,7 +107,7 @@ impl Data {
         self.synced_state = self.state.clone();
     }
 
-    /// Drops what a crash loses, then recovers as opening the real stores does.
+    /// Drops the unsynced data that a crash loses, then mimics the recovery in `RaftStores::open`.
     pub fn crash(&mut self, power_loss: bool) {
         if power_loss {
             self.state = self.synced_state.clone();
@@ -127,7 +128,7 @@ impl Data {
     }
 
     fn entry(&self, index: u64) -> Result<&Entry, DiskError> {
-        if self.corrupt == Some(index) {
+        if self.corrupt_index == Some(index) {
             return Err(DiskError::Broken(format!("entry {index} is corrupt")));
         }
         Ok(&self.entries[(index - self.truncated.index - 1) as usize])
@@ -155,7 +156,7 @@ pub struct DiskState {
     /// The last received snapshot.
     pub spool: Option<State>,
     /// Writes whose clients wait for a response.
-    pub waiting: BTreeSet<u64>,
+    pub unacked_writes: BTreeSet<u64>,
     /// Writes acknowledged since `Cluster::check_applied` last ran.
     pub acked: Vec<u64>,
     /// The index and state hash of each entry applied since `Cluster::check_applied` last ran.
@@ -300,7 +301,7 @@ impl StateMachine for Disk {
                         let write = decode_write(&data).unwrap();
                         write.hash(&mut hasher);
                         state.writes.push(write);
-                        disk.acked.extend(disk.waiting.take(&write));
+                        disk.acked.extend(disk.unacked_writes.take(&write));
                     }
                 }
                 (state.applied, state.hash) = (LogPosition { index, term }, hasher.finish());
@@ -312,7 +313,7 @@ impl StateMachine for Disk {
     fn begin_term(&mut self, _: u64) {}
 
     fn end_term(&mut self, _: ProposeError) {
-        self.lock().waiting.clear();
+        self.lock().unacked_writes.clear();
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {

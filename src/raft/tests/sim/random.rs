@@ -24,7 +24,7 @@ enum Action {
     Partition,
     Heal,
     DegradeNetwork,
-    Renumber,
+    ChangeAddress,
     Demote,
     Wipe,
     Force,
@@ -35,13 +35,13 @@ enum Action {
 }
 
 /// Actions that every seed uses, with their weights.
-const BASE: [(Action, u32); 3] = [
+const BASE_ACTIONS: [(Action, u32); 3] = [
     (Action::Start, 14),
     (Action::Heal, 3),
     (Action::CheckLiveness, 5),
 ];
 /// Each seed uses a random subset of these, so that rare combinations are not drowned out.
-const FAULTS: [(Action, u32); 15] = [
+const FAULT_ACTIONS: [(Action, u32); 15] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
     (Action::Disk(Fault::PowerLoss), 2),
@@ -50,7 +50,7 @@ const FAULTS: [(Action, u32); 15] = [
     (Action::Corrupt, 2),
     (Action::Partition, 5),
     (Action::DegradeNetwork, 4),
-    (Action::Renumber, 2),
+    (Action::ChangeAddress, 2),
     (Action::Demote, 5),
     (Action::Wipe, 1),
     (Action::Force, 3),
@@ -71,10 +71,10 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
         Action::Partition => cluster.hosts[host].partition = cluster.rng.random_range(1..3),
         Action::Heal => cluster.hosts.iter_mut().for_each(|host| host.partition = 0),
         Action::DegradeNetwork => {
-            cluster.loss = cluster.rng.random_range(0.0..0.4);
-            cluster.delay = cluster.rng.random_range(0..SECOND / 2);
+            cluster.loss_probability = cluster.rng.random_range(0.0..0.4);
+            cluster.delay_steps_max = cluster.rng.random_range(0..SECOND / 2);
         }
-        Action::Renumber => cluster.renumber(host)?,
+        Action::ChangeAddress => cluster.change_address(host)?,
         Action::Demote => cluster.demote(host),
         Action::Wipe => cluster.wipe(host)?,
         Action::Force => cluster.start(host, Request::ForceNewCluster)?,
@@ -88,8 +88,12 @@ fn perform(cluster: &mut Cluster, action: Action, host: usize) -> Result {
 
 fn simulate(cluster: &mut Cluster) -> Result {
     let hosts = cluster.rng.random_range(2..=HOSTS);
-    let mut actions = BASE.to_vec();
-    actions.extend(FAULTS.iter().filter(|_| cluster.rng.random_bool(0.6)));
+    let mut actions = BASE_ACTIONS.to_vec();
+    actions.extend(
+        FAULT_ACTIONS
+            .iter()
+            .filter(|_| cluster.rng.random_bool(0.6)),
+    );
     for host in 0..cluster.rng.random_range(1..=hosts) {
         cluster.start(host, Request::None)?;
         cluster.run(SECOND)?;
@@ -105,6 +109,7 @@ fn simulate(cluster: &mut Cluster) -> Result {
         // After a short gap the next action interrupts this one; a long gap lets it complete.
         let gap = *[8, 2 * SECOND].choose(&mut cluster.rng).unwrap();
         for _ in 0..cluster.rng.random_range(0..gap) {
+            // The range is oversized, so that at most half of the steps attempt a write.
             let host = cluster.rng.random_range(0..2 * HOSTS);
             if host < hosts {
                 cluster.write(host);
@@ -135,6 +140,7 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
                 cluster.start(host, Request::None)?;
             }
         }
+        // Force a recovery about every 8 s for as long as there is no leader.
         if may_need_force && leaderless_seconds % 8 == 7 {
             let has_data =
                 |host: &usize| cluster.hosts[*host].disk.lock().data.hard_state.commit > 0;
@@ -177,6 +183,7 @@ fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
 fn invariants_hold_under_random_faults() {
     let seeds = match std::env::var("SWARM_SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).unwrap(),
+        // `SWARM_TEST_SCALE` is at least 1, as in `make soak`.
         Err(_) if scaled(100) >= 100 => 0..SOAK_SEEDS,
         Err(_) => 0..SEEDS,
     };
@@ -202,7 +209,7 @@ fn violations_without(mechanism: Mechanism) -> impl Iterator<Item = Violation> {
 fn quorum_is_lost_without_learners() {
     assert!(
         violations_without(Mechanism::Learners)
-            .any(|violation| matches!(violation, Violation::NoLeader(_)))
+            .any(|violation| matches!(violation, Violation::NoProgress(_)))
     );
 }
 
@@ -218,22 +225,22 @@ fn writes_are_lost_without_the_epoch_check() {
 fn majority_elects_no_leader_without_the_handshake() {
     assert!(
         violations_without(Mechanism::Handshake)
-            .any(|violation| matches!(violation, Violation::NoLeader(_)))
+            .any(|violation| matches!(violation, Violation::NoProgress(_)))
     );
 }
 
 #[test]
-fn abandoned_side_is_joined_without_the_epoch_history() {
+fn host_returns_to_an_abandoned_epoch_without_the_epoch_history() {
     assert!(
         violations_without(Mechanism::EpochHistory)
-            .any(|violation| matches!(violation, Violation::Returned(_)))
+            .any(|violation| matches!(violation, Violation::ReturnedToEpoch(_)))
     );
 }
 
 #[test]
-fn flag_acts_twice_without_its_record() {
+fn one_shot_flag_acts_twice_if_its_use_is_not_recorded() {
     assert!(
         violations_without(Mechanism::OneShotFlags)
-            .any(|violation| matches!(violation, Violation::ActedTwice(_)))
+            .any(|violation| matches!(violation, Violation::FlagActedTwice(_)))
     );
 }

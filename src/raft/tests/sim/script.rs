@@ -53,7 +53,7 @@ impl Script {
             "kill" => cluster.crash(host, false),
             "cut_power" => cluster.crash(host, true),
             "demote" => cluster.demote(host),
-            "renumber" => cluster.renumber(host)?,
+            "renumber" => cluster.change_address(host)?,
             "partition" => cluster.hosts[host].partition = 1,
             "heal" => cluster.hosts[host].partition = 0,
             "fill_log" => disk.lock().fault = Some(Fault::LogFull),

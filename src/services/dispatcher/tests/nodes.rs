@@ -1,4 +1,7 @@
 //! Tests of node states and task orphaning.
+//!
+//! By default the heartbeat period is 4.5 to 5.5 s. A silent node is down after three periods (at
+//! most 16.5 s), or after six (27 to 33 s) if it has not registered with the current leader.
 
 use super::*;
 use crate::services::dispatcher::settings::HEARTBEAT_GRACE_LABEL;
@@ -18,7 +21,7 @@ fn short_period() -> Option<DispatcherConfig> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_node_is_down_within_three_periods() {
+async fn silent_node_is_disconnected_then_down() {
     let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     harness
         .change::<Cluster>(CLUSTER, |cluster| {
@@ -178,7 +181,7 @@ async fn new_leader_marks_nodes_unknown_unless_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_leader_outwaits_agent_backoff_with_a_short_period() {
+async fn new_leader_allows_time_to_reconnect_despite_a_short_period() {
     let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
     harness
         .change::<Cluster>(CLUSTER, |cluster| {
@@ -186,6 +189,7 @@ async fn new_leader_outwaits_agent_backoff_with_a_short_period() {
         })
         .await;
     harness.lead().await;
+    // `RECONNECT_TIME` is 20 s.
     tokio::time::sleep(seconds(18)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Unknown);
     tokio::time::sleep(seconds(3)).await;
@@ -205,6 +209,7 @@ async fn node_behind_a_hung_follower_has_time_to_reconnect() {
         caller.forwarded_by = Some(forwarder.to_owned());
         harness.dispatcher.session(request).await.unwrap();
     }
+    // Both nodes stay silent for 30 s. Only n1 gets the extra 20 s of `RECONNECT_TIME`.
     for _ in 0..6 {
         harness.heartbeat("alive", &session_id).await.unwrap();
         tokio::time::sleep(seconds(5)).await;
@@ -328,11 +333,12 @@ async fn returning_node_keeps_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn down_time_survives_leader_change() {
+async fn leader_change_does_not_restart_the_orphaning_delay() {
     // Without a proposer, the store preserves timestamps.
     let mut harness =
         Harness::with_store(TestStore::without_proposer(), Settings::default(), &[]).await;
     let mut down = node("n1", NodeState::Down);
+    // Tasks are orphaned after a day.
     let almost_a_day_ago = std::time::SystemTime::now() - (seconds(86_400) - seconds(60));
     down.meta.get_or_insert_default().updated_at =
         Some(crate::api::time::from_system(almost_a_day_ago));

@@ -44,6 +44,7 @@ async fn anonymous_caller_is_rejected() {
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
          no client certificates in request",
     );
+    // A request without a `Caller` has bypassed authorization, which is an internal error.
     let unidentified = Request::new(HeartbeatRequest::default());
     let status = harness
         .dispatcher
@@ -62,14 +63,14 @@ async fn each_registration_gets_new_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_is_ended_until_it_avoids_the_given_managers() {
+async fn move_session_off_ends_sessions_forwarded_by_the_given_managers() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
-    let has_moved = || {
+    let try_move_session = || {
         harness
             .dispatcher
             .move_session_off("n1", &["engine".into()], seconds(90))
     };
-    assert!(!has_moved());
+    assert!(!try_move_session());
     // More registrations than the rate limit allows.
     for _ in 0..5 {
         let mut request = request_from("n1", SessionRequest::default());
@@ -84,13 +85,14 @@ async fn session_is_ended_until_it_avoids_the_given_managers() {
             .await
             .unwrap()
             .into_inner();
-        assert!(!has_moved());
+        assert!(!try_move_session());
         read_to_end(&mut feed).await;
     }
+    // Still within the 90 s of grace.
     tokio::time::sleep(seconds(80)).await;
     assert_ne!(harness.node_status("n1").0, NodeState::Down);
     let (session_id, _feed) = harness.register("n1").await;
-    assert!(has_moved());
+    assert!(try_move_session());
     harness.heartbeat("n1", &session_id).await.unwrap();
     tokio::time::sleep(seconds(30)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Down);
@@ -108,6 +110,7 @@ async fn registrations_are_rate_limited() {
         Code::Unavailable,
         text,
     );
+    // The count resets after 8 s.
     tokio::time::sleep(millis(8100)).await;
     harness.register("n1").await;
     let totals = harness.dispatcher.totals();
@@ -128,6 +131,7 @@ async fn single_registration_is_written_promptly() {
     for _ in 0..scaled(1000) {
         let start = Instant::now();
         harness.register("n1").await;
+        // Twice the maximum batching delay.
         assert!(start.elapsed() <= millis(200), "{:?}", start.elapsed());
         tokio::time::sleep(seconds(1)).await;
     }
@@ -150,7 +154,7 @@ async fn concurrent_registrations_share_writes() {
     assert_eq!(harness.dispatcher.registered_count(), Some(200));
     assert!(
         harness.log_entry_count() - before <= 4,
-        "registrations share their writes"
+        "200 registrations should share a few log entries"
     );
 }
 
@@ -244,7 +248,7 @@ async fn each_change_sends_complete_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn manager_list_is_never_empty() {
+async fn empty_manager_list_is_never_sent() {
     let harness = Harness::new(Settings::default(), ONE_NODE).await;
     harness.managers.send_replace(Vec::new());
     let mut harness = harness;
@@ -406,6 +410,7 @@ async fn node_expires_after_abandoned_registration() {
     harness.store.release();
     tokio::time::sleep(seconds(1)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Ready);
+    // Three heartbeat periods take at most 16.5 s.
     tokio::time::sleep(seconds(17)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
