@@ -113,7 +113,7 @@ impl ActiveTerm {
             store: term.store.clone(),
             assignment_loads: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
             registrations: Arc::new(Semaphore::new(settings.registrations_max)),
-            pacer: Pacer::new(settings.assignment_wait_max),
+            pacer: Pacer::default(),
             settings,
             registry,
             writer,

@@ -1,53 +1,51 @@
-//! Batching of stream events by time and count.
+//! Batching of stream events, and backpressure on the messages to agents.
 //!
-//! All streams of a term share one [`Pacer`]. Under light load messages are sent almost
-//! immediately. Under heavy load each stream waits for a time slot and accumulates events, which
-//! bounds the message rate.
+//! Every message causes status reports, which compete with heartbeats for the runtime. All streams
+//! of a term therefore share one [`Pacer`]. Under light load a message is sent almost immediately.
+//! Under heavy load each stream waits in a queue and accumulates events, so messages become fewer
+//! and larger.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
+use futures::future::{BoxFuture, FutureExt as _};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
 
-/// Interval between slots. It is deliberately longer than a send takes: agents that receive more
-/// tasks at once also report more statuses at once, which saves store writes.
-const SLOT_INTERVAL: Duration = Duration::from_millis(2);
+/// At most this many batches become due per [`PERMIT_HOLD_TIME`]: 500 per second.
+const PERMITS: usize = 16;
+const PERMIT_HOLD_TIME: Duration = Duration::from_millis(32);
 
-/// An allocator of consecutive send slots.
-#[derive(Debug)]
-pub struct Pacer {
-    /// Maximum wait for a slot.
-    wait_max: Duration,
-    next_slot: Mutex<Option<Instant>>,
+/// A first-come, first-served rate limiter that slows down when the runtime is overloaded.
+///
+/// Each permit is returned by a tokio task, which waits in the same run queues as requests do. The
+/// rate thus falls as their latency rises, long before heartbeats time out.
+#[derive(Debug, Clone)]
+pub struct Pacer(Arc<Semaphore>);
+
+impl Default for Pacer {
+    fn default() -> Pacer {
+        Pacer(Arc::new(Semaphore::new(PERMITS)))
+    }
 }
 
 impl Pacer {
-    pub fn new(wait_max: Duration) -> Pacer {
-        Pacer {
-            wait_max,
-            next_slot: Mutex::new(None),
-        }
-    }
-
-    /// Reserves a send time for a message whose first event occurs at `now`.
-    fn reserve_slot(&self, now: Instant) -> Instant {
-        let earliest = now + MIN_DELAY.min(self.wait_max);
-        let latest = now + self.wait_max;
-        let mut next_slot = self.next_slot.lock();
-        let slot = next_slot.map_or(earliest, |next_slot| next_slot.clamp(earliest, latest));
-        *next_slot = Some(slot + SLOT_INTERVAL);
-        slot
+    /// Waits until a message may be sent: for at most one message of every other stream.
+    async fn wait(self) {
+        let permit = self.0.acquire_owned().await;
+        tokio::spawn(sleep(PERMIT_HOLD_TIME).map(|()| drop(permit)));
     }
 }
 
-/// The number of relevant events since the last message, and the next send time.
+/// The number of relevant events since the last message, and the wait before the next one.
 pub struct Batching {
     events_max: usize,
     events: usize,
-    due: Option<Instant>,
+    /// Stored, so that cancelling [`Batching::due`] keeps the place in the pacer's queue.
+    wait: Option<BoxFuture<'static, ()>>,
 }
 
 impl Batching {
@@ -55,77 +53,98 @@ impl Batching {
         Batching {
             events_max,
             events: 0,
-            due: None,
+            wait: None,
         }
     }
 
     /// Counts an event; the first one reserves a send slot. Returns whether the batch is full.
     pub fn record_event(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
-        self.due
-            .get_or_insert_with(|| pacer.reserve_slot(Instant::now()));
+        self.wait.get_or_insert_with(|| {
+            let pacer = pacer.clone();
+            sleep(MIN_DELAY).then(|()| pacer.wait()).boxed()
+        });
         self.events >= self.events_max
     }
 
-    /// Waits until the batch is due. Never completes while it is empty.
-    pub async fn due(&self) {
-        crate::runtime::sleep_until(self.due).await;
+    /// Waits until the batch is due, and starts a new one. Never completes while it is empty.
+    pub async fn due(&mut self) {
+        match &mut self.wait {
+            Some(wait) => wait.await,
+            None => std::future::pending().await,
+        }
+        self.reset();
     }
 
     /// Starts a new batch.
     pub fn reset(&mut self) {
         self.events = 0;
-        self.due = None;
+        self.wait = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::future::join_all;
+    use tokio::time::{Instant, advance, timeout};
+
     use super::*;
 
-    const WAIT_MAX: Duration = Duration::from_millis(100);
+    /// Returns when the batches of 1,000 streams become due, in order. After `MIN_DELAY`, the
+    /// runtime runs no task for the duration of `stall`.
+    async fn due_times(pacer: &Pacer, stall: Duration) -> Vec<Duration> {
+        let start = Instant::now();
+        let streams = (0..1000).map(|_| async {
+            let mut batching = Batching::new(100);
+            batching.record_event(pacer);
+            batching.due().await;
+            start.elapsed()
+        });
+        let stall = sleep(2 * MIN_DELAY).then(|()| advance(stall));
+        let (mut times, ()) = tokio::join!(join_all(streams), stall);
+        times.sort();
+        times
+    }
 
     #[tokio::test(start_paused = true)]
     async fn later_events_do_not_delay_batch() {
-        let pacer = Pacer::new(WAIT_MAX);
+        let pacer = Pacer::default();
         let mut batching = Batching::new(100);
         for _ in 0..3 {
             let start = Instant::now();
             assert!(!batching.record_event(&pacer));
-            tokio::time::sleep(MIN_DELAY / 2).await;
+            sleep(MIN_DELAY / 2).await;
             assert!(!batching.record_event(&pacer));
             batching.due().await;
-            batching.reset();
             assert_eq!(start.elapsed(), MIN_DELAY);
-            tokio::time::sleep(WAIT_MAX).await;
         }
-        let waited = tokio::time::timeout(Duration::from_secs(3600), batching.due()).await;
+        let waited = timeout(Duration::from_secs(3600), batching.due()).await;
         assert!(waited.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_are_paced_up_to_max_wait() {
-        let pacer = Pacer::new(WAIT_MAX);
-        let start = Instant::now();
-        let mut streams: Vec<Batching> = (0..1000).map(|_| Batching::new(100)).collect();
-        let mut deadlines = Vec::new();
-        for stream in &mut streams {
-            stream.record_event(&pacer);
-            deadlines.extend(stream.due.map(|due| due - start));
-        }
-        assert_eq!(deadlines[0], MIN_DELAY);
-        assert_eq!(deadlines[10], MIN_DELAY + 10 * SLOT_INTERVAL);
-        assert_eq!(deadlines.last(), Some(&WAIT_MAX));
-        tokio::time::sleep(2 * WAIT_MAX).await;
-        assert_eq!(
-            pacer.reserve_slot(Instant::now()),
-            Instant::now() + MIN_DELAY
-        );
+    async fn streams_share_one_message_rate() {
+        let pacer = Pacer::default();
+        let times = due_times(&pacer, Duration::ZERO).await;
+        assert_eq!(times[PERMITS - 1], MIN_DELAY);
+        assert_eq!(times[PERMITS], MIN_DELAY + PERMIT_HOLD_TIME);
+        assert_eq!(times[60 * PERMITS], MIN_DELAY + 60 * PERMIT_HOLD_TIME);
+
+        sleep(PERMIT_HOLD_TIME).await;
+        assert_eq!(due_times(&pacer, Duration::ZERO).await[0], MIN_DELAY);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn record_event_reports_a_full_batch() {
-        let pacer = Pacer::new(WAIT_MAX);
+    async fn stalled_runtime_is_not_followed_by_a_burst() {
+        let stall = Duration::from_secs(3);
+        let times = due_times(&Pacer::default(), stall).await;
+        assert!(times[PERMITS] > stall);
+        assert_eq!(times[2 * PERMITS], times[PERMITS] + PERMIT_HOLD_TIME);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_batch_is_due_immediately() {
+        let pacer = Pacer::default();
         let mut batching = Batching::new(3);
         let mut record_event = || batching.record_event(&pacer);
         assert_eq!(

@@ -67,8 +67,6 @@ pub struct Settings {
     pub write_wait_max: Duration,
     /// Maximum number of concurrent registrations.
     pub registrations_max: usize,
-    /// Maximum batching delay for assignment messages.
-    pub assignment_wait_max: Duration,
     /// Number of relevant events that triggers an immediate assignment message.
     pub assignment_events_max: usize,
     /// Maximum open streams per session. An agent uses two, and briefly four when reconnecting.
@@ -91,7 +89,6 @@ impl Default for Settings {
             queued_report_bytes_max: 64 * 1024 * 1024,
             write_wait_max: Duration::from_secs(5),
             registrations_max: 2_000,
-            assignment_wait_max: Duration::from_secs(1),
             assignment_events_max: 100,
             session_streams_max: 8,
             secret_drivers: SecretDrivers::default(),

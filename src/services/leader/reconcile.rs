@@ -21,7 +21,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use std::ops::ControlFlow;
 use tokio::time::Instant;
-use tracing::{debug, error, warn};
+use tracing::{error, info, warn};
 
 use super::{Ready, Term};
 use crate::api::time;
@@ -132,7 +132,7 @@ pub async fn drive<R: Reconciler>(
         match event_loop(&term, &mut reconciler, &mut events).await? {
             LoopExit::TermEnded => return Ok(()),
             LoopExit::Lagged => {
-                debug!(service = reconciler.name(), "missed events; reloading");
+                info!(service = reconciler.name(), "missed events; reloading");
             }
             LoopExit::StoreFailed(failure) => {
                 if started.elapsed() > RETRY_MAX {
@@ -191,7 +191,7 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
             bail!("{name}: store closed during load");
         }
         if watch_error.is_some() {
-            debug!(service = name, "too many changes during load; reloading");
+            warn!(service = name, "too many changes during load; reloading");
             continue;
         }
         events.since = applied;
@@ -264,7 +264,10 @@ async fn event_loop<R: Reconciler>(
     let mut started = Instant::now();
     let mut cooldown_end = started;
     loop {
-        if in_flight.is_none() {
+        // One poll of the work can write several entries, so taking one event per iteration would
+        // overflow the subscription. An error is returned again by `recv` below.
+        let is_current = events.catch_up(reconciler, term.store.applied()).is_ok();
+        if is_current && in_flight.is_none() {
             let now = Now::system();
             if reconciler
                 .next_due()
