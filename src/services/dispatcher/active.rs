@@ -113,7 +113,7 @@ impl ActiveTerm {
             store: term.store.clone(),
             assignment_loads: Arc::new(Semaphore::new(ASSIGNMENT_LOADS_MAX)),
             registrations: Arc::new(Semaphore::new(settings.registrations_max)),
-            pacer: Pacer::default(),
+            pacer: Pacer::new(writer.backlogged()),
             settings,
             registry,
             writer,

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
@@ -56,7 +57,8 @@ enum Kind {
 type Key = (Kind, Arc<str>);
 
 enum PendingChange {
-    Task(Arc<Task>),
+    /// An encoded task. Many may wait for the pacer, and a decoded one takes kilobytes.
+    Task(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
     Remove,
@@ -101,17 +103,20 @@ impl AssignmentSet {
         if state < TaskState::Assigned as i32 {
             return Ok(false);
         }
-        let fingerprint = fingerprint(task);
+        let encoded = task.encode_to_vec();
+        let fingerprint = fingerprint(&encoded);
         let live = state <= TaskState::Running as i32;
         let Some((id, mut sent)) = self.tasks.remove_entry(task.id.as_str()) else {
-            return self.add(task, fingerprint, live, source).map(|()| true);
+            return self
+                .add(task, encoded, fingerprint, live, source)
+                .map(|()| true);
         };
         let unchanged = sent.fingerprint == fingerprint;
         // Agents do not need status changes, which they reported themselves. `ASSIGNED` is the
         // exception: the scheduler sets it.
         let resend = !unchanged || state == TaskState::Assigned as i32;
         if resend {
-            let pending = PendingChange::Task(Arc::clone(task));
+            let pending = PendingChange::Task(encoded);
             self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         }
         let mut unused = BTreeSet::new();
@@ -190,6 +195,7 @@ impl AssignmentSet {
     fn add(
         &mut self,
         task: &Arc<Task>,
+        encoded: Vec<u8>,
         fingerprint: Fingerprint,
         live: bool,
         source: &impl DependencySource,
@@ -199,7 +205,7 @@ impl AssignmentSet {
         if live {
             self.acquire(&id, &dependencies, source)?;
         }
-        let pending = PendingChange::Task(Arc::clone(task));
+        let pending = PendingChange::Task(encoded);
         self.pending.insert((Kind::Task, Arc::clone(&id)), pending);
         let sent = SentTask {
             fingerprint,
@@ -291,21 +297,29 @@ fn dependencies(task: &Task) -> BTreeSet<Key> {
 }
 
 /// Hashes the fields of a task that matter to the agent.
-pub fn fingerprint(task: &Task) -> Fingerprint {
-    let content = Task {
-        meta: None,
-        status: None,
-        ..task.clone()
-    };
-    XxHash3_64::oneshot(&content.encode_to_vec())
+pub fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
+    const META_FIELD: u32 = 2;
+    const STATUS_FIELD: u32 = 9;
+    let mut content = Vec::with_capacity(encoded_task.len());
+    let mut rest = encoded_task;
+    while let field_start @ [_, ..] = rest
+        && let Ok((field, wire_type)) = decode_key(&mut rest)
+        && skip_field(wire_type, field, &mut rest, DecodeContext::default()).is_ok()
+    {
+        if field != META_FIELD && field != STATUS_FIELD {
+            content.extend(&field_start[..field_start.len() - rest.len()]);
+        }
+    }
+    XxHash3_64::oneshot(&content)
 }
 
 fn to_wire_change(key: Key, pending: PendingChange) -> AssignmentChange {
     let (kind, id) = key;
     let id = id.to_string();
     let (item, action) = match pending {
-        PendingChange::Task(task) => (
-            Item::Task(Arc::unwrap_or_clone(task)),
+        // Decoding what this module encoded cannot fail.
+        PendingChange::Task(encoded) => (
+            Item::Task(Task::decode(encoded.as_slice()).unwrap_or_default()),
             AssignmentAction::Update,
         ),
         PendingChange::Secret(secret) => (

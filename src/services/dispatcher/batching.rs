@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
 
 /// Minimum delay, so that simultaneous events share a message.
 const MIN_DELAY: Duration = Duration::from_millis(2);
@@ -19,24 +19,37 @@ const MIN_DELAY: Duration = Duration::from_millis(2);
 const PERMITS: usize = 16;
 const PERMIT_HOLD_TIME: Duration = Duration::from_millis(32);
 
-/// A first-come, first-served rate limiter that slows down when the runtime is overloaded.
+/// Maximum additional time that a permit is held while status reports are backlogged.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A first-come, first-served rate limiter that slows down when the manager is overloaded.
 ///
 /// Each permit is returned by a tokio task, which waits in the same run queues as requests do. The
-/// rate thus falls as their latency rises, long before heartbeats time out.
+/// rate thus falls as their latency rises, long before heartbeats time out. It also falls while the
+/// store cannot keep up with the status reports.
 #[derive(Debug, Clone)]
-pub struct Pacer(Arc<Semaphore>);
-
-impl Default for Pacer {
-    fn default() -> Pacer {
-        Pacer(Arc::new(Semaphore::new(PERMITS)))
-    }
+pub struct Pacer {
+    permits: Arc<Semaphore>,
+    reports_backlogged: watch::Receiver<bool>,
 }
 
 impl Pacer {
-    /// Waits until a message may be sent: for at most one message of every other stream.
-    async fn wait(self) {
-        let permit = self.0.acquire_owned().await;
-        tokio::spawn(sleep(PERMIT_HOLD_TIME).map(|()| drop(permit)));
+    pub fn new(reports_backlogged: watch::Receiver<bool>) -> Pacer {
+        Pacer {
+            permits: Arc::new(Semaphore::new(PERMITS)),
+            reports_backlogged,
+        }
+    }
+
+    /// Waits until a message may be sent. At most one message per other stream goes first.
+    async fn wait(mut self) {
+        let permit = self.permits.acquire_owned().await;
+        tokio::spawn(async move {
+            sleep(PERMIT_HOLD_TIME).await;
+            let caught_up = self.reports_backlogged.wait_for(|backlogged| !backlogged);
+            let _ = timeout(BACKLOG_WAIT_MAX, caught_up).await;
+            drop(permit);
+        });
     }
 }
 
@@ -86,12 +99,16 @@ impl Batching {
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
-    use tokio::time::{Instant, advance, timeout};
+    use tokio::time::{Instant, advance};
 
     use super::*;
 
-    /// Returns when the batches of 1,000 streams become due, in order. After `MIN_DELAY`, the
-    /// runtime runs no task for the duration of `stall`.
+    fn pacer_without_backlog() -> Pacer {
+        Pacer::new(watch::channel(false).1)
+    }
+
+    /// Returns the sorted times at which the batches of 1,000 streams become due. Once the first
+    /// are due, the runtime runs no task for the duration of `stall`.
     async fn due_times(pacer: &Pacer, stall: Duration) -> Vec<Duration> {
         let start = Instant::now();
         let streams = (0..1000).map(|_| async {
@@ -108,7 +125,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn later_events_do_not_delay_batch() {
-        let pacer = Pacer::default();
+        let pacer = pacer_without_backlog();
         let mut batching = Batching::new(100);
         for _ in 0..3 {
             let start = Instant::now();
@@ -124,7 +141,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn streams_share_one_message_rate() {
-        let pacer = Pacer::default();
+        let pacer = pacer_without_backlog();
         let times = due_times(&pacer, Duration::ZERO).await;
         assert_eq!(times[PERMITS - 1], MIN_DELAY);
         assert_eq!(times[PERMITS], MIN_DELAY + PERMIT_HOLD_TIME);
@@ -137,14 +154,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_runtime_is_not_followed_by_a_burst() {
         let stall = Duration::from_secs(3);
-        let times = due_times(&Pacer::default(), stall).await;
+        let times = due_times(&pacer_without_backlog(), stall).await;
         assert!(times[PERMITS] > stall);
         assert_eq!(times[2 * PERMITS], times[PERMITS] + PERMIT_HOLD_TIME);
     }
 
     #[tokio::test(start_paused = true)]
+    async fn report_backlog_slows_messages_without_stopping_them() {
+        let backlogged = watch::Sender::new(true);
+        let times = due_times(&Pacer::new(backlogged.subscribe()), Duration::ZERO).await;
+        assert_eq!(
+            times[PERMITS],
+            MIN_DELAY + PERMIT_HOLD_TIME + BACKLOG_WAIT_MAX
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn full_batch_is_due_immediately() {
-        let pacer = Pacer::default();
+        let pacer = pacer_without_backlog();
         let mut batching = Batching::new(3);
         let mut record_event = || batching.record_event(&pacer);
         assert_eq!(

@@ -5,6 +5,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use prost::Message as _;
+
 use super::active::ActiveTerm;
 use super::assignments::{Fingerprint, fingerprint};
 use super::batching::Batching;
@@ -72,7 +74,7 @@ impl TaskStream {
         tasks.retain(|task| observed_state(task) >= TaskState::Assigned as i32);
         self.sent = tasks
             .iter()
-            .map(|task| (task.id.clone(), fingerprint(task)))
+            .map(|task| (task.id.clone(), fingerprint(&task.encode_to_vec())))
             .collect();
         Ok(TasksMessage {
             tasks: tasks.into_iter().map(Arc::unwrap_or_clone).collect(),
@@ -124,6 +126,6 @@ impl TaskStream {
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }
-        sent != Some(&fingerprint(task)) || state == TaskState::Assigned as i32
+        sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
@@ -92,6 +92,8 @@ pub struct Writer {
     queued: Mutex<WriteQueue>,
     flush_needed: Notify,
     drained: Notify,
+    /// True while a full batch is waiting to be written.
+    backlogged: watch::Sender<bool>,
 }
 
 impl Writer {
@@ -111,7 +113,13 @@ impl Writer {
             queued: Mutex::default(),
             flush_needed: Notify::new(),
             drained: Notify::new(),
+            backlogged: watch::Sender::new(false),
         }
+    }
+
+    /// Returns a flag that is set while reports arrive faster than they are written.
+    pub fn backlogged(&self) -> watch::Receiver<bool> {
+        self.backlogged.subscribe()
     }
 
     /// Queues a node update.
@@ -184,6 +192,9 @@ impl Writer {
         put(&mut queued);
         let became_non_empty = was_empty && !queued.is_empty();
         let became_full = !was_full && queued.has_full_batch(&self.settings);
+        if became_full {
+            self.backlogged.send_replace(true);
+        }
         drop(queued);
         if became_non_empty || became_full {
             self.flush_needed.notify_one();
@@ -240,7 +251,11 @@ impl Writer {
 
     /// Writes the queue. Nodes go first because registrations wait for them.
     async fn flush(&self) -> Result<(), StoreError> {
-        let queued = std::mem::take(&mut *self.queued.lock());
+        let queued = {
+            let mut queued = self.queued.lock();
+            self.backlogged.send_replace(false);
+            std::mem::take(&mut *queued)
+        };
         self.drained.notify_waiters();
         let nodes = queued.nodes.into_iter();
         let tasks = queued.tasks.into_values();

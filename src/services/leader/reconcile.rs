@@ -97,7 +97,8 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum number of changes buffered during a load. Each keeps two versions of its object alive.
-const BUFFERED_CHANGES_MAX: usize = 100_000;
+/// Further changes stay in the subscription, which slows bulk writes down.
+const BUFFERED_CHANGES_MAX: usize = 50_000;
 
 /// Time to wait for the term to end after a write fails for lack of leadership.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -135,6 +136,8 @@ pub async fn drive<R: Reconciler>(
                 info!(service = reconciler.name(), "missed events; reloading");
             }
             LoopExit::StoreFailed(failure) => {
+                // An unread subscription would slow other writers down.
+                drop(events);
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
                 }
@@ -154,54 +157,34 @@ pub async fn drive<R: Reconciler>(
 /// buffered during the load; otherwise a busy store would overflow the subscription every time.
 async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result<(R, EventsSince)> {
     let name = reconciler.name();
-    loop {
-        let mut events = EventsSince {
-            events: store.watch(&reconciler.interests()),
-            since: 0,
-        };
-        let view_store = store.clone();
-        let mut loading = tokio::task::spawn_blocking(move || {
-            let loaded = view_store.view(|view| {
-                reconciler.load(view, Now::system())?;
-                Ok::<u64, StoreError>(view.applied())
-            });
-            loaded.map(|applied| (reconciler, applied))
+    let mut events = store.watch(&reconciler.interests()).with_backpressure();
+    let store = store.clone();
+    let mut loading = tokio::task::spawn_blocking(move || {
+        let loaded = store.view(|view| {
+            reconciler.load(view, Now::system())?;
+            Ok::<u64, StoreError>(view.applied())
         });
-        let mut buffered = Vec::new();
-        let mut buffered_changes = 0;
-        let mut watch_error = None;
-        let loaded = loop {
-            tokio::select! {
-                loaded = &mut loading => break loaded,
-                event = events.recv(), if watch_error.is_none() => match event {
-                    Ok(batch) if buffered_changes < BUFFERED_CHANGES_MAX => {
-                        buffered_changes += batch.changes.len();
-                        buffered.push(batch);
-                    }
-                    Ok(batch) => watch_error = Some(RecvError::Lagged(batch.index)),
-                    Err(error) => watch_error = Some(error),
-                },
-            }
-        };
-        let (loaded, applied) = loaded
-            .with_context(|| format!("{name}: load was interrupted"))?
-            .with_context(|| format!("{name}: cannot load state from the store"))?;
-        reconciler = loaded;
-        if watch_error == Some(RecvError::Closed) {
-            bail!("{name}: store closed during load");
-        }
-        if watch_error.is_some() {
-            warn!(service = name, "too many changes during load; reloading");
-            continue;
-        }
-        events.since = applied;
-        for batch in buffered {
-            if batch.index > applied {
-                reconciler.observe(&batch, Now::system());
+        loaded.map(|applied| (reconciler, applied))
+    });
+    let mut buffered = Vec::new();
+    let mut buffered_changes = 0;
+    let loaded = loop {
+        tokio::select! {
+            loaded = &mut loading => break loaded,
+            // A subscription repeats its error, so the event loop handles it.
+            Ok(batch) = events.recv(), if buffered_changes < BUFFERED_CHANGES_MAX => {
+                buffered_changes += batch.changes.len();
+                buffered.push(batch);
             }
         }
-        return Ok((reconciler, events));
+    };
+    let (mut reconciler, since) = loaded
+        .with_context(|| format!("{name}: load was interrupted"))?
+        .with_context(|| format!("{name}: cannot load state from the store"))?;
+    for batch in buffered.iter().filter(|batch| batch.index > since) {
+        reconciler.observe(batch, Now::system());
     }
+    Ok((reconciler, EventsSince { events, since }))
 }
 
 /// A subscription that skips the events already included in a view.
@@ -694,6 +677,42 @@ mod tests {
         fixture.wait_until_marked(21 * 500).await;
         assert!(fixture.loads.load(Ordering::Relaxed) > 1);
         fixture.stop().await.expect("clean shutdown");
+    }
+
+    /// Creates services in one batch, with more changes than a subscription can queue.
+    async fn create_in_bulk(store: &Store) {
+        let ids: Vec<String> = (0..12_000).map(|n| format!("s{n}")).collect();
+        let mut batch = store.batch();
+        let created = update_items(&mut batch, "create", &ids, |tx, id| tx.create(service(id)));
+        created.await.expect("created");
+        batch.commit().await.expect("committed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bulk_write_waits_for_a_slow_subscriber() {
+        let test_store = TestStore::new();
+        let store = test_store.store();
+        let mut events = store.watch(&[Interest::All]).with_backpressure();
+        let read_slowly = async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                events.recv().await.expect("no lag");
+            }
+        };
+        tokio::select! {
+            () = create_in_bulk(&store) => {}
+            () = read_slowly => {}
+        }
+        assert!(events.try_recv().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stuck_subscriber_does_not_stop_a_bulk_write() {
+        let test_store = TestStore::new();
+        let store = test_store.store();
+        let mut events = store.watch(&[Interest::All]).with_backpressure();
+        create_in_bulk(&store).await;
+        assert!(matches!(events.try_recv(), Err(RecvError::Lagged(_))));
     }
 
     #[tokio::test(start_paused = true)]

@@ -220,6 +220,7 @@ impl Batch {
                 self.status.lock().error = Some(error);
                 break;
             }
+            self.store.inner.events.wait_for_subscribers().await;
         }
         self.check_error()
     }

@@ -13,6 +13,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -20,6 +21,11 @@ use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 
 /// Maximum number of changes queued for one subscriber.
 pub const QUEUE_CHANGES_MAX: usize = 10_000;
+/// Number of queued changes above which a subscriber with backpressure delays bulk writes.
+const BACKPRESSURE_CHANGES: usize = 2_000;
+/// Maximum delay per log entry, so that a stuck subscriber cannot stop bulk writes.
+const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_secs(1);
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// One change of one object. `old` is absent for creates and for updates replayed from history;
 /// for a removal `object` is the last stored object.
@@ -138,6 +144,7 @@ struct Subscribers {
     closed: bool,
     queues: HashMap<u64, SharedQueue>,
     by_interest: ByInterest,
+    with_backpressure: SubscriberIds,
 }
 
 type SubscriberIds = BTreeSet<u64>;
@@ -288,6 +295,21 @@ impl Registry {
         }
     }
 
+    /// Waits, for a limited time, while a subscriber with backpressure has a long queue.
+    pub async fn wait_for_subscribers(&self) {
+        let deadline = tokio::time::Instant::now() + BACKPRESSURE_DELAY_MAX;
+        while self.has_backlog() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
+        }
+    }
+
+    fn has_backlog(&self) -> bool {
+        let subscribers = self.subscribers.lock();
+        let ids = subscribers.with_backpressure.iter();
+        ids.filter_map(|id| subscribers.queues.get(id))
+            .any(|queue| queue.lock().changes > BACKPRESSURE_CHANGES)
+    }
+
     /// Ends all subscriptions as lagged, forcing them to resynchronize.
     pub fn force_resync(&self, index: u64) {
         for (_, queue) in self.subscribers.lock().queues.drain() {
@@ -308,6 +330,7 @@ impl Registry {
     fn unsubscribe(&self, subscriber_id: u64, interests: &[Interest]) {
         let mut subscribers = self.subscribers.lock();
         subscribers.queues.remove(&subscriber_id);
+        subscribers.with_backpressure.remove(&subscriber_id);
         for interest in interests {
             subscribers.by_interest.remove(interest, subscriber_id);
         }
@@ -323,6 +346,17 @@ pub struct Subscription {
 }
 
 impl Subscription {
+    /// Makes bulk writes (`Store::batch`) slow down while this subscriber is behind. Only for
+    /// subscribers that never wait for a client and are expensive to resynchronize.
+    pub(crate) fn with_backpressure(self) -> Subscription {
+        self.registry
+            .subscribers
+            .lock()
+            .with_backpressure
+            .insert(self.subscriber_id);
+        self
+    }
+
     /// Waits for the next batch. An error ends the subscription.
     pub async fn recv(&mut self) -> Result<EventBatch, RecvError> {
         poll_fn(|context| {
