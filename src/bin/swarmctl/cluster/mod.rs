@@ -574,12 +574,13 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
     };
     context.control.update_cluster(request).await?;
     if args.rotate_join_token.is_some() {
-        return print_tokens(context).await;
+        print_tokens(context).await?;
     }
     if args.autolock.is_some() || args.rotate_unlock_key {
-        return unlock::print_key(context, false).await;
+        unlock::print_key(context, false).await?;
+    } else if !rotates {
+        print_text(&format!("{}\n", cluster.id))?;
     }
-    print_text(&format!("{}\n", cluster.id))?;
     Ok(())
 }
 
