@@ -49,14 +49,14 @@ pub struct ManagerConfig {
     pub managers: Vec<String>,
     /// The manager named by `--join-addr`, as `host:port`.
     pub join_addr: Option<String>,
-    /// Whether to become the only member of a new raft group. Like the other flags that act once,
-    /// it is ignored at later starts.
+    /// Whether to become the only member of a new raft group. A one-shot flag: once it has acted,
+    /// later starts ignore it.
     pub force_new_cluster: bool,
     /// Whether a forced recovery drops entries beyond the known commit index.
     pub discard_uncommitted: bool,
-    /// Whether to move the raft data aside and join under a new raft ID. Acts once.
+    /// Whether to move the raft data aside and join under a new raft ID. A one-shot flag.
     pub rejoin: bool,
-    /// Whether a sole manager starts although its log lost entries. Acts once.
+    /// Whether a sole manager may start although its log lost entries. A one-shot flag.
     pub accept_log_loss: bool,
     /// The backup schedule.
     pub backups: BackupOptions,

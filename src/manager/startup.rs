@@ -31,7 +31,7 @@ use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::snapshot::Incoming;
 use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
-/// The longest that silent peers delay an ordinary start.
+/// The probe timeout of an ordinary start, which unresponsive peers delay by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
 /// a split brain or lets a copied state directory run beside its original.
@@ -96,14 +96,14 @@ pub async fn start_member(config: &ManagerConfig) -> Result<StartedMember, Manag
         StartMode::Bootstrap => bootstrap(config, data?)?,
         StartMode::Join(target) => join(config, data?, target, &history).await?,
         StartMode::Resume => data?,
-        StartMode::Force { detached } => force(config, data?, *detached).await?,
+        StartMode::Force { detached } => force_new_cluster(config, data?, *detached).await?,
         StartMode::Rejoin(target) => rejoin(config, data, target, &history, request).await?,
     };
     if request == Request::Rejoin {
         OneShotFlag::Rejoin.mark_used(&config.state_dir)?;
     }
     if mode != StartMode::Bootstrap {
-        log_bootstrap_flags(config);
+        log_ignored_bootstrap_flags(config);
     }
     let store = data.store.clone();
     blocking(move || store.upgrade_layout()).await?;
@@ -133,8 +133,7 @@ fn with_used_flag_hint(config: &ManagerConfig, error: ManagerError) -> ManagerEr
     error
 }
 
-/// Logs the flags that apply only when a cluster is created.
-fn log_bootstrap_flags(config: &ManagerConfig) {
+fn log_ignored_bootstrap_flags(config: &ManagerConfig) {
     if config.autolock && config.security.key_file().kek().key().is_none() {
         tracing::warn!(
             remedy = "swarmctl cluster update --autolock",
@@ -316,7 +315,7 @@ async fn choose_mode(
             Ok(StartMode::Force { detached: false })
                 if peers.len() > members.len() / 2 && elapsed < election_timeout_max * 2 => {}
             Ok(StartMode::Force { detached: false }) => {
-                return start_mode::force_beside_engines(&facts, &engines, members.len());
+                return start_mode::check_force_against_engines(&facts, &engines, members.len());
             }
             result => return result,
         }
@@ -377,9 +376,9 @@ async fn join(
     };
     fail::fail_point!("join::responded");
     EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
-    let is_other_member =
+    let id_or_epoch_changed =
         admission.raft_id != raft_id || admission.epoch.id != data.log.epoch()?.id;
-    if is_other_member && data.log.last_index() > 0 {
+    if id_or_epoch_changed && data.log.last_index() > 0 {
         return Err(ManagerError::Removed);
     }
     store_admission(config, data, admission).await
@@ -432,9 +431,9 @@ async fn rejoin(
         .await
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
-    let is_prefix =
+    let group_holds_all_entries =
         consistent_log.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
-    let kind = if is_prefix && !is_requested {
+    let kind = if group_holds_all_entries && !is_requested {
         Kind::Superseded
     } else {
         Kind::Raft
@@ -546,7 +545,7 @@ fn store_raft_id(
 }
 
 /// Makes this manager the only member of a new epoch.
-async fn force(
+async fn force_new_cluster(
     config: &ManagerConfig,
     mut data: OpenData,
     detached: bool,
@@ -595,11 +594,11 @@ async fn launch(
         raft_id,
         config.advertise.to_string(),
     ));
-    // Engines and version 0.1 send no handshake with their address.
+    // Engines and version 0.1 do not announce their address, so start with the listed ones.
     for member in &members {
         directory.record_address(member.raft_id, &member.addr);
     }
-    // A log that does not reach this member's admission may not list the leader either.
+    // If the log ends before the entry that adds this member, it may not list the leader either.
     if members.iter().all(|member| member.raft_id != raft_id)
         && let Some(json) = log.marker(ADMITTED_MARKER)?
     {

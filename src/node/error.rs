@@ -33,7 +33,7 @@ pub enum NodeError {
     #[error("cannot connect to the local control socket: {0}")]
     Control(#[from] ConnectError),
     #[error(transparent)]
-    Key(#[from] KeyError),
+    AgentKey(#[from] KeyError),
     #[error("cannot read the list of managers: {0}")]
     Remotes(std::io::Error),
     #[error("agent stopped: {0}")]
@@ -54,6 +54,7 @@ pub enum NodeError {
     Leave(#[from] LeaveError),
     #[error("the node was interrupted")]
     Interrupted,
+    /// The error that ended the task which supervises the manager.
     #[error("{0}")]
     Supervisor(Arc<NodeError>),
 }

@@ -22,7 +22,7 @@ use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
-/// The longest that an unresponsive `--join-addr` delays a node that has already joined.
+/// The timeout for probing `--join-addr` when a node that has already joined starts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same limit with `--rejoin`, which cannot proceed without that manager anyway.
@@ -58,17 +58,16 @@ pub enum PreflightError {
     UnreadableLog(Box<ManagerError>),
 }
 
-/// The state of a node's identity after [`check_token`].
+/// The state of a node's identity after [`check_join_flags`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum IdentityState {
-    /// The node keeps its identity.
     Kept,
     /// The node was removed from the cluster and must join with the token.
     Quarantined,
 }
 
-/// Returns the first one-shot recovery flag that is given and has not acted yet. Fails if a flag
-/// that has acted was dropped and is now given again.
+/// Returns the first one-shot recovery flag that is given and has not acted yet. Fails if a used
+/// flag was omitted in a later start and is now given again.
 pub fn pending_flag(
     dir: &StateDir,
     flags: [(OneShotFlag, bool); 3],
@@ -93,7 +92,7 @@ pub fn pending_flag(
 /// These flags stay in unit files for years, so an unreachable address or an outdated token is
 /// not an error. The identity of a removed node is quarantined, unless a flag other than `--rejoin`
 /// is `pending`.
-pub async fn check_token(
+pub async fn check_join_flags(
     dir: &StateDir,
     security: &SecurityConfig,
     addr: &str,

@@ -281,7 +281,7 @@ async fn checked_identity(
             addresses::with_default_port(addr),
             JoinToken::parse(token).map_err(StartError::Token)?,
         );
-        let state = preflight::check_token(state_dir, &security, &addr, &token, pending);
+        let state = preflight::check_join_flags(state_dir, &security, &addr, &token, pending);
         if state.await? == IdentityState::Quarantined {
             return Ok((load_identity(config, state_dir).await?, true));
         }

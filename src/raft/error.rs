@@ -32,7 +32,6 @@ pub enum RaftError {
     /// The member failed.
     #[error("the raft member has stopped: {0}")]
     Stopped(String),
-    /// The member could not be started.
     #[error("cannot start the raft member: {0}")]
     Start(String),
 }
@@ -46,13 +45,12 @@ pub enum Fatal {
     /// The state machine rejected a committed entry or could not be written.
     #[error("cannot write the store after entry {applied}: {reason}")]
     Apply { applied: u64, reason: String },
-    /// A committed entry is not supported by this release. Skipping it would diverge from the
-    /// group.
+    /// Skipping a committed entry would make this member's state diverge from the group's.
     #[error(
         "committed log entry {index} of term {term} cannot be processed: {reason}; \
          this manager is probably older than another one in the group: upgrade it"
     )]
-    Entry {
+    UnsupportedEntry {
         index: u64,
         term: u64,
         reason: String,

@@ -33,12 +33,12 @@ const STEP_RESEALED_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// Maximum rows scanned per step. A resumed rotation mostly scans.
 const STEP_ROWS_MAX: usize = 4096;
-/// Minimum delay between steps. The delay is also at least as long as the step, which leaves the
-/// apply thread half of the time.
+/// Minimum delay between steps. The delay is also at least as long as the step, so the apply
+/// thread is blocked at most half of the time.
 const STEP_DELAY_MIN: Duration = Duration::from_millis(1);
 /// Maximum attempts to reseal the log.
 const LOG_ATTEMPTS_MAX: usize = 600;
-const LOG_RETRY_AFTER: Duration = Duration::from_secs(1);
+const LOG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space to preserve. Exceeds the threshold at which the manager rejects writes.
 const RESERVE_BYTES: u64 = 128 << 20;
 /// Maximum number of corrupt rows listed by name.
@@ -211,7 +211,7 @@ fn reseal_log(
             return Ok(entries);
         }
         notify(progress, observe)?;
-        std::thread::sleep(LOG_RETRY_AFTER);
+        std::thread::sleep(LOG_RETRY_INTERVAL);
     }
     Err(RotationError::Log(
         "too many entries are in flight to reseal the log".into(),
@@ -380,7 +380,7 @@ fn set_keys(db: &Arc<Db>, ring: &DekRing) -> Result<(), StoreError> {
     Ok(changes.commit()?)
 }
 
-/// Continues a range after the key `last_key`. Returns true when the range is complete.
+/// Reseals the rows after `last_key` until `step` is full. Returns true if the range is complete.
 fn reseal_range(
     db: &Arc<Db>,
     range: &SealedRange,

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::ids::new_id;
 use tonic::Code;
 
-/// Callers per manager.
-const CALLERS: usize = 2;
+const CALLERS_PER_MANAGER: usize = 2;
 /// The delay between a caller's requests.
 const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -22,7 +21,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(20);
 #[tokio::test(flavor = "multi_thread")]
 async fn random_kills_under_load() {
     let mut group = Group::start(3).await;
-    let load = Load::start(&group.nodes, CALLERS, usize::MAX, CALL_INTERVAL);
+    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, usize::MAX, CALL_INTERVAL);
     let mut slowest = Duration::ZERO;
     for _ in 0..short_or_full(10, 200) {
         let (victim, delay) = {
@@ -59,7 +58,7 @@ async fn cold_start_in_any_order() {
         let name = format!("before-{round}");
         try_create_config(&mut control, &name)
             .await
-            .expect("a write");
+            .expect("create a config");
         kill_together(&mut group.nodes);
         group.nodes[first].spawn();
         tokio::time::sleep(Duration::from_secs(scaled(10) as u64)).await;
@@ -87,7 +86,7 @@ async fn write_overload_causes_no_election() {
     group.nodes[stopped].kill();
     let control = group.nodes[leader].control().await;
     let (written, rejections) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    // Even a tenth of the full count would take 30 seconds.
+    // Not `scaled`, because even a tenth of the full count takes 30 seconds.
     let entries = short_or_full(3_000, 100_000);
     let started = Instant::now();
     let callers = (0..WRITERS).map(|_| {
@@ -109,7 +108,7 @@ async fn write_overload_causes_no_election() {
         })
     });
     for caller in callers.collect::<Vec<_>>() {
-        caller.await.expect("a caller");
+        caller.await.expect("a writer panicked");
     }
     println!(
         "{written:?} done, {rejections:?} refused in {:?}",
@@ -118,7 +117,7 @@ async fn write_overload_causes_no_election() {
     let started = Instant::now();
     try_create_config(&mut control.clone(), "after")
         .await
-        .expect("a write");
+        .expect("create a config");
     assert_within(started.elapsed(), Duration::from_secs(5));
     let status = group.wait_status(leader).await;
     assert_eq!((status.is_leader, status.term), (true, term));
@@ -129,6 +128,7 @@ async fn write_overload_causes_no_election() {
     println!("the follower has caught up after {:?}", started.elapsed());
     wait_applied(&group.nodes);
     let status = group.wait_status(stopped).await;
+    // One more for the config "after".
     let created = written.load(Ordering::Relaxed) + 1;
     assert_eq!(status.object_counts["config"], created as u64);
     let status = group.wait_status(leader).await;

@@ -9,8 +9,7 @@ use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use std::time::{Duration, Instant};
 
-/// Callers per manager.
-const CALLERS: usize = 8;
+const CALLERS_PER_MANAGER: usize = 8;
 /// The delay between a caller's requests.
 const CALL_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay between faults.
@@ -59,7 +58,9 @@ async fn inject_fault(group: &mut Group) {
         0 => group.kill_and_restart(victim).await,
         1 => group.kill_and_restart(leader).await,
         2 => {
-            let victim = *[victim, leader].choose(&mut rand::rng()).expect("one");
+            let victim = *[victim, leader]
+                .choose(&mut rand::rng())
+                .expect("not empty");
             group.nodes[victim].freeze();
             tokio::time::sleep(duration).await;
             group.nodes[victim].thaw();
@@ -87,7 +88,7 @@ async fn inject_fault(group: &mut Group) {
 
 async fn assert_linearizable_under_faults(members: usize, calls: usize) {
     let mut group = Group::start_with_proxies(members).await;
-    let load = Load::start(&group.nodes, CALLERS, calls, CALL_INTERVAL);
+    let load = Load::start(&group.nodes, CALLERS_PER_MANAGER, calls, CALL_INTERVAL);
     let mut faults = 0;
     while load.is_running() {
         inject_fault(&mut group).await;
@@ -98,7 +99,7 @@ async fn assert_linearizable_under_faults(members: usize, calls: usize) {
     assert_linearizable(load.finish().await);
 }
 
-// No acknowledged write is lost, no stale read is served as current.
+// No acknowledged write is lost, and no stale read is served as current.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_managers_are_linearizable() {
     assert_linearizable_under_faults(3, short_or_full(1_500, 30_000)).await;

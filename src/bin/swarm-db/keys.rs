@@ -52,7 +52,7 @@ pub fn parse_node_keys(
     })
 }
 
-/// Returns the key that unlocks a node key file, and the data keys in the file.
+/// Returns the KEK that opens a node key file (empty if it is not locked) and the file's data keys.
 pub fn find_kek(
     content: &[u8],
     name: &str,

@@ -11,9 +11,7 @@ use crate::identity::enroll::join::JoinStage;
 use crate::storage::Store;
 use crate::storage::snapshot::Incoming;
 
-/// The interval between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of a manager that was just admitted.
@@ -26,12 +24,12 @@ pub struct JoinProgress {
 }
 
 impl JoinProgress {
-    /// Logs the remaining stages until the manager is registered.
+    /// Logs the remaining stages until the store lists this node as a ready manager.
     pub async fn log_until_registered(self) {
         self.log_stage(JoinStage::Snapshot, JoinProgress::is_member)
             .await;
         JoinStage::Promotion.begin();
-        self.log_stage(JoinStage::Promotion, JoinProgress::is_registered)
+        self.log_stage(JoinStage::Promotion, JoinProgress::is_ready_manager)
             .await;
         tracing::info!("join completed");
     }
@@ -65,7 +63,7 @@ impl JoinProgress {
         members.iter().any(|member| member.node_id == self.node_id)
     }
 
-    fn is_registered(&self) -> bool {
+    fn is_ready_manager(&self) -> bool {
         let node = self.store.view(|view| view.get::<Node>(&self.node_id));
         node.ok().flatten().is_some_and(|node| {
             let state = node.status.as_ref().map(|status| status.state);

@@ -72,7 +72,7 @@ pub enum Removal {
     /// The peer knows of no removal.
     #[default]
     None,
-    /// The raft ID was removed from a group with this history.
+    /// The raft ID was removed from the peer's group. The term starts identify that group's log.
     Member(TermStarts),
     /// The node was removed from the cluster, and its certificate is denied.
     Node,
@@ -81,9 +81,7 @@ pub enum Removal {
 /// The inputs of [`choose`].
 #[derive(Debug, Clone, Copy)]
 pub struct StartFacts<'a> {
-    /// The requested recovery.
     pub request: Request,
-    /// The local raft data.
     pub data: RaftData,
     /// Whether this node created the cluster and knows no other manager.
     pub can_bootstrap: bool,
@@ -214,7 +212,7 @@ pub enum StartError {
 /// Intact data is replaced without `--rejoin` only if a successor epoch holds all of it and the
 /// local epoch has no leader.
 pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
-    if let Some(peer) = removed_by(facts) {
+    if let Some(peer) = peer_reporting_removal(facts) {
         return Err(StartError::NodeRemoved(peer.addr.clone()));
     }
     let is_new = facts.can_bootstrap && facts.history.current().is_none();
@@ -232,9 +230,9 @@ pub fn choose(facts: &StartFacts<'_>) -> Result<StartMode, StartError> {
     }
 }
 
-/// Checks a forced start against the Docker Engines that responded in a group of `members`.
+/// Checks a forced start against the Docker Engines that responded. `members` is the group size.
 /// Engines report no leader, so a running quorum is assumed to have one.
-pub fn force_beside_engines(
+pub fn check_force_against_engines(
     facts: &StartFacts<'_>,
     engines: &[String],
     members: usize,
@@ -255,7 +253,7 @@ pub fn force_beside_engines(
 /// A removal in another epoch does not stop an ordinary start. A report is also ignored if a peer
 /// that has a leader accepts this node, because a removal can be undone and the reporting peer may
 /// lag.
-fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
+fn peer_reporting_removal<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     let mut peers = facts
         .peers
         .iter()
@@ -269,7 +267,7 @@ fn removed_by<'a>(facts: &StartFacts<'a>) -> Option<&'a PeerReport> {
     peers.find(|peer| peer.removal == Removal::Node)
 }
 
-/// Chooses the group to join. In a split brain, a manager never changes sides by a guess.
+/// Chooses the group to join. In a split brain, `--rejoin` needs `--join-addr` to pick a side.
 fn join_target(facts: &StartFacts<'_>) -> Result<JoinTarget, StartError> {
     let is_rejoin = facts.request == Request::Rejoin;
     if is_rejoin && facts.has_join_addr {
@@ -282,10 +280,10 @@ fn join_target(facts: &StartFacts<'_>) -> Result<JoinTarget, StartError> {
             other.addr.clone(),
         )),
         Some(_) => {
-            let has_own_leader = |peer: &&PeerReport| {
+            let has_leader_in_own_epoch = |peer: &&PeerReport| {
                 peer.leader.is_some() && facts.history.current() == Some(peer.epoch.id)
             };
-            let peer = facts.peers.iter().find(has_own_leader);
+            let peer = facts.peers.iter().find(has_leader_in_own_epoch);
             Ok(peer.map_or(JoinTarget::Known, JoinTarget::of))
         }
         None => Ok(JoinTarget::Known),
@@ -303,10 +301,10 @@ fn resume(
     if let Some(peer) = peers.iter().find(|peer| peer.raft_id == log.raft_id) {
         return Err(StartError::Duplicate(peer.addr.clone()));
     }
-    if with_leader(log, peers).any(|peer| peer.epoch.id == log.epoch) {
+    if peers_with_leader(log, peers).any(|peer| peer.epoch.id == log.epoch) {
         return Ok(StartMode::Resume);
     }
-    let successor = with_leader(log, peers)
+    let successor = peers_with_leader(log, peers)
         .find(|peer| peer.epoch.covers(log.epoch, log.last) && !history.has_left(peer.epoch.id));
     Ok(match successor {
         Some(peer) => StartMode::Rejoin(JoinTarget::of(peer)),
@@ -319,7 +317,7 @@ fn force(log: &LocalLog, peers: &[PeerReport]) -> Result<StartMode, StartError> 
         (peer.epoch.id == log.epoch || peer.epoch.covers(log.epoch, log.last))
             && (peer.last.term, peer.last.index) > (log.last.term, log.last.index)
     };
-    match with_leader(log, peers).next() {
+    match peers_with_leader(log, peers).next() {
         None => match peers.iter().find(is_ahead) {
             Some(peer) => Err(StartError::Outdated(peer.addr.clone())),
             None => Ok(StartMode::Force { detached: false }),
@@ -334,7 +332,7 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
         return Ok(StartMode::Rejoin(JoinTarget::JoinAddr));
     }
     // If only another epoch responds, `--rejoin` abandons the local epoch for it.
-    match with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
+    match peers_with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
         Some(peer) => Ok(StartMode::Rejoin(JoinTarget::of(peer))),
         None if log.sole_member => Err(StartError::SoleMember),
         None => Ok(StartMode::Rejoin(JoinTarget::Known)),
@@ -343,7 +341,7 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
 
 /// Returns the peers that have a leader, except followers that have not noticed yet that this
 /// member stopped leading.
-fn with_leader<'a>(
+fn peers_with_leader<'a>(
     log: &LocalLog,
     peers: &'a [PeerReport],
 ) -> impl Iterator<Item = &'a PeerReport> {
@@ -373,7 +371,7 @@ mod tests {
             [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)]
         {
             let engines = vec!["m3:2377".to_owned(); engines];
-            let result = force_beside_engines(&facts, &engines, members);
+            let result = check_force_against_engines(&facts, &engines, members);
             assert_eq!(result.is_err(), refused, "{engines:?} of {members}");
         }
     }

@@ -45,14 +45,14 @@ enum Cause {
     /// An applied entry is unreadable. Nothing is kept; lagging peers get a snapshot.
     Corruption,
     /// A peer cannot process an applied entry. Nothing is kept, so the peer gets a snapshot.
-    Unsupported,
+    UnsupportedEntry,
 }
 
 /// The compaction schedule.
 pub(super) struct Compactor {
     log_bytes_max: u64,
     log_bytes: u64,
-    /// The applied index when the last compaction started.
+    /// The applied index when the last compaction started. Estimated after a restart.
     started_at_index: u64,
     /// A compaction to start regardless of the entry count.
     requested: Option<Cause>,
@@ -87,8 +87,8 @@ impl Compactor {
         }
     }
 
-    /// Restarts the count after a snapshot at `index` replaced the log.
-    pub fn log_reset(&mut self, index: u64, retention: Retention) {
+    /// Restarts the compaction interval after a snapshot at `index` replaced the log.
+    pub fn on_log_reset(&mut self, index: u64, retention: Retention) {
         self.started_at_index = index.saturating_add(retention.slow_follower_entries);
         (self.requested, self.syncing) = (None, None);
     }
@@ -120,7 +120,7 @@ impl Compactor {
     /// Schedules dropping all applied entries, unless a compaction is in progress.
     pub fn request_drop_applied(&mut self) {
         if self.syncing.is_none() {
-            self.requested.get_or_insert(Cause::Unsupported);
+            self.requested.get_or_insert(Cause::UnsupportedEntry);
         }
     }
 
@@ -193,7 +193,7 @@ impl Compactor {
             .syncing
             .take_if(|_| progress.synced >= self.started_at_index)?
         {
-            Cause::Corruption | Cause::Unsupported => return Some(progress.synced),
+            Cause::Corruption | Cause::UnsupportedEntry => return Some(progress.synced),
             Cause::Size => progress
                 .retention
                 .slow_follower_entries
@@ -261,6 +261,7 @@ mod tests {
 
     #[test]
     fn restart_continues_the_count() {
+        // Truncated at 18 with 2 entries kept: the last compaction ran at 20, the next is at 29.
         assert!(!compactor(18).start(&at(28)));
         assert!(compactor(18).start(&at(29)));
     }

@@ -546,7 +546,7 @@ impl<L: LogStore> Node<L> {
                 Stage::ResetLog(membership) => {
                     self.apply.finish_install(index)?;
                     self.compactor
-                        .log_reset(index, self.shared.inbox.retention());
+                        .on_log_reset(index, self.shared.inbox.retention());
                     self.members = Members::from(membership);
                     self.members_changed();
                     tracing::info!(index, term, "installed snapshot");
@@ -1074,7 +1074,7 @@ fn adds_learner(entry: &Entry) -> bool {
 }
 
 fn unsupported_entry(entry: &Entry, reason: impl ToString) -> Fatal {
-    Fatal::Entry {
+    Fatal::UnsupportedEntry {
         index: entry.index,
         term: entry.term,
         reason: reason.to_string(),

@@ -60,7 +60,7 @@ impl DialBack for FakeDialBack {
     }
 }
 
-/// An interceptor that authenticates requests as this node, unless their metadata names another.
+/// An interceptor that authenticates requests as the given node, unless `by-node` names another.
 #[derive(Clone)]
 struct AuthenticateAs(&'static str);
 
@@ -216,12 +216,13 @@ async fn messages_are_checked_before_they_are_stepped() {
     unknown.r#type = Some(19);
     let error = services.process(Some(unknown)).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
+    // A heartbeat from an unknown member has no effect either.
     let heartbeat = message(MessageType::MsgHeartbeat, 9);
     services.process(Some(heartbeat)).await.unwrap();
     assert_eq!(
         services.term(),
         term,
-        "nothing of all this deposed the leader"
+        "none of these messages may depose the leader"
     );
     services.node.member.stop().await.unwrap();
     let late = message(MessageType::MsgHeartbeat, 9);
@@ -241,6 +242,7 @@ async fn message_stream_acknowledges_and_reports_removal() {
     for _ in 0..5 {
         send(Some(message(MessageType::MsgProp, 9))).await;
     }
+    // Six messages in all: the keepalive and five proposals.
     let mut count = 0;
     while acks.message().await.unwrap().unwrap().received < 6 {
         count += 1;
@@ -287,7 +289,11 @@ async fn unreachable_candidate_gets_no_vote() {
     let services = serve_member(node).await;
     // The first three entries add the members.
     let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
-    services.node.machine.0.wait("its members", has_applied);
+    services
+        .node
+        .machine
+        .0
+        .wait("the members to be added", has_applied);
     let vote = |from| Message {
         index: Some(1000),
         log_term: Some(99),
@@ -309,7 +315,7 @@ async fn unreachable_candidate_gets_no_vote() {
 }
 
 #[test]
-fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
+fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
     let outbox = RecordingOutbox(Watched::new(Vec::new()));
     let (log, machine) = (
@@ -345,7 +351,7 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
             (!sent.is_empty()).then_some(sent)
         }
     };
-    let vote_requests = outbox.0.wait("its candidacy", sent(MessageType::MsgVote));
+    let vote_requests = outbox.0.wait("vote requests", sent(MessageType::MsgVote));
     assert_eq!(vote_requests.len(), 2);
     // The member ignores the votes that it is granted.
     for (voter, term) in vote_requests {
@@ -367,7 +373,7 @@ fn rolled_back_member_elects_no_leader_without_its_lost_entries() {
         "only the candidate with all entries gets a vote"
     );
     let appended = outbox.0.with(sent(MessageType::MsgApp));
-    assert_eq!(appended, None, "it became leader");
+    assert_eq!(appended, None, "the member must not become leader");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -40,7 +40,7 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(20);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
-const RETIRE_AFTER: Duration = Duration::from_secs(2);
+const RETIRE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Concurrent outgoing snapshots. Each reads the whole store.
 pub const SNAPSHOTS_MAX: usize = 2;
 
@@ -110,7 +110,7 @@ impl Peer {
         self.retired = true;
         let cancel = self.cancel.clone();
         self.link.shared.runtime.spawn(async move {
-            tokio::time::sleep(RETIRE_AFTER).await;
+            tokio::time::sleep(RETIRE_GRACE_PERIOD).await;
             cancel.cancel();
         });
     }
@@ -159,9 +159,9 @@ enum Disconnect {
 impl PeerTask {
     /// Reconnects until the peer reports this member's removal.
     async fn run(mut self) {
-        let mut is_closed = false;
+        let mut closed_by_peer = false;
         loop {
-            let connection = if is_closed {
+            let connection = if closed_by_peer {
                 self.redial().await
             } else {
                 with_send_timeout(async { self.connect().await.map_err(unavailable) }).await
@@ -170,7 +170,7 @@ impl PeerTask {
                 Ok(connection) => self.serve(&connection).await,
                 Err(status) => Disconnect::Failed(status),
             };
-            is_closed = matches!(disconnect, Disconnect::Closed);
+            closed_by_peer = matches!(disconnect, Disconnect::Closed);
             match disconnect {
                 Disconnect::Closed => {}
                 Disconnect::Removed(notice) => return self.link.shared.report_removed(&notice),
@@ -314,7 +314,7 @@ impl PeerTask {
         }
     }
 
-    /// Sends each message in its own call.
+    /// Sends each message in its own call. Health checks serve as keepalives.
     async fn send_unary(&mut self, connection: &Connection) -> Result<(), Status> {
         let link = self.link.clone();
         let mut idle = Duration::ZERO;
@@ -347,7 +347,7 @@ struct Outgoing {
     link: Arc<PeerLink>,
     /// The number of messages sent.
     sent: Arc<AtomicU64>,
-    /// The idle time before the next keepalive.
+    /// The idle time before the next keepalive. Initially zero, to get an early acknowledgement.
     idle: Duration,
 }
 
@@ -440,7 +440,7 @@ mod tests {
 
     // The remaining member cannot lead until it learns that the removal is committed.
     #[tokio::test]
-    async fn removed_leader_flushes_its_messages() {
+    async fn removed_leader_keeps_its_peer_tasks_running() {
         let cluster = TestCluster::new();
         let security = cluster.node("one", Role::Manager).security;
         let store = TestStore::new();

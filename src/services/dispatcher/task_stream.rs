@@ -67,7 +67,7 @@ impl TaskStream {
         }
     }
 
-    /// Reads the node's assigned tasks.
+    /// Reads the node's assigned tasks and records them as sent.
     fn read(&mut self) -> Result<TasksMessage, DispatcherError> {
         let by_node = By::NodeId(self.node_id.to_string());
         let mut tasks = self.active.store.view(|tx| tx.find::<Task>(by_node))?;
@@ -126,6 +126,7 @@ impl TaskStream {
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }
+        // Fingerprints omit the status, which the agent reports itself, except for `ASSIGNED`.
         sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32
     }
 }

@@ -14,7 +14,7 @@ use super::{BackupError, Observer, Step};
 /// Maximum number of backups in a listed directory.
 const LISTED_MAX: usize = 10_000;
 /// Largest file that is read into memory.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
+const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
 pub struct Backup {
@@ -72,7 +72,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Streams `manifest.files[number]` to `sink`. The data is verified only once this succeeds.
+    /// Streams `manifest.files[number]` to `sink`. Do not trust the data until this returns `Ok`.
     pub(super) fn read(
         &self,
         number: usize,
@@ -83,12 +83,13 @@ impl Backup {
             return Ok(());
         };
         let cipher = self.cipher.as_ref();
+        // For the cipher, file 0 is the manifest.
         files::read(&self.path, number as u32 + 1, entry, cipher, meter, sink)
     }
 
     /// Reads a small file, such as the node key, into memory.
-    pub fn small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {
-        let matches = |entry: &FileEntry| entry.path == path && entry.bytes <= SMALL_BYTES_MAX;
+    pub fn read_small_file(&self, path: &str) -> Result<Zeroizing<Vec<u8>>, BackupError> {
+        let matches = |entry: &FileEntry| entry.path == path && entry.bytes <= SMALL_FILE_BYTES_MAX;
         let Some(number) = self.manifest.files.iter().position(matches) else {
             return Err(BackupError::corrupt(
                 &self.path,

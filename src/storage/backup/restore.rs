@@ -26,7 +26,6 @@ const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
 const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
 
-/// The result of a restore.
 #[derive(Debug, Clone)]
 pub struct Restored {
     pub dir: PathBuf,
@@ -35,7 +34,7 @@ pub struct Restored {
 }
 
 /// Verifies a backup and restores it to an absent or empty directory. `ring` must decrypt its
-/// database. The result starts only with `--force-new-cluster`. Cleans up on error.
+/// database. The result starts only with `--force-new-cluster` or `--rejoin`. Cleans up on error.
 pub fn restore(
     backup: &Backup,
     target: &Path,
@@ -131,6 +130,7 @@ fn check_empty(target: &Path, allowed: &[&str]) -> Result<(), BackupError> {
     Ok(())
 }
 
+/// Builds the state directory in `staging` and returns its applied index.
 fn fill_staging(
     backup: &Backup,
     staging: &Path,

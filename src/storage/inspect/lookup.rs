@@ -17,7 +17,7 @@ use crate::storage::{By, StoreError};
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
     #[error("unknown index {name}; expected one of {valid_names}")]
-    NoIndex { name: String, valid_names: String },
+    UnknownIndex { name: String, valid_names: String },
     #[error("table {table} has no index {index}")]
     UnsupportedIndex {
         table: &'static str,
@@ -37,13 +37,12 @@ pub enum LookupError {
 pub trait Visitor: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()> {}
 impl<F: FnMut(Result<AnyObject, StoreError>) -> ControlFlow<()>> Visitor for F {}
 
-/// Looks up an index by name.
-pub fn index_of_name(name: &str) -> Result<Index, LookupError> {
+pub fn index_by_name(name: &str) -> Result<Index, LookupError> {
     let found = Index::ALL
         .iter()
         .copied()
         .find(|index| index.name() == name);
-    found.ok_or_else(|| LookupError::NoIndex {
+    found.ok_or_else(|| LookupError::UnknownIndex {
         name: name.to_owned(),
         valid_names: Vec::from_iter(Index::ALL.iter().map(|index| index.name())).join(", "),
     })
@@ -64,7 +63,7 @@ fn validated_selector(table: Table, index: Index, value: Option<&str>) -> Result
 }
 
 impl Inspection {
-    /// Reads an object by ID.
+    /// Reads an object by ID. Also returns `None` if the database could not be opened.
     pub fn object(&self, table: Table, id: &str) -> Result<Option<AnyObject>, StoreError> {
         let Some(view) = self.view() else {
             return Ok(None);
@@ -98,6 +97,7 @@ impl Inspection {
             None => vec![table as u8, index as u8],
         };
         let is_unique = index == Index::Name && tables::name_rule(table) == NameRule::Unique;
+        // Unique names are kept in name records; only resources have entries in `Uniq`.
         if is_unique && table != Table::Resource {
             for id in ids_by_name(&view, table, &plain, value.is_some())? {
                 if f(read_indexed(&view, table, index, &id)).is_break() {
@@ -142,7 +142,7 @@ impl Inspection {
     }
 }
 
-/// Calls `f` with each task that matches an unindexed selector, or with all tasks if there is none.
+/// Calls `f` with each task that matches the unindexed selector `by`, or with all tasks for `None`.
 fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), StoreError> {
     let mut tasks = view.all_rows(ColumnFamily::Task)?;
     while let Some((key, sealed)) = tasks.next_row()? {

@@ -42,7 +42,7 @@ pub use super::membership::GroupMember;
 pub use super::tables::diff::{Difference, Side, Summary as DiffSummary};
 pub use diff::diff;
 pub use entries::{EntryLine, MemberChange};
-pub use lookup::{check_lookup, index_of_name};
+pub use lookup::{check_lookup, index_by_name};
 pub use stats::Stats;
 
 /// A state directory opened read-only.

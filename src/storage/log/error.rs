@@ -11,6 +11,7 @@ pub enum LogError {
     /// Nothing was acknowledged; the same write may be tried again.
     #[error("no space left for the raft log {dir} ({reason}); free space on its file system")]
     NoSpace { dir: String, reason: String },
+    /// A failure in raft-engine or its files.
     #[error("cannot {operation} the raft log {dir}: {reason}; {advice}")]
     Engine {
         operation: &'static str,

@@ -84,7 +84,7 @@ pub struct Padding {
 }
 
 impl Padding {
-    /// Durably writes the empty batch to the log file at `path`, or to a copy of it.
+    /// Durably writes the empty batch to the log file at `path`, which may be a copy.
     pub fn write_to(&self, path: &Path) -> io::Result<()> {
         let length = (BATCH_HEADER_BYTES + ITEMS_BYTES_MIN) as u64;
         let item_count = [0];
@@ -154,7 +154,7 @@ fn scan_file(
             Ok(Some(batch)) => {
                 last_index = batch.last_index();
                 result.highest_index = result.highest_index.max(last_index);
-                last_entries_corrupt = !batch.block_is_intact();
+                last_entries_corrupt = !batch.entries_are_intact();
                 last_offset = offset;
             }
             Err(reason) => break Some((offset, reason)),
@@ -180,7 +180,7 @@ fn scan_file(
         file: file.path.clone(),
         offset: offset as u64,
     };
-    let later_index = highest_index_after(&content, offset + 1, file.number, batches.version);
+    let later_index = highest_index_from(&content, offset + 1, file.number, batches.version);
     if let Some(highest) = later_index {
         result.highest_index = result.highest_index.max(highest);
     }
@@ -202,8 +202,8 @@ const ZEROS: [u8; 4096] = [0; 4096];
 /// Size of a batch's length and compression fields together, which are never all zeros.
 const FIRST_WORD_BYTES: usize = 8;
 
-/// Returns the highest index of any readable batch at or after `from`.
-fn highest_index_after(
+/// Returns the highest entry index in the readable batches from the byte offset `from` on.
+fn highest_index_from(
     content: &[u8],
     from: usize,
     number: u64,
@@ -260,7 +260,6 @@ pub fn locate(dir: &Path, index: u64) -> Option<Location> {
     location
 }
 
-/// A log file and its number.
 pub struct LogFile {
     pub number: u64,
     pub path: PathBuf,
@@ -346,7 +345,7 @@ impl<'a> Batches<'a> {
 /// One batch whose items match their checksum.
 struct Batch<'a> {
     bytes: usize,
-    /// The entries with their checksum; empty without entries.
+    /// The encoded entries and their checksum; empty if the batch has no entries.
     block: &'a [u8],
     /// First and last index of each run of entries.
     entries: Vec<(u64, u64)>,
@@ -381,7 +380,7 @@ impl<'a> Batch<'a> {
         })
     }
 
-    fn block_is_intact(&self) -> bool {
+    fn entries_are_intact(&self) -> bool {
         self.block.is_empty() || verify_checksum(self.block, 0).is_some()
     }
 
@@ -532,7 +531,7 @@ fn verify_file(content: &[u8], number: u64, path: &Path, is_last: bool, result: 
             Ok(Some(batch)) => {
                 result.corruptions.extend(last_error.take());
                 result.batches += 1;
-                if batch.block_is_intact() {
+                if batch.entries_are_intact() {
                     continue;
                 }
                 "entries do not match their checksum".to_owned()

@@ -23,10 +23,10 @@ const COPIES_MAX: u32 = 10_000;
 pub struct LogLoss {
     /// The problems found, in order.
     pub reasons: Vec<String>,
-    /// The index range known to be lost. Later entries may be lost as well.
+    /// The first and last index known to be lost. Later entries may be lost as well.
     pub entries: Option<(u64, u64)>,
     /// The directory that holds a copy of the corrupt log files.
-    pub kept_in: Option<PathBuf>,
+    pub copy_dir: Option<PathBuf>,
 }
 
 impl fmt::Display for LogLoss {
@@ -40,7 +40,7 @@ impl fmt::Display for LogLoss {
             None => write!(f, "no log entry is known to be lost")?,
         }
         write!(f, ": {}", self.reasons.join("; "))?;
-        match &self.kept_in {
+        match &self.copy_dir {
             Some(path) => write!(f, "; the corrupt files are kept in {}", path.display()),
             None => Ok(()),
         }
@@ -67,8 +67,8 @@ impl LogLoss {
         corruption: &Corruption,
     ) -> Result<(), OpenError> {
         // Only the first copy has the untruncated files.
-        if self.kept_in.is_none() {
-            self.kept_in = Some(copy_log_files(log_dir)?);
+        if self.copy_dir.is_none() {
+            self.copy_dir = Some(copy_log_files(log_dir)?);
         }
         self.reasons
             .push(ValidationError::Corruption(corruption.clone()).to_string());

@@ -103,7 +103,7 @@ impl Tx {
         }
         let payload = Bytes::from(object.encode_to_vec());
         let object = Arc::new(object);
-        self.put(Action::Create, T::into_any(object.clone()), payload, None)?;
+        self.record(Action::Create, T::into_any(object.clone()), payload, None)?;
         Ok(object)
     }
 
@@ -132,7 +132,7 @@ impl Tx {
         let payload = Bytes::from(object.encode_to_vec());
         let object = Arc::new(object);
         let stored = T::into_any(object.clone());
-        self.put(Action::Update, stored, payload, Some(old))?;
+        self.record(Action::Update, stored, payload, Some(old))?;
         Ok(object)
     }
 
@@ -151,11 +151,11 @@ impl Tx {
         match action {
             Action::Create => {
                 self.check_create(&ObjectInfo::of_any(&object))?;
-                self.put(Action::Create, object, payload, None)?;
+                self.record(Action::Create, object, payload, None)?;
             }
             Action::Update => {
                 let old = self.check_update(&ObjectInfo::of_any(&object))?;
-                self.put(Action::Update, object, payload, Some(old))?;
+                self.record(Action::Update, object, payload, Some(old))?;
             }
             Action::Remove => self.remove(table, object.id())?,
         }
@@ -170,14 +170,14 @@ impl Tx {
             ));
         }
         let payload = Bytes::from(old.encode());
-        self.put(Action::Remove, old.clone(), payload, Some(old))
+        self.record(Action::Remove, old.clone(), payload, Some(old))
     }
 
     /// Validates a create. The order of the checks determines which error is returned.
     fn check_create(&self, info: &ObjectInfo) -> Result<(), StoreError> {
         self.check_kind(info)?;
         if tables::name_rule(info.table) == NameRule::Unique
-            && self.name_owner(info.table, &info.name)?.is_some()
+            && self.name_owner(info.table, &info.lower_name)?.is_some()
         {
             return Err(StoreError::NameConflict);
         }
@@ -196,13 +196,13 @@ impl Tx {
     fn check_update(&self, info: &ObjectInfo) -> Result<AnyObject, StoreError> {
         self.check_kind(info)?;
         // SwarmKit does not check the names of updated resources, so replay must not either.
-        let names_checked = match info.table {
+        let must_check_name = match info.table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
             table => tables::name_rule(table) == NameRule::Unique,
         };
-        if names_checked {
-            let owner = self.name_owner(info.table, &info.name)?;
+        if must_check_name {
+            let owner = self.name_owner(info.table, &info.lower_name)?;
             if owner.is_some_and(|owner| &*owner != info.id) {
                 return Err(StoreError::NameConflict);
             }
@@ -228,7 +228,7 @@ impl Tx {
     fn is_built_in_kind(&self, info: &ObjectInfo) -> bool {
         Table::ALL.into_iter().any(|table| {
             if self.is_proposing() {
-                table.name() == info.name
+                table.name() == info.lower_name
             } else {
                 table.name() == info.exact_name
             }
@@ -270,7 +270,7 @@ impl Tx {
     }
 
     /// Records a validated change.
-    fn put(
+    fn record(
         &mut self,
         action: Action,
         object: AnyObject,
@@ -381,8 +381,7 @@ pub(super) enum ReplayError {
 struct ObjectInfo<'a> {
     table: Table,
     id: &'a str,
-    /// The lower-cased name.
-    name: String,
+    lower_name: String,
     exact_name: String,
     /// Set only for resources.
     kind: Option<&'a str>,
@@ -411,7 +410,7 @@ impl<'a> ObjectInfo<'a> {
         ObjectInfo {
             table,
             id,
-            name: lower(&exact_name),
+            lower_name: lower(&exact_name),
             exact_name,
             kind,
         }

@@ -72,12 +72,12 @@ async fn swapped_rows_are_reported() {
 
 #[tokio::test]
 async fn any_modified_byte_is_detected() {
-    let bytes = {
+    let row_len = {
         let store = TestStore::new();
         create(&store, service("a", "name-a")).await;
         row(&store, "a").len()
     };
-    for offset in (0..bytes).step_by((bytes / scaled(100) as usize).max(1)) {
+    for offset in (0..row_len).step_by((row_len / scaled(100) as usize).max(1)) {
         let store = corrupted_store(|store| {
             let mut sealed = row(store, "a");
             let offset = offset.min(sealed.len() - 1);
@@ -120,8 +120,8 @@ async fn key_rotation_reports_and_skips_corrupt_rows() {
     })
     .await;
     let new = Dek::generate().unwrap();
-    let both = DekRing::new(new, vec![ring().current().clone()]);
-    let progress = rotate(&MemoryKeys(both), &store, &NoLog, &mut |_| {
+    let new_and_old_keys = DekRing::new(new, vec![ring().current().clone()]);
+    let progress = rotate(&MemoryKeys(new_and_old_keys), &store, &NoLog, &mut |_| {
         ControlFlow::Continue(())
     });
     let progress = progress.unwrap();

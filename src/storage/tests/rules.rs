@@ -17,6 +17,7 @@ async fn service_names_are_unique() {
         Err(StoreError::NameConflict)
     ));
     assert!(matches!(create("1", "new").await, Err(StoreError::Exist)));
+    // The name is checked before the ID.
     assert!(matches!(
         create("1", "Web").await,
         Err(StoreError::NameConflict)
@@ -91,8 +92,8 @@ async fn changing_creation_time_moves_name_record() {
         })
         .await;
     changed.unwrap();
-    let found = store.check().unwrap();
-    assert!(found.is_clean(), "{found:?}");
+    let report = store.check().unwrap();
+    assert!(report.is_clean(), "{report:?}");
     let store = store.reopen();
     assert_eq!(ids::<Service>(&store, By::Name("web".into())), ["1"]);
 }

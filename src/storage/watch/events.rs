@@ -27,8 +27,8 @@ const BACKPRESSURE_CHANGES: usize = 2_000;
 const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_secs(1);
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// One change of one object. `old` is absent for creates and for updates replayed from history;
-/// for a removal `object` is the last stored object.
+/// One change of one object. `old` is absent for creates, removals and updates replayed from
+/// history. For a removal, `object` is the last stored object.
 #[derive(Debug, Clone)]
 pub struct Change {
     pub action: Action,
@@ -282,8 +282,7 @@ impl Registry {
             if index <= queue.skip_through {
                 continue;
             }
-            // An empty queue accepts any entry, even above the limit: proposals are bounded in
-            // size.
+            // An empty queue accepts even an oversized batch, which the proposal limit bounds.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
                 queue.close(RecvError::Lagged(index));
                 subscribers.queues.remove(&subscriber_id);

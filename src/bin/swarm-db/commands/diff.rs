@@ -165,11 +165,11 @@ fn cells(line: &Line) -> Vec<String> {
         Some(reason) => reason.clone(),
         None => {
             let listed = line.fields.iter().take(LISTED_FIELDS_MAX);
-            let mut words: Vec<String> = listed.map(|field| field.path.clone()).collect();
+            let mut paths: Vec<String> = listed.map(|field| field.path.clone()).collect();
             if let Some(more @ 1..) = line.fields.len().checked_sub(LISTED_FIELDS_MAX) {
-                words.push(format!("and {more} more"));
+                paths.push(format!("and {more} more"));
             }
-            words.join(", ")
+            paths.join(", ")
         }
     };
     vec![
@@ -211,16 +211,21 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
     })
 }
 
-/// Returns the differing fields. Compares unredacted values but reports redacted ones.
+/// Returns the differing fields. Secrets are always compared, but shown only with `show_secrets`.
 fn changed_fields(
     old: &AnyObject,
     new: &AnyObject,
     show_secrets: bool,
 ) -> anyhow::Result<Vec<Field>> {
     let both = |show| anyhow::Ok([object_json(old, show)?, object_json(new, show)?]);
-    let (full, shown) = (both(true)?, both(show_secrets)?);
+    let (unredacted, shown) = (both(true)?, both(show_secrets)?);
     let mut differences = Vec::new();
-    compare("", full.each_ref(), shown.each_ref(), &mut differences);
+    compare(
+        "",
+        unredacted.each_ref(),
+        shown.each_ref(),
+        &mut differences,
+    );
     Ok(differences)
 }
 

@@ -152,7 +152,11 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
         let (dir, certificates) = (staging.path(), staging.path().join("certificates"));
         // The node key and the unlock key stay the same; the data key is new.
         let key_file = KeyFile::new(&certificates, source.kek.clone());
-        key_file.write(&source.pair.certificate_pem, &source.pair.key, None)?;
+        key_file.write(
+            &source.cert_and_key.certificate_pem,
+            &source.cert_and_key.key,
+            None,
+        )?;
         write_atomic(&tls::root_path(&certificates), &roots, FILE_MODE)?;
         let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
         check_managers(&summary, mode)?;
@@ -172,7 +176,7 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
             .with_context(|| format!("cannot write {}", arguments.state_dir.display()))?;
         summary
     };
-    if let Err(error) = check_certificate(&roots, &source.pair.certificate_pem) {
+    if let Err(error) = check_certificate(&roots, &source.cert_and_key.certificate_pem) {
         summary.warnings.push(format!(
             "{error}; run `swarm-db renew-certs` on the new directory"
         ));

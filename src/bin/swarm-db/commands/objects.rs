@@ -11,7 +11,7 @@ use crate::directory::Directory;
 use crate::print::{self, FormatArgument, List};
 use crate::redact::object_json;
 use swarm_manager::cli::unlock::UnlockArgs;
-use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_of_name, line};
+use swarm_manager::storage::inspect::{Inspection, ObjectLine, check_lookup, index_by_name, line};
 use swarm_manager::storage::{AnyObject, StoreError, Table};
 
 /// Columns of a list of objects.
@@ -117,7 +117,7 @@ impl ListArgs {
         } else if let Some(name) = &self.name {
             inspection.each_named(table, name, f)?;
         } else if let Some(index) = &self.index {
-            let index = index_of_name(index)?;
+            let index = index_by_name(index)?;
             inspection.each_in_index(table, index, self.value.as_deref(), f)?;
         } else {
             let prefix = self.prefix.as_deref().unwrap_or_default();
@@ -138,7 +138,7 @@ fn has_prefix(object: &AnyObject, prefix: &str) -> bool {
 /// Prints the list. Unreadable rows are reported and make the outcome `Corrupt`.
 pub fn list(arguments: &ListArgs) -> anyhow::Result<Outcome> {
     if let Some(index) = &arguments.index {
-        let index = index_of_name(index)?;
+        let index = index_by_name(index)?;
         check_lookup(arguments.common.table, index, arguments.value.as_deref())?;
     }
     let inspection = arguments.common.open()?;

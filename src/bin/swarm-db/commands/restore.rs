@@ -40,7 +40,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
-    let key = backup.small_file(KEY_FILE)?;
+    let key = backup.read_small_file(KEY_FILE)?;
     let name = arguments.backup.join(KEY_FILE).display().to_string();
     let created = time::rfc3339_secs(backup.label().created_unix_s);
     let mut unlock_key_hint = format!("at {created}, when the backup was made");

@@ -17,7 +17,8 @@ pub(super) struct Snapshot {
     pub data: Bytes,
 }
 
-/// Loads the newest intact snapshot, and adds newer, corrupt ones to `skipped`.
+/// Loads the newest intact snapshot, and adds newer, corrupt ones to `skipped`. A snapshot that
+/// passes its checksum but cannot be decrypted is an error.
 pub(super) fn load(
     dir: &RaftFiles,
     skipped: &mut Vec<Corruption>,

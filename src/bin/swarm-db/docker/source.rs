@@ -25,8 +25,7 @@ pub enum OnCorruption {
 /// The swarm directory of a stopped Engine manager.
 pub struct Source {
     pub identity: Identity,
-    /// The node's certificate and private key.
-    pub pair: CertAndKey,
+    pub cert_and_key: CertAndKey,
     /// The unlock key, if the swarm is locked.
     pub kek: Kek,
     pub(super) path: PathBuf,
@@ -48,8 +47,8 @@ impl Source {
         let content = Zeroizing::new(files::read(&key_path)?);
         let name = key_path.display().to_string();
         let (kek, deks) = find_kek(&content, &name, "when the Engine stopped", keys)?;
-        let pair = KeyFile::new(&certificates, kek.clone()).peek()?;
-        let chain = Certificate::parse_bundle(&pair.certificate_pem)?;
+        let cert_and_key = KeyFile::new(&certificates, kek.clone()).peek()?;
+        let chain = Certificate::parse_bundle(&cert_and_key.certificate_pem)?;
         let subject = chain
             .first()
             .context("no node certificate")?
@@ -73,7 +72,7 @@ impl Source {
         let mut scan = wal.scan(start.unwrap_or_default())?;
 
         // A corrupt or missing snapshot can be skipped if the log still has the entries that it
-        // covered. They may have been compacted, or be encrypted with a key that was since rotated.
+        // covered. That fails if they were compacted or their key has since been rotated.
         let first_entry = scan.entries.first().map(|entry| wal.entry(entry));
         let can_replay_log = matches!(first_entry, Some(Ok(_)))
             && (scan.corruption.is_none() || on_corruption == OnCorruption::Truncate);
@@ -122,7 +121,7 @@ impl Source {
         };
         Ok(Source {
             identity,
-            pair,
+            cert_and_key,
             kek,
             path: path.to_owned(),
             snapshot,

@@ -16,14 +16,14 @@ pub const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state director
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 
 /// Returns the host of the current session if it and `host` have recently replaced each other.
-/// `sessions` is the node's history, oldest first.
+/// `host` is the one that is registering; `sessions` is the node's history, oldest first.
 pub fn duplicate_host(sessions: &[&SessionRecord], host: &str, now: SystemTime) -> Option<String> {
     let current = sessions.last().filter(|session| session.ended.is_none())?;
     let current = host_of(current)?;
     if current == host {
         return None;
     }
-    let replaced = |one: &str, other: &str| {
+    let was_replaced_by = |one: &str, other: &str| {
         sessions.windows(2).any(|pair| {
             let recent = matches!(pair[0].ended, Some((at, EndReason::Replaced))
                 if now.duration_since(at).unwrap_or_default() < DETECTION_WINDOW);
@@ -31,7 +31,7 @@ pub fn duplicate_host(sessions: &[&SessionRecord], host: &str, now: SystemTime) 
             recent && hosts.iter().flatten().eq([one, other])
         })
     };
-    (replaced(host, &current) && replaced(&current, host)).then_some(current)
+    (was_replaced_by(host, &current) && was_replaced_by(&current, host)).then_some(current)
 }
 
 /// Returns the peer address without the ephemeral port.

@@ -68,7 +68,7 @@ fn corrupt_unapplied_last_entry_is_discarded_on_request() {
     check_rows(&stores);
     let loss = stores.loss.as_ref().unwrap();
     assert_eq!(loss.entries, Some((9, 9)));
-    assert!(loss.kept_in.is_some());
+    assert!(loss.copy_dir.is_some());
     drop(stores);
     assert_eq!(open(temp.path(), &options()).unwrap().loss, None);
 }
@@ -144,7 +144,7 @@ fn corrupt_footer_hiding_later_entries_is_rejected() {
     let loss = stores.loss.clone().unwrap();
     // The truncated entries were all applied, so the database still has their effects.
     assert_eq!(loss.entries, None);
-    let kept = loss.kept_in.unwrap();
+    let kept = loss.copy_dir.unwrap();
     for (path, content) in before {
         if path.starts_with(temp.path().join("raft/log")) && path.extension().is_some() {
             let copy = kept.join(path.file_name().unwrap());
