@@ -360,7 +360,7 @@ impl Handle {
             let mut detector = self.shared.stall_detector.lock();
             if detector.poll() && self.shared.leader_term().is_some() && !self.is_sole_voter() {
                 tracing::error!("raft thread stalled, probably in a disk write; stepping down");
-                detector.resign();
+                detector.mark_resigned();
                 let mut status = self.shared.status.lock();
                 (status.is_leader, status.leader, status.wedged) = (false, None, true);
                 drop(status);

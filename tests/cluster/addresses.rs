@@ -120,6 +120,7 @@ async fn worker_behind_forwarded_port_reconnects() {
     });
     network.set(worker_index, 0, Link::Lost);
     worker.kill();
+    // Drop the join flags, so that the worker has to use the persisted address.
     worker.flags.drain(..4);
     let mut manager = manager;
     manager.kill();
@@ -140,8 +141,8 @@ async fn worker_behind_forwarded_port_reconnects() {
 /// Only an address that no local interface has causes the warning.
 #[test]
 fn non_local_address_is_reported_at_startup() {
-    let dead_addr = format!("192.0.2.1:{}", free_port());
-    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &["--advertise-addr", &dead_addr]].concat());
+    let non_local_addr = format!("192.0.2.1:{}", free_port());
+    let mut node = Swarmd::prepare(&[NO_EXECUTOR, &["--advertise-addr", &non_local_addr]].concat());
     node.spawn();
     node.wait_line("no interface of this machine has the advertised address 192.0.2.1;");
     node.wait_ready();
@@ -150,7 +151,7 @@ fn non_local_address_is_reported_at_startup() {
     assert!(!log.iter().any(|line| line.contains("no interface of")));
 }
 
-/// Of four managers, one is down and two have moved. Both can reach the fourth, but it missed a
+/// Of four managers, one is down and two have moved. Both can reach `nodes[2]`, but it missed a
 /// write and cannot be elected. It must therefore give them each other's new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {

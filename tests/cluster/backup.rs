@@ -14,7 +14,7 @@ use swarm_manager::api::types::*;
 use tonic::transport::Channel;
 
 /// Concurrent writers during a backup.
-const CALLERS: usize = 16;
+const WRITERS: usize = 16;
 
 type Names = Arc<Mutex<BTreeSet<String>>>;
 
@@ -53,30 +53,30 @@ async fn config_names(node: &Swarmd) -> BTreeSet<String> {
 struct Load {
     attempted: Names,
     acknowledged: Names,
-    callers: Vec<tokio::task::JoinHandle<()>>,
+    writers: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Load {
     async fn start(node: &Swarmd, prefix: &str) -> Load {
         let (attempted, acknowledged) = (Names::default(), Names::default());
         let client = node.control().await;
-        let callers = (0..CALLERS).map(|caller| {
+        let writers = (0..WRITERS).map(|writer| {
             let (attempted, acknowledged) = (attempted.clone(), acknowledged.clone());
             let (mut client, prefix) = (client.clone(), prefix.to_owned());
             tokio::spawn(async move {
                 for number in 0.. {
-                    let name = format!("{prefix}-{caller}-{number}");
+                    let name = format!("{prefix}-{writer}-{number}");
                     attempted.lock().unwrap().insert(name.clone());
                     if try_create_config(&mut client, &name).await.is_err() {
                         return;
                     }
                     acknowledged.lock().unwrap().insert(name);
-                    pace_writer(CALLERS).await;
+                    pace_writer(WRITERS).await;
                 }
             })
         });
         Load {
-            callers: callers.collect(),
+            writers: writers.collect(),
             attempted,
             acknowledged,
         }
@@ -89,17 +89,18 @@ impl Load {
     async fn wait_for_writes(&self, more: usize) {
         let enough = self.acknowledged().len() + more;
         while self.acknowledged.lock().unwrap().len() < enough {
-            assert!(self.callers.iter().any(|caller| !caller.is_finished()));
+            assert!(self.writers.iter().any(|writer| !writer.is_finished()));
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
+    /// Stops the writers and returns the names of all attempted writes, acknowledged or not.
     async fn stop(self) -> BTreeSet<String> {
-        for caller in &self.callers {
-            caller.abort();
+        for writer in &self.writers {
+            writer.abort();
         }
-        for caller in self.callers {
-            let _ = caller.await;
+        for writer in self.writers {
+            let _ = writer.await;
         }
         self.attempted.lock().unwrap().clone()
     }
@@ -142,7 +143,9 @@ fn create_backup(node: &Swarmd, dir: &Path) -> serde_json::Value {
 
 /// Runs `work` on the blocking pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("it ends")
+    tokio::task::spawn_blocking(work)
+        .await
+        .expect("join the blocking task")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,7 +197,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let mut client = restored.control().await;
     try_create_config(&mut client, "afterwards")
         .await
-        .expect("a write");
+        .expect("create a config");
     // Restarting, with or without the flag, does not repeat the recovery.
     for flags in [restored.flags.clone(), unforced_flags] {
         restored.kill();
@@ -206,7 +209,9 @@ async fn backup_under_load_restores_as_separate_cluster() {
     }
     // The original cluster is unaffected.
     let mut old = node.control().await;
-    try_create_config(&mut old, "here").await.expect("a write");
+    try_create_config(&mut old, "here")
+        .await
+        .expect("create a config");
     let unchanged = node.ctl_json(&["cluster", "status"]);
     assert_eq!(unchanged["members"].as_array().expect("members").len(), 1);
     for field in ["raftId", "addr"] {
@@ -257,7 +262,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     for number in 0..50 {
         try_create_config(&mut client, &format!("c{number}"))
             .await
-            .expect("a write");
+            .expect("create a config");
     }
     let mut reported = BTreeSet::new();
     for round in 0..scaled(20) {
@@ -321,7 +326,7 @@ async fn full_backup_disk_is_reported_and_harmless() {
     for number in 0..300 {
         try_create_config(&mut client, &format!("c{number}"))
             .await
-            .expect("a write");
+            .expect("create a config");
     }
     let small = node.dir.path().join("small");
     let Some(_small) = SmallDisk::mount(&small, "128k") else {
@@ -343,7 +348,7 @@ async fn full_backup_disk_is_reported_and_harmless() {
     assert!(verified.status.success(), "{}", output_text(&verified));
     try_create_config(&mut client, "afterwards")
         .await
-        .expect("a write");
+        .expect("create a config");
     let status = node.ctl_json(&["cluster", "status"]);
     assert_eq!(status["isLeader"], true);
 }
@@ -383,7 +388,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         }
     });
     assert!(backups.join("notes.txt").exists());
-    // The schedule resumes from the existing backups.
+    // After a restart, the next backup is due one interval after the newest existing one.
     node.flags.retain(|flag| flag != "1s");
     let interval = node
         .flags
@@ -537,12 +542,16 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     let mut client = first.control().await;
     try_create_config(&mut client, "before")
         .await
-        .expect("a write");
+        .expect("create a config");
     let config_count = || second.ctl_json(&["cluster", "status"])["objectCounts"]["config"].clone();
-    wait_for("the follower has it", TIMEOUT, || match config_count() {
-        count if count == 1 => Ok(()),
-        count => Err(count.to_string()),
-    });
+    wait_for(
+        "the follower has the config",
+        TIMEOUT,
+        || match config_count() {
+            count if count == 1 => Ok(()),
+            count => Err(count.to_string()),
+        },
+    );
     let backup = create_backup(&second, &second.dir.path().join("backups"));
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     restore(backup["path"].as_str().expect("a path"), &restored, &[]);
@@ -560,7 +569,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
         let name = format!("after-{number}");
         try_create_config(&mut client, &name)
             .await
-            .expect("a write");
+            .expect("create a config");
     }
     let (address, token) = (restored.remote(), restored.token("manager"));
     let mut third = Swarmd::start(&[
@@ -608,7 +617,7 @@ async fn deleted_object_is_recovered_from_checkpoint() {
     let mut client = node.control().await;
     try_create_config(&mut client, "deleted")
         .await
-        .expect("a write");
+        .expect("create a config");
     let root = node.state_dir().join("raft/checkpoints");
     // Writes more entries until a checkpoint covers the current state.
     let mut checkpoint = async |round: u64| {
@@ -617,7 +626,7 @@ async fn deleted_object_is_recovered_from_checkpoint() {
             let name = format!("{round}-{number}");
             try_create_config(&mut client, &name)
                 .await
-                .expect("a write");
+                .expect("create a config");
         }
         wait_for("a checkpoint", TIMEOUT, || {
             let entries = std::fs::read_dir(&root).into_iter().flatten().flatten();
@@ -658,7 +667,7 @@ async fn backup_without_raft_log_requires_flag() {
     let mut client = node.control().await;
     try_create_config(&mut client, "kept")
         .await
-        .expect("a write");
+        .expect("create a config");
     node.stop();
     let (dir, to) = (node.state_dir(), node.dir.path().join("backups"));
     for entry in std::fs::read_dir(dir.join("raft/log")).expect("a directory") {

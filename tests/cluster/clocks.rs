@@ -35,7 +35,7 @@ async fn assert_stable(group: &Group, label: &str) {
             let name = format!("{label}-{index}-{number}");
             try_create_config(&mut control, &name)
                 .await
-                .expect("a write");
+                .expect("create a config");
             let states = tokio::task::block_in_place(|| node_states(node));
             assert!(states.iter().all(|state| state == "READY"), "{states:?}");
         }
@@ -43,7 +43,7 @@ async fn assert_stable(group: &Group, label: &str) {
     }
     assert_eq!(group.leader().await, Some(leader), "{label}");
     let after = group.wait_status(leader).await.term;
-    assert_eq!(after, term, "{label}: an election");
+    assert_eq!(after, term, "{label}: unexpected election");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,7 +76,7 @@ async fn clock_jumps_cause_no_disruption() {
             }
         });
         assert_stable(&group, &format!("{skewed}-{offset_secs}")).await;
-        // Reset the clock unless the next jump replaces this one.
+        // Reset the clock after each node's last jump, which is the backward one.
         if offset_secs < 0 {
             group.nodes[skewed].set_clock(0);
             assert_stable(&group, &format!("{skewed}-back")).await;

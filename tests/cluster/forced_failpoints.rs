@@ -9,14 +9,14 @@ use std::os::unix::process::ExitStatusExt as _;
 
 const FORCE: &str = "--force-new-cluster";
 /// Every write passes these failpoints.
-const POINTS: [&str; 4] = [
+const FAILPOINTS: [&str; 4] = [
     "log::before_append",
     "log::after_append",
     "db::before_write",
     "db::after_write",
 ];
-/// The number of writes to crash at in a full run.
-const HITS: usize = 20;
+/// A full run crashes at each failpoint's first hit, then at its second, and so on up to this one.
+const HITS_MAX: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_is_atomic() {
@@ -29,8 +29,8 @@ async fn recovery_is_atomic() {
         node.stop();
     }
     let id = id_of(&nodes[2]);
-    for point in POINTS {
-        for hit in 1..=scaled(HITS).max(3) {
+    for point in FAILPOINTS {
+        for hit in 1..=scaled(HITS_MAX).max(3) {
             let context = format!("{point} at hit {hit}");
             let mut copy = clone_node(&nodes[2]);
             copy.flags.push(FORCE.to_owned());

@@ -1,5 +1,5 @@
-//! Membership changes: concurrent promotions, wiped and rolled-back disks, and agreement between
-//! Raft and node objects.
+//! Membership changes: concurrent promotions, replaced managers, rolled-back disks, and agreement
+//! between Raft and node objects.
 
 use super::failover::Writer;
 use crate::harness::members::{
@@ -116,7 +116,7 @@ fn node_objects_converge_with_raft_membership() {
                 nodes[index].restart();
                 "killed"
             }
-            // With two members, wiping one would lose quorum.
+            // With two members, discarding the raft data of one would lose quorum.
             (1, true) if members.len() > 2 => {
                 nodes[index].stop();
                 rearm(&nodes[index], "rejoin");
@@ -186,7 +186,7 @@ async fn four_workers_are_promoted_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_managers_rejoin_under_load() {
+async fn managers_are_replaced_under_load() {
     let mut nodes = start_managers(3);
     let started = Instant::now();
     let writer = Writer::start(&nodes[0], "w", started);
@@ -253,7 +253,7 @@ async fn rolled_back_disk_causes_no_disruption() {
     wait_converged(&nodes);
     let (written, failures) = writer.finish().await;
     assert!(!written.is_empty() && failures.is_empty(), "{failures:?}");
-    assert_eq!(status(&nodes[0])["term"], before, "an election");
+    assert_eq!(status(&nodes[0])["term"], before, "unexpected election");
     let after = raft_ids(&nodes[0])[&id].clone();
     assert!(after != old_raft_id, "a removed raft ID was reused");
     wait_applied(&nodes);
@@ -261,7 +261,7 @@ async fn rolled_back_disk_causes_no_disruption() {
 }
 
 #[test]
-fn join_and_recovery_never_bootstrap_a_cluster() {
+fn failed_join_and_recovery_never_bootstrap_a_cluster() {
     let dead_addr = format!("127.0.0.1:{}", crate::harness::free_port());
     let first = Swarmd::start(NO_EXECUTOR);
     let token = first.token("manager");

@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use swarm_manager::api::types::*;
 
 /// The number of acknowledged writes to wait for before the kill.
-const CREATES: u64 = 200;
-const CALLERS: u64 = 16;
+const WRITES_BEFORE_KILL: u64 = 200;
+const WRITERS: u64 = 16;
 
 /// The content, mode and mtime (seconds, nanoseconds) of each path. Only files have content.
 type Tree = BTreeMap<PathBuf, (Vec<u8>, u32, i64, i64)>;
 
-fn tree(dir: &Path) -> Tree {
+fn read_tree(dir: &Path) -> Tree {
     let mut found = Tree::new();
     let mut stack = vec![dir.to_owned()];
     while let Some(dir) = stack.pop() {
@@ -48,14 +48,14 @@ fn tree(dir: &Path) -> Tree {
 async fn kill_under_load(node: &mut Swarmd) {
     let client = node.control().await;
     let acknowledged = Arc::new(AtomicU64::new(0));
-    let callers: Vec<_> = (0..CALLERS)
-        .map(|caller| {
+    let writers: Vec<_> = (0..WRITERS)
+        .map(|writer| {
             let (mut client, acknowledged) = (client.clone(), acknowledged.clone());
             tokio::spawn(async move {
                 for number in 0u64.. {
                     let spec = ConfigSpec {
                         annotations: Some(Annotations {
-                            name: format!("config-{caller}-{number}"),
+                            name: format!("config-{writer}-{number}"),
                             ..Default::default()
                         }),
                         data: vec![7; 300],
@@ -70,12 +70,12 @@ async fn kill_under_load(node: &mut Swarmd) {
             })
         })
         .collect();
-    while acknowledged.load(Ordering::Relaxed) < CREATES {
+    while acknowledged.load(Ordering::Relaxed) < WRITES_BEFORE_KILL {
         tokio::task::yield_now().await;
     }
     node.kill();
-    for caller in callers {
-        caller.await.expect("a caller");
+    for writer in writers {
+        writer.await.expect("join the writer");
     }
 }
 
@@ -120,13 +120,16 @@ async fn subcommands_do_not_modify_crashed_state() {
     let mut node = Swarmd::start(&["--executor", "none"]);
     kill_under_load(&mut node).await;
     let state = node.state_dir();
-    let dir = state.to_str().expect("a printable path");
-    let before = tree(&state);
+    let dir = state.to_str().expect("a UTF-8 path");
+    let before = read_tree(&state);
     let check = |output: &Output, args: &[String]| {
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{args:?}: {printed}");
         assert!(!output.stdout.is_empty(), "{args:?}");
-        assert!(tree(&state) == before, "{args:?} has changed something");
+        assert!(
+            read_tree(&state) == before,
+            "{args:?} has changed something"
+        );
     };
     let out = tempfile::tempdir().expect("a directory");
     for args in subcommands(dir, out.path()) {
@@ -137,6 +140,7 @@ async fn subcommands_do_not_modify_crashed_state() {
         let mut command = vec![env!("CARGO_BIN_EXE_swarm-db")];
         command.extend(args.iter().map(String::as_str));
         let Some(output) = run_with_read_only_dir(&state, &command) else {
+            // This environment does not allow read-only mounts.
             break;
         };
         check(&output, &args);
@@ -147,10 +151,10 @@ async fn subcommands_do_not_modify_crashed_state() {
 }
 
 #[test]
-fn running_node_is_not_touched() {
+fn subcommands_refuse_a_running_node() {
     let node = Swarmd::start(&["--executor", "none"]);
     let state = node.state_dir();
-    let dir = state.to_str().expect("a printable path");
+    let dir = state.to_str().expect("a UTF-8 path");
     let out = tempfile::tempdir().expect("a directory");
     for args in subcommands(dir, out.path()) {
         let output = swarm_db(&args);
@@ -161,5 +165,10 @@ fn running_node_is_not_touched() {
             "{args:?}: {printed}"
         );
     }
-    assert_eq!(std::fs::read_dir(out.path()).expect("a list").count(), 0);
+    assert_eq!(
+        std::fs::read_dir(out.path())
+            .expect("list the directory")
+            .count(),
+        0
+    );
 }

@@ -17,8 +17,8 @@ pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
         "Node {} would be the only manager of its cluster.",
         preview.plan.identity.node_id
     );
-    println!("Managers to remove: {}", preview.removed.len());
-    for (member, hostname) in &preview.removed {
+    println!("Managers to remove: {}", preview.members_to_remove.len());
+    for (member, hostname) in &preview.members_to_remove {
         println!(
             "  node {}  raft ID {:x}  address {}  host {}",
             member.node_id,
@@ -34,7 +34,10 @@ pub fn print(flags: &NodeFlags, keys: &KeyFlags) -> anyhow::Result<()> {
         .map(|(table, count)| format!("{} {count}", table.name()))
         .collect();
     println!("Objects: {}", objects.join(", "));
-    println!("Last index: {} (applied {})", preview.last, preview.applied);
+    println!(
+        "Last index: {} (applied {})",
+        preview.last_index, preview.applied
+    );
     if let Some(age) = preview.last_write.and_then(|time| time.elapsed().ok()) {
         let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
         println!("Last entry: about {age} ago");

@@ -27,11 +27,10 @@ pub struct Preview {
     /// Whether the flag has already been used and would have no effect.
     pub already_used: bool,
     /// The other members, with their hostnames where known.
-    pub removed: Vec<(RaftMember, Option<String>)>,
+    pub members_to_remove: Vec<(RaftMember, Option<String>)>,
     /// The applied index.
     pub applied: u64,
-    /// The last index of the log.
-    pub last: u64,
+    pub last_index: u64,
     /// The approximate time of the last entry: the modification time of the watermark, the file
     /// that tracks the end of the log.
     pub last_write: Option<SystemTime>,
@@ -40,7 +39,7 @@ pub struct Preview {
 }
 
 /// Plans a forced recovery of a stopped manager without changing its directory. A locked manager
-/// needs one of `keys`. Blocks.
+/// needs one of `keys`. Does blocking I/O.
 pub fn preview(
     dir: &Path,
     discard_uncommitted: bool,
@@ -62,13 +61,13 @@ pub fn preview(
         .iter()
         .filter(|member| member.node_id != plan.identity.node_id);
     Ok(Preview {
-        removed: others
+        members_to_remove: others
             .map(|member| (member.clone(), hostname(member)))
             .collect(),
         already_used: OneShotFlag::ForceNewCluster.is_disarmed(&dir)?
             || log.marker(FORCED_MARKER)?.is_some(),
         applied,
-        last: log.last_index(),
+        last_index: log.last_index(),
         last_write: dir
             .raft_watermark()
             .metadata()

@@ -32,17 +32,18 @@ pub struct Monitor<'a> {
     pub config: &'a NodeConfig,
     pub status: &'a watch::Sender<LocalNode>,
     pub pairing: Option<&'a Pairing>,
-    /// Whether the join token is known to be a worker token. Only then may the Engine get it.
+    /// Whether the join token is known to be a worker token. Only then is the Engine given it.
     pub has_worker_token: bool,
 }
 
 impl Monitor<'_> {
-    /// Runs until dropped. Sends `reply` once the node is registered and paired.
+    /// Runs until dropped. Sends `reply` once the node is registered and paired, or pairing has
+    /// failed repeatedly.
     pub async fn run(self, reply: Option<Reply>) -> Infallible {
         tokio::select! {
             biased;
             never = self.publish_changes() => never,
-            never = self.become_ready(reply) => never,
+            never = self.wait_ready_and_keep_paired(reply) => never,
         }
     }
 
@@ -88,8 +89,7 @@ impl Monitor<'_> {
         }
     }
 
-    /// Waits for the node to register, sends `reply`, and then keeps the Engine paired.
-    async fn become_ready(&self, mut reply: Option<Reply>) -> Infallible {
+    async fn wait_ready_and_keep_paired(&self, mut reply: Option<Reply>) -> Infallible {
         // On failure, `Node::failed` reports the same error.
         if self.node.ready().await.is_err() {
             return pending().await;
@@ -135,7 +135,7 @@ impl Monitor<'_> {
         }
     }
 
-    /// Makes one pairing attempt, according to the node's role.
+    /// Makes one pairing attempt, then kills the tasks that mount a previous API socket.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
         // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self

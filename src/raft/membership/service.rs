@@ -171,8 +171,8 @@ fn may_have_engine(views: &[MemberView], allowed: bool) -> bool {
     })
 }
 
-/// Fails if a member other than the node `joiner` is down. A voter that has yet to catch up could
-/// then cost the quorum.
+/// Fails if a member other than the node `joiner` is down. Adding a voter that has yet to catch up
+/// could then cost the quorum.
 fn check_all_reachable(views: &[MemberView], joiner: &str) -> Result<(), Status> {
     if views
         .iter()
@@ -335,7 +335,7 @@ impl MembershipService {
         Ok(raft_id)
     }
 
-    /// Returns its raft ID to a Docker Engine that became the second voter but missed the response.
+    /// Repeats the join response for a Docker Engine that became the second voter but missed it.
     /// No leader can be elected until that Engine runs. It is safe even if the Engine has lost its
     /// log, because this member is part of every quorum.
     fn repeat_engine_admission(
@@ -345,13 +345,13 @@ impl MembershipService {
         let is_engine = self.allow_engine_managers && Hello::from_request(request)?.is_none();
         match self.members_of(&Caller::of(request)?.node_id).pop() {
             Some(engine) if is_engine && self.member.configuration().len() == 2 => {
-                Ok(self.admission(engine.raft_id))
+                Ok(self.join_response(engine.raft_id))
             }
             _ => Err(rejection(RaftError::LostLeadership)),
         }
     }
 
-    fn admission(&self, raft_id: u64) -> Response<JoinResponse> {
+    fn join_response(&self, raft_id: u64) -> Response<JoinResponse> {
         Response::new(JoinResponse {
             raft_id,
             members: self.member.configuration().members().cloned().collect(),
@@ -420,7 +420,7 @@ impl RaftMembership for MembershipService {
         let Some(capabilities) = self.probe_joiner(&caller.node_id, &addr).await? else {
             let raft_id = self.admit_engine(&caller.node_id, addr).await?;
             fail::fail_point!("join::engine_admitted");
-            return Ok(self.admission(raft_id));
+            return Ok(self.join_response(raft_id));
         };
         let joiner = RaftMember {
             raft_id: capabilities.raft_id,
@@ -441,11 +441,12 @@ impl RaftMembership for MembershipService {
             .any(|(kind, _)| *kind == ChangeKind::AddLearner)
         {
             check_learner_support(&capabilities, &views)?;
-            // A running member that merely lags seems to have lost entries until it first responds.
+            // Until a member responds to this leader, lag cannot be told apart from lost entries.
             let has_not_responded =
                 |view: &MemberView| view.raft_id == capabilities.raft_id && view.match_index == 0;
-            let is_running = Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
-            if is_running && views.iter().any(has_not_responded) {
+            let joiner_runs_raft =
+                Hello::from_request(&request)?.is_some_and(|hello| hello.raft_id != 0);
+            if joiner_runs_raft && views.iter().any(has_not_responded) {
                 return Err(Status::unavailable(
                     "the member has not responded to this leader yet",
                 ));
@@ -454,7 +455,7 @@ impl RaftMembership for MembershipService {
             // The entry would linger, and commit unexpectedly if the old data were started again.
             let voters: Vec<_> = views.iter().filter(|view| !view.learner).collect();
             if voters.len() == 2
-                && !is_running
+                && !joiner_runs_raft
                 && voters.iter().any(|view| view.node_id == caller.node_id)
             {
                 return Err(Status::failed_precondition(
@@ -480,7 +481,7 @@ impl RaftMembership for MembershipService {
             raft_id = format!("{raft_id:x}"),
             "admitted manager"
         );
-        Ok(self.admission(raft_id))
+        Ok(self.join_response(raft_id))
     }
 
     async fn leave(

@@ -47,9 +47,9 @@ impl ElectionTimer {
         self.starting
     }
 
-    /// Ticks raft-rs if a tick is due, and returns whether one was.
+    /// Returns whether a tick is due, and if so ticks raft-rs.
     ///
-    /// While the group has Docker Engines, raft-rs runs at their pace. A leader keeps sending
+    /// While the group has Docker Engines, raft-rs is ticked only at their pace. A leader sends
     /// heartbeats to the other members at the usual pace, because those may not know of the Engines
     /// yet and would time out.
     pub fn tick_if_due<S: Storage>(
@@ -139,7 +139,7 @@ mod tests {
         let config = Config::new(1, Default::default());
         let second = Duration::from_secs(1);
         // How long an Engine is a member, and the bounds of the election timeout, in seconds.
-        for (engine_for, min, max) in [(0, 1, 2), (5, 5, 7), (60, 9, 20)] {
+        for (engine_member_secs, min, max) in [(0, 1, 2), (5, 5, 7), (60, 9, 20)] {
             let storage = raft::storage::MemStorage::new_with_conf_state((vec![1, 2], vec![]));
             let logger = crate::raft::logging::logger();
             let mut raw = RawNode::new(&config.to_raft_rs(0), storage, &logger).unwrap();
@@ -149,13 +149,13 @@ mod tests {
                 now = timer.deadline();
                 timer.tick_if_due(
                     &mut raw,
-                    |id| id == 2 && now - start < second * engine_for,
+                    |id| id == 2 && now - start < second * engine_member_secs,
                     now,
                 );
             }
             assert!(
                 (second * min..=second * max).contains(&(now - start)),
-                "{engine_for}"
+                "{engine_member_secs}"
             );
         }
     }

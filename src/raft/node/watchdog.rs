@@ -9,11 +9,11 @@ pub const TRANSFER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Consecutive polls that may find the raft thread in the same iteration. Polls are counted rather
 /// than timed, so that a pause of the whole process is not mistaken for a stall.
-const STALLED_POLLS: u32 = 3;
+const POLLS_PER_ITERATION_MAX: u32 = 3;
 
 /// A detector for a raft thread that hangs in a write.
 ///
-/// Its heartbeats stop, so the peers elect another leader. The local services must be notified from
+/// The thread sends no heartbeats, so peers elect a new leader. Local services must be told from
 /// another thread, or agents would stay connected to this manager while the new leader marks their
 /// nodes down.
 #[derive(Default)]
@@ -30,11 +30,11 @@ impl StallDetector {
     /// Returns whether the thread has stalled. Call it once per election timeout.
     pub fn poll(&mut self) -> bool {
         self.polls_since_iteration = self.polls_since_iteration.saturating_add(1);
-        self.polls_since_iteration > STALLED_POLLS
+        self.polls_since_iteration > POLLS_PER_ITERATION_MAX
     }
 
     /// Records that the end of leadership was announced on the raft thread's behalf.
-    pub fn resign(&mut self) {
+    pub fn mark_resigned(&mut self) {
         self.resigned = true;
     }
 

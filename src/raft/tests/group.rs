@@ -15,7 +15,7 @@ struct Network {
     members: Arc<Mutex<BTreeMap<u64, Handle>>>,
     isolated: Arc<Mutex<BTreeSet<u64>>>,
     /// Directed links `(from, to)` that drop every message.
-    lost: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    cut_links: Arc<Mutex<BTreeSet<(u64, u64)>>>,
 }
 
 impl Outbox for Network {
@@ -23,7 +23,7 @@ impl Outbox for Network {
         for message in messages {
             let ends = [message.from(), message.to()];
             let isolated = ends.iter().any(|id| self.isolated.lock().contains(id));
-            if isolated || self.lost.lock().contains(&(ends[0], ends[1])) {
+            if isolated || self.cut_links.lock().contains(&(ends[0], ends[1])) {
                 continue;
             }
             let bytes = prost::Message::encode_to_vec(&message);
@@ -74,7 +74,7 @@ impl Group {
 
     /// Elects the first of three members without waiting for a timeout.
     fn elect_first(&self) -> (&TestMember, u64) {
-        // A member campaigns only after applying its configuration.
+        // A member campaigns only after applying its configuration: one entry per member.
         let deadline = std::time::Instant::now() + TIMEOUT;
         while self
             .nodes
@@ -88,13 +88,13 @@ impl Group {
         timeout_now.set_msg_type(raft::eraftpb::MessageType::MsgTimeoutNow);
         (timeout_now.from, timeout_now.to, timeout_now.term) = (2, 1, 1);
         self.nodes[0].member.step(timeout_now);
-        let (leader, term) = self.leader(None);
+        let (leader, term) = self.wait_for_leader(None);
         assert_eq!(leader.member.raft_id(), 1);
         (leader, term)
     }
 
-    /// Waits until a member other than `excluded` leads.
-    fn leader(&self, excluded: Option<u64>) -> (&TestMember, u64) {
+    /// Waits until a member other than `excluded` leads. Returns it and its term.
+    fn wait_for_leader(&self, excluded: Option<u64>) -> (&TestMember, u64) {
         let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
             let found = self.nodes.iter().find_map(|node| {
@@ -122,7 +122,7 @@ impl Group {
 #[test]
 fn group_replicates_and_survives_leader_loss() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     let old_leader_id = leader.member.raft_id();
     leader.write(term, b"first");
     for node in &group.nodes {
@@ -145,7 +145,7 @@ fn group_replicates_and_survives_leader_loss() {
 
     group.network.isolated.lock().insert(old_leader_id);
     leader.propose(term, b"cut off").unwrap();
-    let (next, next_term) = group.leader(Some(old_leader_id));
+    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
     assert!(next_term > term);
     assert_eq!(next.propose(term, b"x"), Err(ProposeError::LostLeadership));
     next.write(next_term, b"second");
@@ -172,8 +172,8 @@ fn group_replicates_and_survives_leader_loss() {
     ]));
     for node in &group.nodes {
         let calls = node.machine.calls();
-        let lost = Call::Request(0, b"cut off".to_vec());
-        assert!(!calls.iter().any(|call| matches!((call, &lost),
+        let uncommitted = Call::Request(0, b"cut off".to_vec());
+        assert!(!calls.iter().any(|call| matches!((call, &uncommitted),
             (Call::Request(_, a), Call::Request(_, b)) if a == b)));
     }
     group.stop();
@@ -182,7 +182,7 @@ fn group_replicates_and_survives_leader_loss() {
 #[test]
 fn heartbeat_beyond_the_log_is_ignored() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     leader.write(term, b"first");
     let id = leader.member.raft_id();
     let victim = group.nodes.iter().find(|node| node.member.raft_id() != id);
@@ -205,7 +205,7 @@ fn heartbeat_beyond_the_log_is_ignored() {
 #[test]
 fn reads_are_confirmed_by_a_quorum() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     let index = leader.write(term, b"x");
     let confirmed = block_on(async {
         let member = &leader.member;
@@ -215,10 +215,10 @@ fn reads_are_confirmed_by_a_quorum() {
 
     let old_leader_id = leader.member.raft_id();
     group.network.isolated.lock().insert(old_leader_id);
-    let lost = block_on(leader.member.confirm_leader());
-    assert_eq!(lost, Err(ProposeError::LostLeadership));
+    let result = block_on(leader.member.confirm_leader());
+    assert_eq!(result, Err(ProposeError::LostLeadership));
 
-    let (next, next_term) = group.leader(Some(old_leader_id));
+    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
     next.write(next_term, b"y");
 
     group.stop();
@@ -227,7 +227,7 @@ fn reads_are_confirmed_by_a_quorum() {
 #[test]
 fn leader_with_a_full_disk_is_replaced() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     let old_leader_id = leader.member.raft_id();
     leader.write(term, b"first");
     leader
@@ -236,7 +236,7 @@ fn leader_with_a_full_disk_is_replaced() {
         .with(|log| log.write_error = Some(DiskError::Full("full".into())));
     leader.propose(term, b"unlucky").unwrap();
     leader.wait_for_role(|role| role.term().is_none().then_some(()));
-    let (next, next_term) = group.leader(Some(old_leader_id));
+    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
     next.write(next_term, b"second");
     leader.log.0.with(|log| log.write_error = None);
     leader.machine.wait_for(b"second");
@@ -247,7 +247,7 @@ fn leader_with_a_full_disk_is_replaced() {
 #[test]
 fn stalled_leader_steps_down() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     let old_leader_id = leader.member.raft_id();
     leader.write(term, b"first");
     leader.log.0.with(|log| log.blocked = true);
@@ -262,10 +262,10 @@ fn stalled_leader_steps_down() {
     });
     assert!(
         leader.log.0.with(|log| log.append_waiting),
-        "it still hangs"
+        "the append should still be blocked"
     );
     assert!(!leader.member.status().is_leader);
-    let (next, next_term) = group.leader(Some(old_leader_id));
+    let (next, next_term) = group.wait_for_leader(Some(old_leader_id));
     next.write(next_term, b"second");
     leader.log.0.with(|log| log.blocked = false);
     leader.machine.wait_for(b"second");
@@ -273,13 +273,13 @@ fn stalled_leader_steps_down() {
 }
 
 #[test]
-fn leader_below_the_reserve_transfers_leadership() {
+fn leader_low_on_disk_space_transfers_leadership() {
     let group = Group::with(3, |id, config| match id {
-        // Campaigns long before the others.
+        // Member 1 never has this much free space. Its shorter timeout makes it the first leader.
         1 => config.reserve_bytes = u64::MAX / 2,
         _ => config.election_ticks = 100,
     });
-    let (next, term) = group.leader(Some(1));
+    let (next, term) = group.wait_for_leader(Some(1));
     next.write(term, b"written");
     let full = &group.nodes[0];
     full.machine.wait_for(b"written");
@@ -339,14 +339,14 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     let group = Group::with_election_ticks(5, 10);
     let mut rng = Lcg(2377);
     let mut acked_writes = Vec::new();
-    let (_, first_term) = group.leader(None);
+    let (_, first_term) = group.wait_for_leader(None);
     for round in 0..12 {
         let mut isolated = BTreeSet::new();
-        let mut lost = BTreeSet::new();
+        let mut cut_links = BTreeSet::new();
         // In turn: isolate up to two members, cut up to six links, isolate the leader, heal.
         match round % 4 {
             0 => isolated.extend([1 + rng.below(5), 1 + rng.below(5)]),
-            1 => lost.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
+            1 => cut_links.extend((0..6).map(|_| (1 + rng.below(5), 1 + rng.below(5)))),
             2 => {
                 let leading = group
                     .nodes
@@ -357,7 +357,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
             _ => {}
         }
         *group.network.isolated.lock() = isolated;
-        *group.network.lost.lock() = lost;
+        *group.network.cut_links.lock() = cut_links;
         // Isolation leaves a quorum. One-way losses may not, so they get a short timeout.
         let timeout = match round % 4 {
             1 => 30 * TICK,
@@ -379,17 +379,20 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
         }
         assert!(
             round % 4 == 1 || acked_writes.len() > before,
-            "a quorum goes on"
+            "no write succeeded despite a quorum"
         );
     }
     group.network.isolated.lock().clear();
-    group.network.lost.lock().clear();
+    group.network.cut_links.lock().clear();
     // Leadership may still move until the group has settled.
     let settled = (0..100).find(|attempt| {
-        let (leader, term) = group.leader(None);
+        let (leader, term) = group.wait_for_leader(None);
         try_write(leader, term, format!("settled {attempt}").as_bytes())
     });
-    let last = format!("settled {}", settled.expect("a group that settles"));
+    let last = format!(
+        "settled {}",
+        settled.expect("the healed group should accept a write")
+    );
     for node in &group.nodes {
         node.machine.wait_for(last.as_bytes());
     }
@@ -401,11 +404,11 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
     };
     let order = requests_through_last(&group.nodes[0]);
     for node in &group.nodes {
-        assert_eq!(requests_through_last(node), order, "all apply the same");
+        assert_eq!(requests_through_last(node), order, "apply orders differ");
     }
     let distinct: BTreeSet<_> = order.iter().collect();
     assert_eq!(distinct.len(), order.len(), "nothing is applied twice");
-    let (_, last_term) = group.leader(None);
+    let (_, last_term) = group.wait_for_leader(None);
     assert!(last_term > first_term, "leadership moved");
     for data in &acked_writes {
         assert!(distinct.contains(data), "an acknowledged write is lost");
@@ -417,7 +420,7 @@ fn nothing_acknowledged_is_lost_under_changing_partitions() {
 #[test]
 fn group_resumes_when_a_quorum_returns() {
     let group = Group::with_election_ticks(5, LONG_ELECTION_TICKS);
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     leader.write(term, b"before");
     let old_leader_id = leader.member.raft_id();
     let others = group.nodes.iter().map(|node| node.member.raft_id());
@@ -433,13 +436,13 @@ fn group_resumes_when_a_quorum_returns() {
         let found = requests(node);
         assert!(
             !found.contains(&b"no quorum".to_vec()),
-            "no quorum, no entry"
+            "an entry was applied without a quorum"
         );
         assert_eq!(node.member.leadership().borrow().term(), None);
     }
     group.network.isolated.lock().remove(&isolated_ids[0]);
     let settled = (0..100).any(|_| {
-        let (next, term) = group.leader(None);
+        let (next, term) = group.wait_for_leader(None);
         term > 0 && try_write(next, term, b"after")
     });
     assert!(settled);
@@ -450,7 +453,7 @@ fn group_resumes_when_a_quorum_returns() {
 #[test]
 fn commit_beyond_the_log_is_not_fatal() {
     let group = Group::of_three();
-    let (leader, term) = group.leader(None);
+    let (leader, term) = group.wait_for_leader(None);
     leader.write(term, b"first");
     let leader_id = leader.member.raft_id();
     let others = || {
@@ -496,13 +499,13 @@ fn exited_leader_is_replaced_without_a_timeout() {
         .wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
     leader.write(term, b"second");
-    assert_eq!(group.leader(None).1, term);
+    assert_eq!(group.wait_for_leader(None).1, term);
 
     group.network.isolated.lock().insert(1);
     for node in others {
         node.member.report_peer_exited(1);
     }
-    let (next, next_term) = group.leader(Some(1));
+    let (next, next_term) = group.wait_for_leader(Some(1));
     assert!(next_term > term);
     next.write(next_term, b"third");
     group.network.isolated.lock().clear();

@@ -52,6 +52,7 @@ fn proposals_are_applied_in_order() {
     for byte in 0..200u8 {
         node.propose(term, &[byte]).unwrap();
     }
+    // Entries 1 and 2 are the configuration change and the leader's empty entry.
     assert_eq!(node.machine.wait_for(&[199]), 202);
     let calls = node.machine.calls();
     let expected = (0..200u8).map(|byte| Call::Request(u64::from(byte) + 3, vec![byte]));
@@ -193,16 +194,16 @@ fn stop_drains_the_queue_and_closes_the_log() {
 }
 
 #[test]
-fn restarted_member_campaigns_immediately() {
+fn restarted_member_leads_again_without_reapplying_entries() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     let index = node.write(term, b"kept");
     let started = Instant::now();
     let node = node.restart();
     let next = node.wait_until_leader();
-    // A sole voter does not wait for an election timeout.
     assert!(started.elapsed() < TIMEOUT / 2);
     assert_eq!(next, term + 1);
+    // The new term's empty entry takes `index + 1`.
     assert_eq!(node.write(next, b"new"), index + 2);
     let requests = node.machine.calls();
     let kept = requests
@@ -302,6 +303,7 @@ fn log_is_compacted_after_the_state_is_synced() {
     for byte in 0..250u8 {
         node.write(term, &[byte]);
     }
+    // The log ends at 252. The second compaction runs near index 200 and keeps 10 entries.
     let truncated = node.log.0.wait("a compaction", |log| {
         (log.truncated.0 >= 180).then_some(log.truncated)
     });

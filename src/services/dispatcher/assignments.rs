@@ -20,7 +20,7 @@ use twox_hash::XxHash3_64;
 use super::active::ActiveTerm;
 use super::batching::Batching;
 use super::counters::add;
-use super::driver_secrets::{DriverSecrets, item};
+use super::driver_secrets::{DriverSecrets, item_of};
 use super::error::DispatcherError;
 use super::feed::{Feed, Outbox, feed};
 use super::registry::session::OpenStream;
@@ -510,7 +510,7 @@ impl AssignmentStream {
                 bytes,
                 "splitting assignments for an old Engine"
             );
-            let can_wait = |change: &mut AssignmentChange| match item(change) {
+            let can_wait = |change: &mut AssignmentChange| match item_of(change) {
                 Some(Item::Task(task)) => observed_state(task) == TaskState::Assigned as i32,
                 _ => true,
             };

@@ -34,7 +34,7 @@ impl DriverSecrets {
         users: impl Fn(&str) -> Option<&'a HashSet<Arc<str>>>,
         drivers: &SecretDrivers,
     ) {
-        changes.retain(|change| match item(change) {
+        changes.retain(|change| match item_of(change) {
             Some(Item::Secret(Secret {
                 id,
                 spec: Some(spec),
@@ -61,7 +61,7 @@ impl DriverSecrets {
                 resolved.push(secret_change(AssignmentAction::Remove, removed));
             }
             for change in changes.iter() {
-                let Some(Item::Task(task)) = item(change) else {
+                let Some(Item::Task(task)) = item_of(change) else {
                     continue;
                 };
                 if secret.shared_value_sent
@@ -71,7 +71,7 @@ impl DriverSecrets {
                     continue;
                 }
                 match drivers.fetch(&secret.spec, task).await {
-                    Ok(value) => resolved.push(secret.deliver(id, &task.id, value)),
+                    Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
                         tracing::warn!(secret = id, task = task.id, %error, "cannot fetch secret");
                         // A hung plugin delays the node's other assignments once, not once per task.
@@ -89,7 +89,7 @@ impl DriverSecrets {
 
 impl DriverSecret {
     /// Records that `value` is being sent for a task, and returns the change that carries it.
-    fn deliver(&mut self, id: &str, task_id: &str, value: SecretValue) -> AssignmentChange {
+    fn record_delivery(&mut self, id: &str, task_id: &str, value: SecretValue) -> AssignmentChange {
         let id = if value.task_specific {
             self.tasks_with_own_value.insert(task_id.to_owned());
             format!("{id}.{task_id}")
@@ -111,7 +111,7 @@ impl DriverSecret {
     }
 }
 
-pub(super) fn item(change: &AssignmentChange) -> Option<&Item> {
+pub(super) fn item_of(change: &AssignmentChange) -> Option<&Item> {
     change.assignment.as_ref()?.item.as_ref()
 }
 

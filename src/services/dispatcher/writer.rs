@@ -58,7 +58,7 @@ impl WriteQueue {
         self.tasks.insert(report.task_id.clone(), report);
     }
 
-    /// Requeues a failed write, giving precedence to anything queued since.
+    /// Requeues a failed write. Anything queued since wins, unless it has an earlier task state.
     fn requeue(&mut self, write: Write) {
         match write {
             Write::Node(node_id, older) => {
@@ -171,7 +171,7 @@ impl Writer {
         }
     }
 
-    /// Moves the reports into the queue if it is below its limits. The queue may then exceed them.
+    /// Moves all reports into the queue if it is below its limits, even if it then exceeds them.
     fn try_queue_reports(&self, unqueued: &mut Option<Vec<TaskReport>>) {
         self.with_queue(|queued| {
             let has_capacity = queued.tasks.len() < self.settings.queued_reports_max
@@ -272,7 +272,7 @@ impl Writer {
         result
     }
 
-    /// Orphans a node's tasks if it is still down.
+    /// Orphans a node's unfinished tasks if the node is still down.
     async fn orphan(&self, node_id: Arc<str>) -> Result<(), StoreError> {
         let tasks = self
             .store
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn requeued_write_yields_to_newer_one() {
+    fn requeued_write_yields_to_newer_one_unless_state_decreases() {
         let mut queued = WriteQueue::default();
         queued.put_task(report(TaskState::Running, "newer"));
         queued.requeue(Write::Task(report(TaskState::Running, "older")));

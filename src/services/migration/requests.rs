@@ -82,6 +82,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_writes_that_set_an_unknown_field_are_rejected() {
+        // A field with the default value counts as unset.
         call("CreateService", 0).await.unwrap();
         call("ListServices", 1).await.unwrap();
         let status = call("CreateService", 1).await.unwrap_err();

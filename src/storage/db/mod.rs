@@ -4,7 +4,7 @@
 //! nothing; a power loss reverts to an earlier consistent state, from which the raft log is
 //! replayed. Call [`Db::sync_wal`] before compacting the raft log.
 //!
-//! Column families are flushed atomically, so even a corrupt manifest cannot leave one ahead of
+//! Automatic flushes are atomic, so even a corrupt manifest cannot leave one column family ahead of
 //! another. Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB
 //! compression is enabled only for indexes.
 
@@ -70,7 +70,7 @@ pub enum ColumnFamily {
     Obj,
     /// Rows of tasks.
     Task,
-    /// Unique names of resources.
+    /// The unique name index of `Resource` objects.
     Uniq,
     /// All other index entries, name records and task counts.
     Idx,
@@ -172,7 +172,7 @@ impl DirCleanup {
 
 impl Drop for DirCleanup {
     fn drop(&mut self) {
-        // The next start retries the removal.
+        // On failure, the next start retries the removal.
         if self.armed.load(Ordering::Acquire)
             && let Err(error) = files::remove_directory(&self.path)
         {
@@ -191,21 +191,21 @@ impl Db {
         let lease = PathLease::acquire(path);
         state_dir::create_dir(path)?;
         let cache = new_cache(path, options)?;
-        let mut engine_options = database_options(path, options)?;
-        engine_options.create_if_missing(true);
-        engine_options.create_missing_column_families(true);
-        engine_options.set_error_if_exists(true);
+        let mut rocksdb_options = database_options(path, options)?;
+        rocksdb_options.create_if_missing(true);
+        rocksdb_options.create_missing_column_families(true);
+        rocksdb_options.set_error_if_exists(true);
         let db =
-            DB::open_cf_descriptors(&engine_options, path, family_descriptors(options, &cache))
+            DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
                 .map_err(|error| engine_error("create", path, error))?;
 
-        let salt = new_salt().map_err(|error| sealed_error(path, meta::SALT, error))?;
+        let salt = new_salt().map_err(|error| seal_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
         let index_key = IndexHasher::generate_key()
-            .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
+            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
         let sealed_key = sealer
             .seal(&[b"meta", meta::INDEX_KEY], b"", &index_key[..])
-            .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
+            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
         let schema = Schema {
             version: SCHEMA_VERSION,
             created_by: env!("CARGO_PKG_VERSION").to_owned(),
@@ -237,9 +237,9 @@ impl Db {
     pub fn open(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
         let lease = PathLease::acquire(path);
         let cache = new_cache(path, options)?;
-        let engine_options = database_options(path, options)?;
+        let rocksdb_options = database_options(path, options)?;
         let db =
-            DB::open_cf_descriptors(&engine_options, path, family_descriptors(options, &cache))
+            DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
                 .map_err(|error| engine_error("open", path, error))?;
         Db::from_open(lease, db, path, ring, cache, options, false)
     }
@@ -253,10 +253,10 @@ impl Db {
         log_dir: &Path,
     ) -> Result<Db, DbError> {
         let cache = new_cache(path, options)?;
-        let mut engine_options = database_options(path, options)?;
-        engine_options.set_db_log_dir(log_dir);
+        let mut rocksdb_options = database_options(path, options)?;
+        rocksdb_options.set_db_log_dir(log_dir);
         let db = DB::open_cf_descriptors_read_only(
-            &engine_options,
+            &rocksdb_options,
             path,
             family_descriptors(options, &cache),
             false,
@@ -288,10 +288,10 @@ impl Db {
         let sealed_key = read(meta::INDEX_KEY)?;
         let decrypted = sealer
             .open(&[b"meta", meta::INDEX_KEY], 0, &sealed_key)
-            .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
+            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
         let index_key: [u8; IndexHasher::KEY_BYTES] =
             decrypted.body.as_slice().try_into().map_err(|_| {
-                sealed_error(
+                seal_error(
                     path,
                     meta::INDEX_KEY,
                     SealError::Format("wrong length".into()),
@@ -322,7 +322,7 @@ impl Db {
     }
 
     /// Durably records the current format version, after which older releases refuse the database.
-    pub(crate) fn set_current_layout(&self) -> Result<(), DbError> {
+    pub(crate) fn upgrade_schema_version(&self) -> Result<(), DbError> {
         if self.schema.version == SCHEMA_VERSION {
             return Ok(());
         }
@@ -379,8 +379,8 @@ impl Db {
         &self.hasher
     }
 
-    /// Switches to the ring's current key and durably reseals the index key. The caller must reseal
-    /// the rows.
+    /// Switches to the ring's current key and durably reseals the key for index hashes. The caller
+    /// must reseal the rows.
     pub(crate) fn set_keys(&self, ring: DekRing) -> Result<(), DbError> {
         let path = &self.path;
         let sealed = required_meta(&self.db, path, meta::INDEX_KEY)?;
@@ -392,7 +392,7 @@ impl Db {
                 self.sealer.set_keys(ring)?;
                 self.sealer.seal(&context, b"", &decrypted.body)
             })
-            .map_err(|error| sealed_error(path, meta::INDEX_KEY, error))?;
+            .map_err(|error| seal_error(path, meta::INDEX_KEY, error))?;
         let mut changes = self.changes();
         changes.put(ColumnFamily::Meta, meta::INDEX_KEY, &key);
         changes.commit_synced()
@@ -450,7 +450,7 @@ impl Db {
         Changes {
             db: self,
             batch: WriteBatch::default(),
-            missing_error: None,
+            missing_family_error: None,
         }
     }
 
@@ -589,22 +589,22 @@ impl fmt::Debug for Db {
 pub struct Changes<'a> {
     db: &'a Db,
     batch: WriteBatch,
-    /// A missing column family error, deferred until commit.
-    missing_error: Option<DbError>,
+    /// Deferred until commit.
+    missing_family_error: Option<DbError>,
 }
 
 impl Changes<'_> {
     pub fn put(&mut self, family: ColumnFamily, key: &[u8], value: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.put_cf(family, key, value),
-            Err(error) => self.missing_error = Some(error),
+            Err(error) => self.missing_family_error = Some(error),
         }
     }
 
     pub(crate) fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
         match self.db.family(family) {
             Ok(family) => self.batch.delete_cf(family, key),
-            Err(error) => self.missing_error = Some(error),
+            Err(error) => self.missing_family_error = Some(error),
         }
     }
 
@@ -644,7 +644,7 @@ impl Changes<'_> {
     }
 
     fn write(self, sync: bool) -> Result<(), DbError> {
-        if let Some(error) = self.missing_error {
+        if let Some(error) = self.missing_family_error {
             return Err(error);
         }
         fail::fail_point!("db::write", |_| Err(DbError::Files(
@@ -689,10 +689,10 @@ fn decode_record<R: Record>(path: &Path, key: &[u8], bytes: &[u8]) -> Result<R, 
 }
 
 fn rows_sealer(path: &Path, ring: &DekRing, salt: &[u8]) -> Result<Sealer, DbError> {
-    Sealer::new(ring.clone(), salt, "rows").map_err(|error| sealed_error(path, meta::SALT, error))
+    Sealer::new(ring.clone(), salt, "rows").map_err(|error| seal_error(path, meta::SALT, error))
 }
 
-fn sealed_error(path: &Path, key: &[u8], error: SealError) -> DbError {
+fn seal_error(path: &Path, key: &[u8], error: SealError) -> DbError {
     DbError::Sealed {
         record: String::from_utf8_lossy(key).into_owned(),
         path: path.display().to_string(),

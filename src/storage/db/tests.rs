@@ -24,7 +24,7 @@ fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn writes_survive_reopen() {
+fn writes_and_safety_options_survive_reopen() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();
@@ -121,7 +121,7 @@ fn new_keys_reseal_the_index_key() {
 }
 
 #[test]
-fn open_database_refuses_a_second_opener() {
+fn open_fails_if_database_is_in_use_or_missing() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db");
     let _db = Db::create(&path, &ring(), &DbOptions::default()).unwrap();

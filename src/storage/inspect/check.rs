@@ -15,7 +15,7 @@ use crate::storage::crypto::seal::INDEX_HASH_BYTES;
 use crate::storage::db::{ColumnFamily, View};
 use crate::storage::store::summary;
 use crate::storage::tables::digest::{ServiceTasks, TableCounts};
-use crate::storage::tables::keys::{self, Form, Index, KeyRef, take_text};
+use crate::storage::tables::keys::{self, DiskEncoding, Index, KeyRef, take_text};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::upgrade::is_obsolete;
 use crate::storage::tables::{records, rows};
@@ -255,7 +255,7 @@ type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
-    for key in object.index_keys()?.iter().filter(KeyRef::is_stored) {
+    for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {
         let disk = key.disk(view.db().hasher());
         entries.push(if key.is_unique() {
             (ColumnFamily::Uniq, disk, object.id().into())
@@ -421,12 +421,12 @@ fn id_offset(kind: u8, key: &[u8]) -> usize {
     let value = key.get(keys::INDEX_HEAD_BYTES..).unwrap_or_default();
     let text_bytes = || take_text(value).map_or(0, |(_, rest)| value.len() - rest.len());
     keys::INDEX_HEAD_BYTES
-        + match (index.form(), index) {
-            (Form::Hashed, _) => INDEX_HASH_BYTES,
-            (Form::Reference, _) => keys::reference_bytes(value),
-            (Form::Clear, Index::ServiceSlot) => text_bytes() + size_of::<u64>(),
-            (Form::Clear, Index::Node) => text_bytes(),
-            (Form::Clear, _) => size_of::<i32>(),
+        + match (index.disk_encoding(), index) {
+            (DiskEncoding::Hashed, _) => INDEX_HASH_BYTES,
+            (DiskEncoding::Reference, _) => keys::reference_len(value),
+            (DiskEncoding::Clear, Index::ServiceSlot) => text_bytes() + size_of::<u64>(),
+            (DiskEncoding::Clear, Index::Node) => text_bytes(),
+            (DiskEncoding::Clear, _) => size_of::<i32>(),
         }
 }
 

@@ -8,7 +8,7 @@ use super::check::entry_owner;
 use crate::api::naming::lower;
 use crate::api::types::{NodeRole, TaskState, node_spec};
 use crate::storage::db::{ColumnFamily, View};
-use crate::storage::tables::keys::{self, Index, ValueBuilder};
+use crate::storage::tables::keys::{self, Index, LookupKeyBuilder};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector, records, rows};
 use crate::storage::{By, StoreError};
@@ -270,7 +270,7 @@ fn parse_selector(index: Index, value: Option<&str>) -> Result<By, LookupError> 
 
 /// Encodes a single-index selector as an unhashed key prefix: table byte, index byte, value.
 fn value_prefix(table: Table, index: Index, by: &By) -> Vec<u8> {
-    let value = ValueBuilder::new(table, index);
+    let value = LookupKeyBuilder::new(table, index);
     let value = match by {
         By::Name(text) | By::Runtime(text) => value.text(&lower(text)),
         By::Custom { index, value: text } => value.text(index).text(text),

@@ -43,7 +43,7 @@ pub(crate) use error::LogError;
 pub(super) use files::Disk;
 pub(crate) use files::Overlay;
 pub use records::{Identity, LogPosition};
-pub(super) use reseal::{RESEALED_MARKER, REWRITE_BYTES_MAX};
+pub(super) use reseal::{RESEALED_MARKER, STARTUP_REWRITE_BYTES_MAX};
 pub use restore::FORCED_MARKER;
 pub(crate) use restore::RESTORED_MARKER;
 pub(super) use watermark::{Watermark, WatermarkError, WatermarkFile};

@@ -22,7 +22,7 @@ use crate::storage::state_dir::{self, StateDir};
 pub const RESEAL_BYTES_MAX: u64 = 16 << 20;
 /// Maximum size of a rewrite at startup. A larger log keeps its old files until they are purged or
 /// a later start finds it smaller.
-pub const REWRITE_BYTES_MAX: u64 = 64 << 20;
+pub const STARTUP_REWRITE_BYTES_MAX: u64 = 64 << 20;
 
 /// The marker that is set while the log files contain data sealed with a previous data key.
 pub const RESEALED_MARKER: &str = "resealed";
@@ -35,7 +35,7 @@ const FILE_PER_WRITE: LogOptions = LogOptions {
 
 impl RaftLog {
     /// Switches to the ring's current key and durably reseals all entries. Returns their count, or
-    /// `None` if they exceed 16 MiB.
+    /// `None` if they exceed 16 MiB, in which case only new entries use that key.
     ///
     /// To get below that limit, compacts to each index of `compact_to` in turn. The state machine
     /// must be synced up to those indexes.
@@ -91,7 +91,10 @@ impl RaftLog {
             Default::default(),
         )?;
         let records = log.all_records()?;
-        if log.rewrite_entries(records, REWRITE_BYTES_MAX)?.is_none() {
+        if log
+            .rewrite_entries(records, STARTUP_REWRITE_BYTES_MAX)?
+            .is_none()
+        {
             return Ok(false);
         }
         drop(log);

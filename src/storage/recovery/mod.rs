@@ -27,7 +27,7 @@ use super::db::{Applied, ColumnFamily, Db, DbError, DbOptions, meta};
 use super::files::{children, total_file_bytes};
 use super::log::scan::{self, Corruption, Location, Scan};
 use super::log::{
-    Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, REWRITE_BYTES_MAX, RaftLog,
+    Disk, LogError, LogOptions, LogPosition, RESEALED_MARKER, RaftLog, STARTUP_REWRITE_BYTES_MAX,
     Watermark, WatermarkFile,
 };
 use super::snapshot::{self, SnapshotError};
@@ -266,7 +266,7 @@ fn remove_old_key_log_files(
     options: &RaftStoreOptions,
 ) -> Result<RaftLog, OpenError> {
     let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older().is_empty();
-    if !is_due || dir.free_bytes()? < REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
+    if !is_due || dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
     // A corrupt entry cannot be copied, so wait for a start after it has been compacted.

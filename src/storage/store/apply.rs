@@ -179,7 +179,7 @@ impl ApplyBatch {
         }
         for (key, owner) in &net_changes.index_entries {
             let key = key.as_ref();
-            if !key.is_stored() {
+            if !key.has_disk_entry() {
                 continue;
             }
             let unique = key.is_unique();

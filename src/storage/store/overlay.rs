@@ -14,7 +14,7 @@ use crate::storage::tables::keys::{self, Id, IndexKey, Key};
 use crate::storage::tables::object::{Action, AnyObject, Table};
 use crate::storage::watch::events::Change;
 
-/// A row in the overlay. `None` is a tombstone.
+/// A row in the overlay. `stored` is `None` for a tombstone.
 #[derive(Debug, Clone)]
 pub struct RowState {
     /// The writing transaction's sequence number or, during apply, the entry index.
@@ -116,12 +116,12 @@ impl Overlay {
         prefix: &[u8],
     ) -> impl Iterator<Item = (&Key, &IndexState)> {
         self.index
-            .range::<[u8], _>(range(&keys::prefix_range(prefix)))
+            .range::<[u8], _>(borrow_range(&keys::prefix_range(prefix)))
     }
 }
 
 /// Borrows a key range for use with an ordered map.
-pub fn range(bounds: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8]>) {
+pub fn borrow_range(bounds: &(Bound<Vec<u8>>, Bound<Vec<u8>>)) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (
         bounds.0.as_ref().map(Vec::as_slice),
         bounds.1.as_ref().map(Vec::as_slice),

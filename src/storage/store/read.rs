@@ -11,7 +11,7 @@ use super::summary::Summary;
 use crate::api::naming::lower;
 use crate::api::types::Task;
 use crate::storage::db::{Db, View};
-use crate::storage::tables::keys::{self, Id, Index, Key, ValueBuilder};
+use crate::storage::tables::keys::{self, Id, Index, Key, LookupKeyBuilder};
 use crate::storage::tables::object::{AnyObject, StoreObject, Table};
 use crate::storage::tables::{self, NameRule, check_selector, rows};
 use crate::storage::{By, StoreError};
@@ -306,7 +306,7 @@ impl Reader<'_> {
 
     /// Returns the matching IDs in order, without duplicates. The selector must be valid.
     pub fn ids(&self, table: Table, by: &By) -> Result<Vec<Id>, StoreError> {
-        let value = |index| ValueBuilder::new(table, index);
+        let value = |index| LookupKeyBuilder::new(table, index);
         let ids_with_value =
             |index, text: &str| self.ids_with_value(value(index).text(text).bytes(), 0);
         let number = |index, number| self.ids_with_value(value(index).number(number).bytes(), 0);
@@ -444,7 +444,7 @@ impl Reader<'_> {
         self.each_with_id(Table::Task, &ids, |task| {
             let name = task.lower_name().unwrap_or_default();
             if name.starts_with(prefix) {
-                let key = ValueBuilder::new(Table::Task, Index::Name).text(&name);
+                let key = LookupKeyBuilder::new(Table::Task, Index::Name).text(&name);
                 entries.insert(key.with_id(task.id()), task.id().into());
             }
             Ok(ControlFlow::Continue(()))

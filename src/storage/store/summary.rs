@@ -17,7 +17,7 @@ use imbl::{OrdMap, OrdSet};
 use prost_types::Timestamp;
 
 use super::cache::IdBloomFilter;
-use super::overlay::{TxChange, range};
+use super::overlay::{TxChange, borrow_range};
 use crate::api::naming::lower;
 use crate::api::types::{Task, TaskState, node_status};
 use crate::storage::StoreError;
@@ -274,7 +274,8 @@ impl Summary {
 
     /// Iterates over the name and custom index entries whose plain key starts with `prefix`.
     pub fn entries_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = (&Key, &Id)> {
-        self.prefixes.range::<_, [u8]>(range(&prefix_range(prefix)))
+        self.prefixes
+            .range::<_, [u8]>(borrow_range(&prefix_range(prefix)))
     }
 
     /// Returns the services whose tasks may have a derived name starting with the lower-case

@@ -19,7 +19,9 @@ use super::proposal::{self, REQUEST_ID_BYTES};
 use super::read::{Reader, State};
 use crate::api::naming::lower;
 use crate::api::types::{Meta, Version};
-use crate::storage::tables::keys::{self, Id, Index, IndexKey, Key, KeyList, KeyRef, ValueBuilder};
+use crate::storage::tables::keys::{
+    self, Id, Index, IndexKey, Key, KeyList, KeyRef, LookupKeyBuilder,
+};
 use crate::storage::tables::object::{Action, AnyObject, StoreObject, Table};
 use crate::storage::tables::{self, NameRule};
 use crate::storage::watch::events::Change;
@@ -265,7 +267,7 @@ impl Tx {
     }
 
     fn name_owner(&self, table: Table, lower_name: &str) -> Result<Option<Id>, StoreError> {
-        let value = ValueBuilder::new(table, Index::Name).text(lower_name);
+        let value = LookupKeyBuilder::new(table, Index::Name).text(lower_name);
         self.reader().unique_owner(&value.bytes())
     }
 

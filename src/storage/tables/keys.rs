@@ -1,6 +1,6 @@
 //! Order-preserving encoding of row and index keys.
 //!
-//! A row key is `table id`; an index key is `table index value id`. Strings are escaped (`00`
+//! A row key is (table, ID); an index key is (table, index, value, ID). Strings are escaped (`00`
 //! becomes `00 FF`, terminated by `00 01`) and numbers are fixed-width big-endian, so byte order
 //! equals logical order and every index lookup is a single range scan.
 //!
@@ -33,7 +33,7 @@ pub type Key = Arc<[u8]>;
 /// An object's ID.
 pub type Id = Arc<str>;
 
-/// Length of the table and index number that start an index key.
+/// Length of the table byte and index byte that start an index key.
 pub const INDEX_HEAD_BYTES: usize = 2;
 
 /// Length of the slot number in a service and slot key.
@@ -88,7 +88,7 @@ pub enum Index {
 
 /// The on-disk representation of an index's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum DiskEncoding {
     /// User-supplied strings.
     Hashed,
     /// Usually a generated ID, but possibly a user-supplied name.
@@ -100,21 +100,23 @@ pub enum Form {
 impl Index {
     pub const ALL: &[Index] = <Index as strum::VariantArray>::VARIANTS;
 
-    pub fn form(self) -> Form {
+    pub fn disk_encoding(self) -> DiskEncoding {
         match self {
             Index::Name
             | Index::Custom
             | Index::Kind
             | Index::Runtime
             | Index::VolumeGroup
-            | Index::Driver => Form::Hashed,
-            Index::Network | Index::Secret | Index::Config | Index::Volume => Form::Reference,
+            | Index::Driver => DiskEncoding::Hashed,
+            Index::Network | Index::Secret | Index::Config | Index::Volume => {
+                DiskEncoding::Reference
+            }
             Index::Role
             | Index::Membership
             | Index::ServiceSlot
             | Index::Node
             | Index::DesiredState
-            | Index::TaskState => Form::Clear,
+            | Index::TaskState => DiskEncoding::Clear,
         }
     }
 
@@ -163,10 +165,10 @@ impl KeyRef<'_> {
         self.plain.len() == self.value_end as usize
     }
 
-    /// Returns true if the entry is stored on disk. Unique names and task names are kept only in
+    /// Returns whether the key itself is written to disk. Unique names and task names are only in
     /// memory and in name records (see `records`). Resource names are the exception: resources can
     /// end up sharing a name, so the index records which one owns it.
-    pub fn is_stored(&self) -> bool {
+    pub fn has_disk_entry(&self) -> bool {
         if self.is_unique() {
             self.plain.starts_with(&[Table::Resource as u8])
         } else {
@@ -245,16 +247,16 @@ impl KeyList {
 /// Converts a plain `T I value` prefix to its disk form.
 pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
     let (head, value) = value_prefix.split_at(INDEX_HEAD_BYTES.min(value_prefix.len()));
-    let form = head
+    let encoding = head
         .get(1)
         .and_then(|number| Index::from_repr(*number))
-        .map_or(Form::Hashed, Index::form);
+        .map_or(DiskEncoding::Hashed, Index::disk_encoding);
     let mut key = Vec::with_capacity(head.len() + 1 + INDEX_HASH_BYTES + 32);
     key.extend_from_slice(head);
-    match form {
-        Form::Clear => key.extend_from_slice(value),
-        Form::Hashed => key.extend_from_slice(&hasher.hash(head, value)),
-        Form::Reference => match unescape(value).filter(|id| is_valid_id(id)) {
+    match encoding {
+        DiskEncoding::Clear => key.extend_from_slice(value),
+        DiskEncoding::Hashed => key.extend_from_slice(&hasher.hash(head, value)),
+        DiskEncoding::Reference => match unescape(value).filter(|id| is_valid_id(id)) {
             Some(id) => {
                 key.push(REFERENCE_CLEAR);
                 key.extend_from_slice(id.as_bytes());
@@ -269,7 +271,7 @@ pub fn disk_prefix(value_prefix: &[u8], hasher: &IndexHasher) -> Vec<u8> {
 }
 
 /// Returns the length of the encoded reference at the start of `value`.
-pub fn reference_bytes(value: &[u8]) -> usize {
+pub fn reference_len(value: &[u8]) -> usize {
     match value.first() {
         Some(&REFERENCE_CLEAR) => 1 + ID_LEN,
         _ => 1 + INDEX_HASH_BYTES,
@@ -277,17 +279,17 @@ pub fn reference_bytes(value: &[u8]) -> usize {
 }
 
 /// A builder for `T I value` lookup keys.
-pub struct ValueBuilder(Vec<u8>);
+pub struct LookupKeyBuilder(Vec<u8>);
 
-impl ValueBuilder {
-    pub fn new(table: Table, index: Index) -> ValueBuilder {
+impl LookupKeyBuilder {
+    pub fn new(table: Table, index: Index) -> LookupKeyBuilder {
         let mut bytes = Vec::with_capacity(64);
         bytes.extend_from_slice(&[table as u8, index as u8]);
-        ValueBuilder(bytes)
+        LookupKeyBuilder(bytes)
     }
 
     /// Appends a terminated string.
-    pub fn text(mut self, text: &str) -> ValueBuilder {
+    pub fn text(mut self, text: &str) -> LookupKeyBuilder {
         put_text(&mut self.0, text);
         self
     }
@@ -298,12 +300,12 @@ impl ValueBuilder {
         self.0
     }
 
-    pub fn number(mut self, number: i32) -> ValueBuilder {
+    pub fn number(mut self, number: i32) -> LookupKeyBuilder {
         put_number(&mut self.0, number);
         self
     }
 
-    pub fn slot(mut self, slot: u64) -> ValueBuilder {
+    pub fn slot(mut self, slot: u64) -> LookupKeyBuilder {
         put_slot(&mut self.0, slot);
         self
     }
@@ -415,7 +417,7 @@ mod tests {
         for target in [id, "my-network"] {
             assert_eq!(
                 reference(target).len(),
-                2 + reference_bytes(&reference(target)[2..]) + 1
+                2 + reference_len(&reference(target)[2..]) + 1
             );
         }
     }
@@ -473,7 +475,7 @@ mod tests {
         #[test]
         fn a_prefix_of_a_text_is_a_prefix_of_its_key(text in "[\\x00a-c]{0,6}", cut in 0usize..7) {
             let cut = cut.min(text.len());
-            let prefix = ValueBuilder::new(Table::Node, Index::Name).text_prefix(&text[..cut]);
+            let prefix = LookupKeyBuilder::new(Table::Node, Index::Name).text_prefix(&text[..cut]);
             prop_assert!(name(&text, "id").plain.starts_with(&prefix));
         }
     }

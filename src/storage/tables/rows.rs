@@ -138,7 +138,7 @@ pub fn for_each_index_suffix(
 
 /// Returns the distinct values of the tasks' node index, with one seek for each.
 pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
-    let index = || keys::ValueBuilder::new(Table::Task, keys::Index::Node);
+    let index = || keys::LookupKeyBuilder::new(Table::Task, keys::Index::Node);
     let prefix = index().bytes();
     let mut entries = view.rows_with_prefix(ColumnFamily::Idx, &prefix)?;
     let mut node_ids = Vec::new();

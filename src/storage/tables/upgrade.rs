@@ -5,7 +5,7 @@
 //! is marked with the current layout, because version 0.1 must not open it once the extra entries
 //! are stale.
 
-use super::keys::{Index, ValueBuilder};
+use super::keys::{Index, LookupKeyBuilder};
 use super::object::Table;
 use crate::storage::StoreError;
 use crate::storage::db::{ColumnFamily, Db};
@@ -18,7 +18,7 @@ const DELETES_PER_BATCH: usize = 10_000;
 
 /// The key prefixes in the index column family that only layout 2 uses.
 static OBSOLETE_PREFIXES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
-    let index = |index| ValueBuilder::new(Table::Task, index);
+    let index = |index| LookupKeyBuilder::new(Table::Task, index);
     vec![
         index(Index::Name).bytes(),
         index(Index::Runtime).bytes(),
@@ -44,7 +44,7 @@ pub fn upgrade(db: &Arc<Db>) -> Result<(), StoreError> {
     if db.is_read_only() {
         return Ok(());
     }
-    db.set_current_layout()?;
+    db.upgrade_schema_version()?;
     let view = db.view();
     let mut changes = db.changes();
     for prefix in OBSOLETE_PREFIXES.iter() {

@@ -131,15 +131,15 @@ async fn custom_entries_are_found_by_value_and_by_prefix() {
         key: key.into(),
         val: val.into(),
     };
-    let mut labelled = node("n", "host");
-    labelled.spec = Some(NodeSpec {
+    let mut indexed = node("n", "host");
+    indexed.spec = Some(NodeSpec {
         annotations: Some(Annotations {
             indices: vec![entry("k", "v1"), entry("k", "v2"), entry("k2", "v")],
             ..Default::default()
         }),
         ..Default::default()
     });
-    create(&store, labelled).await;
+    create(&store, indexed).await;
     create(&store, node("other", "host")).await;
     let exact = |index: &str, value: &str| {
         let (index, value) = (index.to_owned(), value.to_owned());
@@ -179,7 +179,7 @@ async fn runtime_selector_ignores_case() {
 }
 
 #[tokio::test]
-async fn indexes_of_many_tasks_are_exact() {
+async fn selectors_are_correct_with_many_tasks() {
     const PER_NODE: u64 = 100;
     let total = scaled(50_000).max(1000) / PER_NODE * PER_NODE;
     let store = TestStore::new();

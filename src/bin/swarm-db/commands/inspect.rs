@@ -32,7 +32,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = Directory::open(&arguments.dir, &keys)?;
     let mut report = inspection.report();
     if let Some(docker) = &inspection.docker {
-        describe_source(&mut report, &arguments.dir, &docker.summary);
+        describe_docker_source(&mut report, &arguments.dir, &docker.summary);
     } else if report.startup.usable
         && let Err(error) = crate::node_files::check(&inspection, &keys)
     {
@@ -54,7 +54,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
 }
 
 /// Makes the report describe an Engine's directory instead of the temporary copy in our format.
-fn describe_source(report: &mut Report, dir: &Path, summary: &Summary) {
+fn describe_docker_source(report: &mut Report, dir: &Path, summary: &Summary) {
     report.state_dir = dir.display().to_string();
     if let Part::Read(log) = &mut report.log {
         (log.files, log.bytes) = (summary.log_files, summary.log_bytes);
@@ -111,7 +111,7 @@ fn print_text(
     if !db.members.is_empty() {
         let rows = db.members.iter().map(|member| {
             vec![
-                raft_id(member.raft_id),
+                format_raft_id(member.raft_id),
                 member.node_id.clone(),
                 member.address.clone(),
                 if member.voter { "voter" } else { "learner" }.into(),
@@ -142,13 +142,13 @@ fn print_text(
     write!(out, "\n{}", table(&["TABLE", "OBJECTS"], rows))?;
     for (kind, count) in counts {
         if count != Ok(0) {
-            print_table(out, inspection, kind, count.unwrap_or(0), limit)?;
+            print_objects(out, inspection, kind, count.unwrap_or(0), limit)?;
         }
     }
     Ok(())
 }
 
-fn print_table(
+fn print_objects(
     out: &mut impl Write,
     inspection: &Inspection,
     kind: Table,
@@ -209,7 +209,7 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
             "Raft member",
             format!(
                 "{} of node {}, {}",
-                raft_id(member.raft_id),
+                format_raft_id(member.raft_id),
                 member.node_id,
                 member.address,
             ),
@@ -219,7 +219,7 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
     }
     let vote = match log.vote {
         0 => "no vote".into(),
-        id => format!("vote for {}", raft_id(id)),
+        id => format!("vote for {}", format_raft_id(id)),
     };
     fields.push(("Term", format!("{}, {vote}", log.term)));
     fields.push(("Committed", format!("at least {}", log.commit)));
@@ -234,7 +234,7 @@ fn log_summary(log: &LogReport) -> Vec<(&'static str, String)> {
 }
 
 fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
-    let removed: Vec<String> = db.removed.iter().map(|id| raft_id(*id)).collect();
+    let removed: Vec<String> = db.removed.iter().map(|id| format_raft_id(*id)).collect();
     let mut fields = vec![
         (
             "Applied",
@@ -255,7 +255,7 @@ fn db_summary(db: &DbReport) -> Vec<(&'static str, String)> {
 }
 
 /// Formats a raft ID in hexadecimal, as manager logs do.
-fn raft_id(id: u64) -> String {
+fn format_raft_id(id: u64) -> String {
     format!("{id:x}")
 }
 

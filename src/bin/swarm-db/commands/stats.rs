@@ -12,7 +12,8 @@ use swarm_manager::storage::inspect::Stats;
 
 #[derive(clap::Args)]
 #[command(
-    after_help = "Exit status: 0, 2 if a row cannot be read, 1 if the directory cannot be opened."
+    after_help = "Exit status: 0 on success, 1 if the directory cannot be opened, 2 if a row \
+                  cannot be read."
 )]
 pub struct Arguments {
     /// State directory of a stopped node

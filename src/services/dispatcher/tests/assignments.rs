@@ -172,6 +172,7 @@ async fn large_set_reaches_an_old_engine_in_small_messages() {
     let mut received = Vec::new();
     while received.len() < expected.len() {
         let message = next(&mut feed).await;
+        // Old Engines keep gRPC's default limit of 4 MiB.
         assert!(message.encoded_len() < 4 << 20);
         assert_eq!(message.applies_to, previous.results_in);
         received.extend(changes(&message));
@@ -242,6 +243,7 @@ async fn task_created_and_deleted_in_one_batch_is_removed() {
     let (_, mut feed, _) = harness.open_assignments().await;
     for id in ["t1", "t2"] {
         harness.create(task(id, "n1", TaskState::Assigned)).await;
+        // The stream ignores creates, so an update has to add the task.
         harness.assign(id).await;
         harness.delete::<Task>(id).await;
     }
@@ -277,6 +279,7 @@ async fn burst_is_split_into_chained_messages() {
     let mut messages = 0;
     while received.len() < ids.len() {
         let message = next(&mut feed).await;
+        // 100 is the default `assignment_events_max`.
         assert!(message.changes.len() <= 100);
         assert_eq!(message.applies_to, sequence);
         sequence = message.results_in.clone();

@@ -44,18 +44,19 @@ async fn session_stream_ends_with_status() {
     let first = session.message().await.unwrap().unwrap();
     assert_eq!(first.managers.len(), 1);
 
-    let wrong = HeartbeatRequest::default();
+    let without_session = HeartbeatRequest::default();
     assert_status(
-        client.heartbeat(wrong).await,
+        client.heartbeat(without_session).await,
         Code::InvalidArgument,
         "session invalid",
     );
-    let right = HeartbeatRequest {
+    let with_session = HeartbeatRequest {
         session_id: first.session_id,
     };
-    client.heartbeat(right.clone()).await.unwrap();
+    client.heartbeat(with_session.clone()).await.unwrap();
 
     harness.step_down().await;
+    // One last session message precedes the error.
     session.message().await.unwrap().unwrap();
     assert_status(
         session.message().await,
@@ -63,7 +64,7 @@ async fn session_stream_ends_with_status() {
         "node must disconnect",
     );
     assert_status(
-        client.heartbeat(right).await,
+        client.heartbeat(with_session).await,
         Code::Aborted,
         "dispatcher is stopped",
     );

@@ -27,7 +27,7 @@ fn power_loss_never_requires_repair() {
     let mut stores = create_member(temp.path(), 20);
     let mut random = StdRng::seed_from_u64(500);
     let mut last = 20;
-    let mut synced = (PathBuf::new(), 0);
+    let mut synced_wal = (PathBuf::new(), 0);
     let (mut torn, mut replayed) = (0, 0);
     for round in 0..scaled(500) {
         for _ in 0..random.random_range(1..50) {
@@ -39,7 +39,7 @@ fn power_loss_never_requires_repair() {
             0 => stores.db.flush().unwrap(),
             1 => {
                 stores.db.sync_wal().unwrap();
-                synced = newest_wal(temp.path());
+                synced_wal = newest_wal(temp.path());
                 stores.log.compact(last - 10).unwrap();
                 stores.log.purge().unwrap();
             }
@@ -57,7 +57,11 @@ fn power_loss_never_requires_repair() {
         let written = random.random_range(0..200);
         set_len(&copy.path().join(file), location.offset + written);
         let (name, bytes) = newest_wal(copy.path());
-        let synced_bytes = if name == synced.0 { synced.1 } else { 0 };
+        let synced_bytes = if name == synced_wal.0 {
+            synced_wal.1
+        } else {
+            0
+        };
         set_len(
             &copy.path().join(name),
             random.random_range(synced_bytes..=bytes),
@@ -94,8 +98,8 @@ fn truncated_tail_is_dropped_or_reported() {
     append(&mut stores, 10);
     let location = scan::locate(stores.log.dir(), 10).unwrap();
     let name = location.file.strip_prefix(temp.path()).unwrap();
-    for has_watermark in [false, true] {
-        if has_watermark {
+    for watermark_covers_entry in [false, true] {
+        if watermark_covers_entry {
             stores.log.update_watermark().unwrap();
         }
         let content = fs::read(&location.file).unwrap();
@@ -104,7 +108,7 @@ fn truncated_tail_is_dropped_or_reported() {
             let copy = TempDir::new().unwrap();
             copy_dir(temp.path(), copy.path());
             set_len(&copy.path().join(name), end - cut);
-            match (open(copy.path(), &options()), has_watermark) {
+            match (open(copy.path(), &options()), watermark_covers_entry) {
                 (Ok(stores), false) => check_log(&stores, 9),
                 (Err(error), true) => {
                     let text = error.to_string();
@@ -113,7 +117,7 @@ fn truncated_tail_is_dropped_or_reported() {
                 (Ok(_), true) => {
                     panic!("truncated by {cut} bytes, but the loss of entry 10 went undetected")
                 }
-                (Err(error), false) => panic!("{cut} bytes less: {error}"),
+                (Err(error), false) => panic!("truncated by {cut} bytes: {error}"),
             }
         }
     }
