@@ -70,7 +70,7 @@ impl Batching {
         }
     }
 
-    /// Counts an event; the first one reserves a send slot. Returns whether the batch is full.
+    /// Counts an event; the first one starts the wait. Returns whether the batch is full.
     pub fn record_event(&mut self, pacer: &Pacer) -> bool {
         self.events += 1;
         self.wait.get_or_insert_with(|| {
