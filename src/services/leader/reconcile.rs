@@ -478,7 +478,7 @@ mod tests {
     use tokio::time::Instant;
     use tokio_util::sync::CancellationToken;
 
-    use super::{Now, Reconciler, drive, update_in_batches, update_item};
+    use super::{Now, Reconciler, RecvError, drive, update_in_batches, update_item, update_items};
     use crate::api::types::{Annotations, Service, ServiceSpec};
     use crate::services::leader::{Ready, Term};
     use crate::storage::testutil::TestStore;

@@ -216,7 +216,7 @@ fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
     state.nodes.retain(|node| node.id == "e1");
     inventory.services.push(service_on_port_2378());
     assert_eq!(
-        findings(ToSwarmd, &state, &inventory),
+        finding_summaries(ToSwarmd, &state, &inventory),
         [
             "Blocker: services publish the port of a swarmd: web",
             "Note: there is no quorum margin, because the only managers are: e1",
@@ -233,7 +233,7 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     let listed = &mut inventory.cluster.blacklisted_certificates;
     listed.insert("listed".into(), BlacklistedCertificate::default());
     assert_eq!(
-        findings(ToEngines, &mixed_group(), &inventory),
+        finding_summaries(ToEngines, &mixed_group(), &inventory),
         ["Risk: Engines would accept the certificates of removed nodes: overflow"]
     );
 }
