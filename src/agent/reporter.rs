@@ -219,8 +219,8 @@ impl Reporter {
         match report(channel, &batch).await {
             Ok(()) => self.pending.lock().acknowledge(batch),
             Err(status) if status.code() == Code::NotFound => self.pending.lock().discard(&batch),
-            // One task is not assigned to this node. Send the statuses one by one, so that only the
-            // denied one is discarded.
+            // Some task is not assigned to this node. Send the statuses one by one, so that only
+            // the denied one is discarded.
             Err(status) if is_task_not_assigned(&status) && batch.len() > 1 => {
                 for single in batch {
                     Box::pin(self.send(channel, vec![single])).await?;
@@ -379,6 +379,7 @@ mod tests {
         transitions.sort_by_key(|(step, _)| *step);
         let mut queue = transitions.into_iter();
         loop {
+            // Queue a few transitions between calls; the number is arbitrary.
             for (step, n) in queue.by_ref().take(7) {
                 pending.put(&format!("task-{n}"), status(steps[step]));
             }

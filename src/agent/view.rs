@@ -23,7 +23,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Applies a session message. Absent fields keep their values, as do the keys if none is new.
+    /// Applies the fields that `message` sets. The network keys are replaced only if one is new.
     pub(crate) fn apply(&mut self, message: SessionMessage) {
         if let Some(node) = message.node {
             self.node = Some(Arc::new(node));
@@ -93,7 +93,7 @@ pub(crate) fn same_except_status(one: Option<&Arc<Node>>, other: Option<&Arc<Nod
 pub enum NodeChange {
     /// The desired role changed.
     DesiredRole(NodeRole),
-    /// The role that the CA issues changed, so the certificate must be renewed.
+    /// The role for which the CA issues certificates changed, so the certificate must be renewed.
     Role(NodeRole),
     /// The managers requested a certificate renewal.
     RenewalRequested,

@@ -52,8 +52,8 @@ async fn cold_start_in_any_order() {
         [2, 1, 0],
     ];
     let mut group = Group::start(3).await;
-    let orders = scaled(ORDERS.len()).max(2);
-    for (round, [first, second, third]) in ORDERS[..orders].iter().copied().enumerate() {
+    let order_count = scaled(ORDERS.len()).max(2);
+    for (round, [first, second, third]) in ORDERS[..order_count].iter().copied().enumerate() {
         let mut control = group.nodes[first].control().await;
         let name = format!("before-{round}");
         try_create_config(&mut control, &name)

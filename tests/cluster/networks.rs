@@ -60,6 +60,7 @@ fn allocations_use_configured_pools_and_survive_a_crash() {
     assert_eq!(endpoint["ports"][0]["publishedPort"], 30000);
     assert_eq!(endpoint["virtualIps"][0]["addr"], "172.31.0.3/20");
     assert_eq!(endpoint["virtualIps"][1]["addr"], "172.30.0.2/26");
+    // The 64 addresses of a /26, less the 6 in use.
     assert_eq!(networks[0]["free"], 58);
     wait_json(&manager, "node inspect --raw self", "/VXLANUDPPort", 7789);
 
@@ -97,7 +98,7 @@ async fn attachment_churn_leaks_nothing() {
     manager.ctl(&words("network create --attachable app"));
     let client = ResourceAllocatorClient::new(manager.channel().await);
     let client = &client;
-    let cycle = |_| async move {
+    let attach_and_detach = |_| async move {
         let (mut client, mut request) = (client.clone(), AttachNetworkRequest::default());
         request.config.get_or_insert_default().target = "app".into();
         let attachment_id = client
@@ -112,7 +113,7 @@ async fn attachment_churn_leaks_nothing() {
             .unwrap();
     };
     stream::iter(0..short_or_full(600, 20_000))
-        .for_each_concurrent(200, cycle)
+        .for_each_concurrent(200, attach_and_detach)
         .await;
     wait_json(&manager, "task ls --all", "", json!([]));
     // Only the network, broadcast and gateway addresses remain.

@@ -18,7 +18,8 @@ const ROTATIONS: [&[&str]; 7] = [
     &["cluster", "update", "--rotate-join-token", "worker"],
     &["cluster", "rotate-data-key"],
 ];
-/// The number of recent unlock keys that a manager killed during a rotation may need.
+/// The number of recent unlock keys to offer at a restart. A manager that was killed during a
+/// rotation may still be locked with an older key.
 const RECENT_KEYS: usize = 4;
 
 fn wait_ready(nodes: &[Swarmd]) {

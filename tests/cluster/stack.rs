@@ -62,9 +62,9 @@ fn no_duplicate_core_crates_or_second_crypto_library() {
 
 /// Returns a thread's name, current syscall number and first argument, or `None` if it is running
 /// or has exited.
-fn sample_thread(task: &Path) -> Option<(String, i64, u64)> {
-    let name = std::fs::read_to_string(task.join("comm")).ok()?;
-    let call = std::fs::read_to_string(task.join("syscall")).ok()?;
+fn sample_thread(thread_dir: &Path) -> Option<(String, i64, u64)> {
+    let name = std::fs::read_to_string(thread_dir.join("comm")).ok()?;
+    let call = std::fs::read_to_string(thread_dir.join("syscall")).ok()?;
     let mut words = call.split_whitespace();
     let number = words.next()?.parse().ok()?;
     let argument = words.next()?.trim_start_matches("0x");
@@ -97,9 +97,9 @@ fn disk_calls(pid: u32, dir: &Path, duration: Duration) -> BTreeMap<DiskCall, u3
     let mut seen = BTreeMap::new();
     let (start, mut has_seen_raft) = (Instant::now(), false);
     while start.elapsed() < if has_seen_raft { duration } else { TIMEOUT } {
-        let tasks = std::fs::read_dir(process.join("task")).expect("a running process");
-        for task in tasks.flatten() {
-            let Some((name, call, argument)) = sample_thread(&task.path()) else {
+        let threads = std::fs::read_dir(process.join("task")).expect("list the threads");
+        for thread in threads.flatten() {
+            let Some((name, call, argument)) = sample_thread(&thread.path()) else {
                 continue;
             };
             let is_sync = SYNCS.contains(&call);
@@ -130,7 +130,7 @@ fn secret(name: String) -> CreateSecretRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_network_thread_waits_for_the_disk() {
+async fn no_async_worker_waits_for_the_disk() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     node.dir = crate::harness::cleanup::directory_on_disk();
     node.restart();
@@ -142,7 +142,7 @@ async fn no_network_thread_waits_for_the_disk() {
             let mut count = 0;
             while !done.load(Ordering::Relaxed) {
                 let created = control.create_secret(secret(format!("s-{writer}-{count}")));
-                created.await.expect("a secret");
+                created.await.expect("create a secret");
                 count += 1;
             }
             count
@@ -159,9 +159,9 @@ async fn no_network_thread_waits_for_the_disk() {
         count += writer.await.expect("a writer panicked");
     }
     assert!(count > WRITERS, "only {count} writes");
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a running process");
-    let has_workers = tasks.flatten().any(|task| {
-        let name = std::fs::read_to_string(task.path().join("comm"));
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("list the threads");
+    let has_workers = threads.flatten().any(|thread| {
+        let name = std::fs::read_to_string(thread.path().join("comm"));
         name.is_ok_and(|name| name.trim() == WORKER_THREAD)
     });
     assert!(has_workers, "no thread is named {WORKER_THREAD}");

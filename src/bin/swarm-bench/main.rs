@@ -89,7 +89,7 @@ enum Command {
 async fn main() -> ExitCode {
     let cli = Cli::parse();
     raise_open_files_limit();
-    let handles_signals = matches!(cli.command, Command::Agents(_));
+    let command_handles_signals = matches!(cli.command, Command::Agents(_));
     let must_clean_up = matches!(&cli.command, Command::Writes(args) if args.managers.is_none());
     let stop = CancellationToken::new();
     let aborted = async {
@@ -104,7 +104,7 @@ async fn main() -> ExitCode {
     // directories.
     let result = tokio::select! {
         result = run(cli, &stop) => result,
-        signal_result = aborted, if !handles_signals => {
+        signal_result = aborted, if !command_handles_signals => {
             signal_result.and_then(|()| Err(anyhow::anyhow!("stopped by a signal: nothing was measured")))
         }
     };

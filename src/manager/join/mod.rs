@@ -57,9 +57,9 @@ const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const STUB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to wait for a vote request. A leaderless Engine campaigns every 10 to 20 seconds.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A marker stored in the log once the group is seen not to list this node. Any raft ID that it
-/// lists later was therefore issued for this log. If the group's only member was an Engine (a
-/// "sole Engine"), the marker holds its `raft_id:address`.
+/// A marker stored in the raft log when this node finds itself missing from the member list. Any
+/// raft ID listed for it later was therefore issued for this log. If the group's only member was an
+/// Engine (a "sole Engine"), the marker holds that Engine's `raft_id:address`.
 const UNLISTED_MARKER: &str = "unlisted";
 /// The log marker of an admission to a group that may have Docker Engines. It holds the members'
 /// addresses by raft ID, as JSON.
@@ -72,7 +72,7 @@ pub struct Admission {
     pub epoch: Epoch,
     /// The address of the manager that took the request.
     pub via: String,
-    /// The group may be unable to elect a leader until this member runs.
+    /// Whether the group may be unable to elect a leader until this member runs.
     pub is_needed_for_quorum: bool,
 }
 
@@ -185,7 +185,7 @@ pub struct Joiner<'a> {
     pub id_policy: RaftIdPolicy,
     /// The log that the new member will use, if it exists yet.
     pub log: Option<&'a mut RaftLog>,
-    /// Whether to join through a Docker Engine.
+    /// Whether joining through a Docker Engine is allowed.
     pub allow_engine_managers: bool,
     /// Cancels the attempt, which can take minutes without a leader.
     pub stop: &'a CancellationToken,
@@ -465,8 +465,8 @@ impl JoinClient<'_> {
             listed_id = own_id.filter(|_| self.marker(UNLISTED_MARKER).is_none());
             // An Engine leader admits any node with a manager certificate, and would keep it as a
             // voter after it has become a worker.
-            let can_resume = own_id.is_some_and(|id| self.id_policy.accepts(id, listed_id));
-            if !can_resume && is_demoted(self.security, &channel).await.map_err(refused)? {
+            let can_reuse_id = own_id.is_some_and(|id| self.id_policy.accepts(id, listed_id));
+            if !can_reuse_id && is_demoted(self.security, &channel).await.map_err(refused)? {
                 return Err(JoinGroupError::Demoted);
             }
             if own_id.is_none() {
@@ -477,7 +477,7 @@ impl JoinClient<'_> {
                 && peer.is_none()
                 && members.len() == 2
             {
-                if !can_resume {
+                if !can_reuse_id {
                     return Err(JoinGroupError::OldRaftId);
                 }
                 return Ok(Admission {

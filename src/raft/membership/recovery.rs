@@ -197,7 +197,7 @@ mod tests {
             .log
     }
 
-    /// Creates the log of member 2. A positive change adds that raft ID, a negative one removes it.
+    /// Creates the log of member 2. In `changes`, `n` adds raft ID `n` and `-n` removes it.
     fn create_log(dir: &StateDir, changes: &[i64], commit: u64) -> RaftLog {
         let entry = |(id, index): (&i64, u64)| {
             let kind = if *id > 0 {
@@ -263,6 +263,7 @@ mod tests {
                 (only.raft_id, &*only.addr),
                 (log.identity().unwrap().raft_id, "b:1")
             );
+            // Whether the new epoch kept all of a log that ends at `index` in the old epoch (0).
             let covers = |index| {
                 log.epoch()
                     .unwrap()

@@ -29,7 +29,7 @@ use crate::storage::{Store, StoreError};
 
 /// Pieces of snapshot data that are read ahead of the network. Each becomes one chunk.
 const PIECES_AHEAD: usize = 4;
-/// The overhead of the request around a message.
+/// The bytes that the enclosing gRPC request adds to a raft message.
 const WRAPPING_BYTES: usize = 16;
 /// The timeout for sending one piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before a failure is reported, after which raft-rs tries again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Sends one snapshot and reports the outcome to the member.
+/// Sends one snapshot and reports the outcome to the local raft member.
 pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raftpb::Message) {
     let id = format!("{raft_id:x}");
     let Ok(_permit) = shared.snapshot_permits.clone().try_acquire_owned() else {
@@ -49,9 +49,11 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
     tracing::info!(raft_id = id, "sending snapshot");
     let start = std::time::Instant::now();
     let result = match resumable::send(&shared, &addr, message.clone()).await {
-        Err(status) if status.code() == Code::Unimplemented => deliver(&shared, &addr, message)
-            .await
-            .map(|bytes| bytes as u64),
+        Err(status) if status.code() == Code::Unimplemented => {
+            deliver_chunked(&shared, &addr, message)
+                .await
+                .map(|bytes| bytes as u64)
+        }
         result => result,
     };
     let delivered = match result {
@@ -77,7 +79,11 @@ pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raft
 }
 
 /// Sends the snapshot over `StreamRaftMessage`, or else as one message. Returns its size.
-async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Result<usize, Status> {
+async fn deliver_chunked(
+    shared: &Shared,
+    addr: &str,
+    message: raftpb::Message,
+) -> Result<usize, Status> {
     let channel = connect_manager(&shared.security, addr).await;
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     let outgoing = OutgoingSnapshot::from_store(&shared.store);
@@ -90,22 +96,22 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
         let complete = complete.clone();
         move || {
             let mut bytes = 0;
-            let write_result = outgoing.write(|piece| {
+            let wrote_all = outgoing.write(|piece| {
                 bytes += piece.len();
                 runtime
                     .block_on(pieces.send_timeout(piece, PIECE_TIMEOUT))
                     .is_ok()
             });
             // Set this before dropping `pieces` ends the stream.
-            complete.store(matches!(write_result, Ok(true)), Ordering::Release);
-            (write_result, bytes)
+            complete.store(matches!(wrote_all, Ok(true)), Ordering::Release);
+            (wrote_all, bytes)
         }
     });
     let chunks = chunks(piece_rx, message.clone(), metadata, complete);
     let mut client = RaftClient::new(channel.clone());
     let mut sent = std::pin::pin!(client.stream_raft_message(shared.directory.request(chunks)));
     tokio::pin!(reading);
-    let (early_response, (write_result, bytes)) = tokio::select! {
+    let (early_response, (wrote_all, bytes)) = tokio::select! {
         response = &mut sent => (Some(response), (&mut reading).await),
         result = &mut reading => (None, result),
     };
@@ -120,7 +126,7 @@ async fn deliver(shared: &Shared, addr: &str, message: raftpb::Message) -> Resul
     {
         return deliver_unary(shared, channel, message).await;
     }
-    match write_result {
+    match wrote_all {
         Ok(true) => response.map(|_| bytes),
         Ok(false) => match response {
             Err(status) => Err(status),
@@ -149,7 +155,7 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
     let failed = |error: StoreError| Status::internal(error.to_string());
     let outgoing = OutgoingSnapshot::from_store(store).map_err(failed)?;
     let mut data = Vec::new();
-    let write_result = outgoing.write(|piece| {
+    let wrote_all = outgoing.write(|piece| {
         data.extend_from_slice(&piece);
         data.len() <= MESSAGE_BYTES_MAX
     });
@@ -160,8 +166,7 @@ fn read_into_message(store: &Store, message: raftpb::Message) -> Result<raftpb::
         }),
         ..message
     };
-    if write_result.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX
-    {
+    if wrote_all.map_err(failed)? && message.encoded_len() + WRAPPING_BYTES <= MESSAGE_BYTES_MAX {
         Ok(message)
     } else {
         Err(Status::failed_precondition(
@@ -318,6 +323,7 @@ mod tests {
         assert!(aborted[1].snapshot.is_none());
     }
 
+    /// Returns a store with this many configs of 450 kB each.
     async fn store_with_configs(configs: usize) -> TestStore {
         let store = TestStore::new();
         for at in 0..configs {
@@ -406,7 +412,9 @@ mod tests {
         let (addr, serving) = unary_peer.serve(node("two"), &stop).await;
         let small = store_with_configs(2).await;
         let (transport, _attach) = Transport::new(Arc::default(), node("one"), small.store());
-        let bytes = deliver(&transport.shared, &addr, snapshot()).await.unwrap();
+        let bytes = deliver_chunked(&transport.shared, &addr, snapshot())
+            .await
+            .unwrap();
         let message = received.recv().await.unwrap();
         assert_eq!(message.encoded_len(), bytes);
         assert!(message.snapshot.unwrap().data.unwrap() == snapshot_data(&small));
@@ -425,9 +433,10 @@ mod tests {
             assert_eq!(received.recv().await.unwrap(), heartbeat(commit));
         }
 
+        // 4.5 MB do not fit into one message.
         let large = store_with_configs(10).await;
         let (transport, _attach) = Transport::new(Arc::default(), node("three"), large.store());
-        let refused = deliver(&transport.shared, &addr, snapshot())
+        let refused = deliver_chunked(&transport.shared, &addr, snapshot())
             .await
             .unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -474,12 +483,12 @@ mod tests {
             assembly.push(app()).unwrap_err().to_string(),
             "Raft message chunk is not of type 7"
         );
-        let mut bare = snap(0);
-        if let Some(message) = &mut bare {
+        let mut without_snapshot = snap(0);
+        if let Some(message) = &mut without_snapshot {
             message.snapshot = None;
         }
         let mut assembly = Assembly::default();
-        assembly.push(bare).unwrap();
+        assembly.push(without_snapshot).unwrap();
         assert_eq!(assembly.push(snap(0)), Err(ChunkError::NoSnapshot));
         assert_eq!(assembly.push(None), Err(ChunkError::NoMessage));
         assert_eq!(Assembly::default().finish(), Err(ChunkError::Empty));

@@ -48,7 +48,7 @@ impl ControlService {
                     && groups.matches(&spec.group)
                     && driver.is_some_and(|driver| drivers.matches(&driver.name))
                     && labels_match(&filters.labels, Some(&annotations.labels));
-                // A volume without a driver fails even empty filters.
+                // A volume without a driver is listed only if `filters` is absent, not just empty.
                 if !has_filters || matches {
                     found.push(Arc::unwrap_or_clone(volume))?;
                 }

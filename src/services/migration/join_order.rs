@@ -30,7 +30,7 @@ const CERTIFICATE_PATH: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus
 const DELAY_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The start of each node's delay. It outlives a call, because Engines cancel and repeat theirs.
+/// The time at which each node was first delayed. Kept across calls, because Engines retry.
 #[derive(Default)]
 struct Delays(Mutex<HashMap<String, Instant>>);
 
@@ -114,6 +114,7 @@ mod tests {
         }
         assert!(!delays.must_wait("a", true));
         assert!(delays.must_wait("b", true));
+        // Once "a" is no longer blocked, its next promotion gets the full delay again.
         assert!(!delays.must_wait("a", false));
         assert!(delays.must_wait("a", true));
     }

@@ -28,7 +28,7 @@ struct Limits {
     extra: usize,
 }
 
-/// An update from image `v1` to `image`. Simulated tasks with the image `fails` fail.
+/// An update from image `v1` to `image`. A simulated task fails if its image is named `fails`.
 struct Scenario {
     order: UpdateOrder,
     image: &'static str,
@@ -39,6 +39,7 @@ struct Scenario {
 
 impl Scenario {
     fn start_update(&self) -> World {
+        // 5 is the task history limit.
         let mut world = World::with_nodes(&["n1", "n2"], 5);
         world.put(self.service("v1"));
         world.advance(Duration::from_secs(1));
@@ -185,7 +186,7 @@ fn start_first_rollback() {
     .run_with_leader_change_at_every_step();
 }
 
-/// The history limit is zero, but the reaper must keep the task that marks the slot as done.
+/// The task history limit is zero, but the reaper must keep the task that marks the slot as done.
 #[test]
 fn new_leader_does_not_rerun_completed_task() {
     let mut world = World::with_nodes(&["n1"], 0);

@@ -16,8 +16,8 @@ use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::StateDir;
 
 impl<F: FileSystem> RaftLog<F> {
-    /// Opens a log whose files have passed [`super::scan::scan`]. `engine_dir` is the log
-    /// directory, or a directory of links to its files when opening read-only.
+    /// Opens a log whose files have passed [`super::scan::scan`]. raft-engine opens `engine_dir`:
+    /// the log directory or, when read-only, a directory of links to its files.
     pub(in crate::storage) fn open_with(
         dir: &StateDir,
         engine_dir: &Path,

@@ -26,14 +26,14 @@ pub struct Proposal {
     pub request_id: u64,
     /// Encoded `InternalRaftRequest`, at most [`MAX_REQUEST_BYTES`] bytes.
     pub data: Vec<u8>,
-    /// The term in which the transaction ran. The proposal is rejected in any other term.
+    /// The raft term in which the transaction ran. The proposal is rejected in any other term.
     pub term: u64,
 }
 
 /// The local member's log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// The current term, if this member is the leader and has applied its whole log.
+    /// The current raft term, if this member is the leader and has applied its whole log.
     pub leader_term: Option<u64>,
     /// Highest committed index known.
     pub commit: u64,
@@ -63,7 +63,7 @@ pub trait Proposer: Send + Sync + 'static {
     /// Queues one proposal. Never blocks. Entries enter the log in the order of these calls.
     fn propose(&self, proposal: Proposal) -> Result<(), ProposeError>;
 
-    /// Returns the log position, or `None` if this node is not a member.
+    /// Returns the log position, or `None` if the raft member is not running.
     fn position(&self) -> Option<Position>;
 
     /// Returns the indexes and requests of the normal entries in `(from, to]`. Blocks on disk I/O.

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of reasons reported on timeout.
 const REASONS_MAX: usize = 10;
 
-/// Limit for a start-first drain, in which each move runs one extra task.
+/// Maximum concurrent moves in a start-first drain. Each move runs one extra task.
 const PARALLEL_MOVES_MAX: u32 = 100;
 
 #[derive(clap::Args)]
@@ -150,8 +150,8 @@ async fn move_replicas(
     }
 }
 
-/// Watches the replacements of the moved replicas for their service's monitor period, and fails if
-/// one stops.
+/// Watches the replacements of the moved replicas for their service's update monitor period, and
+/// fails if one stops.
 async fn monitor_moved(context: &mut Context, initial_tasks: &[Task]) -> anyhow::Result<()> {
     let is_replica =
         |task: &&Task| task.slot != 0 && task.job_iteration.is_none() && is_serving(task);

@@ -69,7 +69,7 @@ pub async fn list(context: &mut Context, reference: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Describes the task whose failure ended an update. `skip` is the number of newer updates.
+/// Describes the task whose failure ended the latest update, ignoring the `skip` newest ones.
 pub async fn failure_text(context: &mut Context, service_id: &str, skip: usize) -> Option<String> {
     let rows = history(context, service_id).await.ok()?;
     rows.get(skip)

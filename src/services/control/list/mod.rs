@@ -1,7 +1,7 @@
 //! List responses: one message of limited size, or any number of pages ([`crate::api::list`]).
 //!
 //! Scans run on the blocking pool, a few at a time, so they do not delay heartbeats. A paged scan
-//! pauses while its client is not reading, and holds only its view and a few pages.
+//! pauses while its client is not reading, and holds only its store view and a few pages.
 
 pub(super) mod filter;
 
@@ -26,7 +26,7 @@ use crate::storage::{ReadTx, StoreError};
 pub(super) const PAGED_LISTS_MAX: usize = 64;
 /// The estimated memory size at which a page is full. A page can exceed this by one object.
 const PAGE_BYTES: usize = 1 << 20;
-/// Time limit for a client to accept a page, and for a request to wait at `PAGED_LISTS_MAX`.
+/// Time limit for a client to accept a page, and for a request to get a paged-list permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The receiver of a scan's objects. An error stops the scan.

@@ -125,6 +125,7 @@ async fn malformed_reports_are_rejected() {
     harness.create(task("t1", "n1", TaskState::Assigned)).await;
     let (session_id, _feed) = harness.register("n1").await;
     let mut invalid = update("t1", TaskState::Running);
+    // No `TaskState` has this number.
     invalid.status.as_mut().unwrap().state = 513;
     let mut huge = update("t1", TaskState::Running);
     let container = ContainerStatus {
@@ -188,6 +189,7 @@ async fn full_queue_blocks_reporters() {
     // Let the writer take t1 and block on the held store. Then t2 and t3 fill the queue.
     tokio::time::sleep(millis(150)).await;
     report(&["t2", "t3"]).await.unwrap();
+    // The next report fails after waiting for `Settings::write_wait_max`.
     let start = Instant::now();
     let status = report(&["t4"]).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);

@@ -1,6 +1,6 @@
 //! The constraint enforcer, which evicts tasks from nodes that no longer meet their requirements.
 //!
-//! When the labels, role or resources of an active node change, tasks that no longer fit are marked
+//! When the labels, role or capacity of an active node change, tasks that no longer fit are marked
 //! REJECTED, and their orchestrator replaces them. The enforcer never changes a desired state.
 
 mod eviction;

@@ -126,7 +126,7 @@ impl LeaderLink {
             deposed: self.shutdown.child_token(),
             stale: CancellationToken::new(),
         };
-        // Cancel the old connection's calls only if the leader differs; otherwise they may succeed.
+        // If the leader is the same, calls on the old connection may still succeed, so keep them.
         if let Some(old) = slot.replace(connection.clone())
             && old.peer != connection.peer
         {
@@ -230,6 +230,7 @@ mod tests {
             let mut preface = [0; PREFACE_BYTES];
             connection.read_exact(&mut preface).await.unwrap();
             loop {
+                // An HTTP/2 frame header starts with a 3-byte length and the frame type.
                 let mut head = [0; 9];
                 connection.read_exact(&mut head).await.unwrap();
                 let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);

@@ -32,7 +32,7 @@ fn identity() -> Identity {
     }
 }
 
-/// Returns options with small log files, so that a short log has several.
+/// Returns options with small raft log files, so that a short log has several.
 fn options() -> RaftStoreOptions {
     RaftStoreOptions {
         log: LogOptions {
@@ -254,6 +254,7 @@ fn torn_last_write_is_dropped() {
     let location = scan::locate(stores.log.dir(), 10).unwrap();
     drop(stores);
     let full_len = fs::metadata(&location.file).unwrap().len();
+    // Cut the last write near its start, further in, and one byte before its end.
     for cut in [location.offset + 1, location.offset + 20, full_len - 1] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
@@ -350,7 +351,7 @@ fn lost_and_found_in_log_and_database_directories_is_ignored() {
 
 /// Simulates a member with 9 entries that crashed after installing a snapshot in the database but
 /// before resetting the log.
-fn interrupted_installation(path: &Path, snapshot: Applied) {
+fn create_interrupted_installation(path: &Path, snapshot: Applied) {
     let stores = create_member(path, 9);
     let mut changes = stores.db.changes();
     changes.put_record(meta::APPLIED, &snapshot).unwrap();
@@ -361,7 +362,7 @@ fn interrupted_installation(path: &Path, snapshot: Applied) {
 #[test]
 fn interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();
-    interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
+    create_interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
     let mut stores = open(temp.path(), &options()).unwrap();
     assert_eq!(stores.log.truncated(), LogPosition { index: 40, term: 3 });
     assert_eq!(stores.db.record::<Applied>(meta::INSTALLING).unwrap(), None);
@@ -384,7 +385,7 @@ fn interrupted_snapshot_installation_is_finished() {
 fn read_only_open_shows_an_interrupted_snapshot_installation_as_finished() {
     for index in [6, 40] {
         let temp = TempDir::new().unwrap();
-        interrupted_installation(temp.path(), Applied { index, term: 3 });
+        create_interrupted_installation(temp.path(), Applied { index, term: 3 });
         let dir = StateDir::open_shared(temp.path()).unwrap();
         let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
         assert_eq!(stores.status.as_ref().unwrap().index, index);
@@ -397,8 +398,8 @@ fn read_only_open_shows_an_interrupted_snapshot_installation_as_finished() {
     }
 }
 
-/// Creates a crash image with several log files, a compaction, rows in both SST files and the WAL,
-/// and unapplied entries. Returns the last index.
+/// Creates the state directory that a crash leaves, with several raft log files, a compacted log
+/// prefix, rows in both SST files and RocksDB's WAL, and unapplied entries. Returns the last index.
 fn create_crash_image(path: &Path) -> u64 {
     let mut stores = create_member(path, 150);
     stores.db.flush().unwrap();
