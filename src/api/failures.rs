@@ -25,13 +25,13 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// Returns the failures before a task that is waiting to run, or `None` once it has started.
+    /// Returns the failures that preceded `task`, but only until it reaches `RUNNING`.
     pub fn before_unstarted(task: &Task) -> Option<Failures> {
         let state = task.status.as_ref()?.state;
         Failures::before(task).filter(|_| state < TaskState::Running as i32)
     }
 
-    /// Returns the failures before a task in any state.
+    /// Returns the failures that preceded `task`, whatever its state.
     pub(crate) fn before(task: &Task) -> Option<Failures> {
         let labels = &task.annotations.as_ref()?.labels;
         Some(Failures {

@@ -28,12 +28,12 @@ use crate::api::types::{
 use crate::api::{naming, time};
 use crate::services::control::METADATA_APPLIED_INDEX;
 
-/// The number of events kept for `since`, and the number by which a subscriber may fall behind.
+/// The number of past events kept for `?since=`, and the most that a subscriber may fall behind.
 const CAPACITY: usize = 1024;
 /// The number of raft log entries that are searched for past events.
 const REPLAY_ENTRIES: u64 = 2048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-const KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
+const SWARM_KINDS: [&str; 5] = ["node", "service", "network", "secret", "config"];
 const ENGINE_KINDS: [&str; 5] = ["container", "image", "volume", "plugin", "daemon"];
 
 /// An object's values, such as `replicas`, that events report as `KEY.old` and `KEY.new`.
@@ -245,7 +245,7 @@ async fn watch_from(channel: &Channel, index: u64) -> Result<Streaming<WatchMess
         filters: Vec::new(),
     };
     let request = WatchRequest {
-        entries: KINDS.map(entry).into(),
+        entries: SWARM_KINDS.map(entry).into(),
         resume_from: Some(Version { index }),
         include_old_object: true,
     };
@@ -279,7 +279,7 @@ impl Event {
             && filters.allows("event", self.action)
             && filters.allows("scope", "swarm")
             && filters.labels_match("label", Some(&self.attributes))
-            && KINDS
+            && SWARM_KINDS
                 .iter()
                 .chain(&ENGINE_KINDS)
                 .all(|key| filters.unset_or_any(key, is_actor))

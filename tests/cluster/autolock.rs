@@ -22,7 +22,7 @@ fn key_file(node: &Swarmd) -> String {
     std::fs::read_to_string(path).expect("the node key")
 }
 
-fn is_locked(node: &Swarmd) -> bool {
+fn is_key_file_encrypted(node: &Swarmd) -> bool {
     ParsedKeyFile::parse(key_file(node).as_bytes())
         .expect("parse the key file")
         .is_locked()
@@ -233,12 +233,12 @@ async fn locked_manager_lifecycle_logs_no_secrets() {
     let (address, token) = (node.remote(), node.token("worker"));
     let join = ["--join-addr", &address, "--join-token", &token];
     let worker = Swarmd::start(&[&join[..], NO_EXECUTOR].concat());
-    assert!(!is_locked(&worker));
+    assert!(!is_key_file_encrypted(&worker));
 
     // Disabling autolock keeps the data key. A leftover unlock key is ignored.
     node.ctl(&["cluster", "update", "--autolock=false"]);
     wait_for("an unencrypted key file", TIMEOUT, || {
-        if is_locked(&node) {
+        if is_key_file_encrypted(&node) {
             Err("locked".to_owned())
         } else {
             Ok(())
@@ -279,6 +279,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
         &first_key_file[..40]
     );
     third.wait_ready();
+    // Drop `--join-addr`, `--join-token` and their values.
     third.flags.drain(..4);
     nodes.push(third);
     wait_converged(&nodes);
@@ -305,7 +306,7 @@ async fn locked_cluster_rotates_key_and_recovers() {
     write_unlock_key(&nodes[2], &second);
     nodes[2].restart();
     wait_for("an unencrypted key file", TIMEOUT, || {
-        if is_locked(&nodes[2]) {
+        if is_key_file_encrypted(&nodes[2]) {
             Err("locked".to_owned())
         } else {
             Ok(())
@@ -317,14 +318,15 @@ async fn locked_cluster_rotates_key_and_recovers() {
     let id = id_of(&nodes[2]);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
     wait_for("a worker's key file", TIMEOUT, || {
-        if is_locked(&nodes[2]) {
+        if is_key_file_encrypted(&nodes[2]) {
             Err("locked".to_owned())
         } else {
             Ok(())
         }
     });
 
-    // Quorum is lost. A wrong key only disarms the flag. Without a key, recovery waits for one.
+    // Quorum is lost. A start with a wrong key recovers nothing, but `--force-new-cluster` must be
+    // rearmed afterwards. Without a key, recovery waits for one.
     nodes[1].kill();
     nodes[0].kill();
     let before = key_file(&nodes[0]);
@@ -412,7 +414,7 @@ fn stopped_locked_manager_leaves_and_stays_decryptable() {
     let key = enable_autolock(&nodes);
     let node = &mut nodes[0];
     node.stop();
-    // The second attempt finds no node.
+    // Leaving again succeeds too, although the node's state is already gone.
     for _ in 0..2 {
         let output = leave(node, &["--force"]);
         assert!(output.status.success(), "{output:?}");
@@ -443,6 +445,7 @@ async fn crash_during_unlock_key_rotation() {
         node.flags.truncate(NO_EXECUTOR.len());
         node.flags.extend(flags);
         let new = fetch_unlock_key(node, &["--rotate"]);
+        // Vary the moment of the crash between 0 and 99 ms.
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 100));
         node.kill();
         assert_ne!(
@@ -450,7 +453,8 @@ async fn crash_during_unlock_key_rotation() {
             is_locked_with(node, &new),
             "round {round}"
         );
-        // The file may hold both keys, so the operator need not know which one applies.
+        // The `--unlock-key-file` may hold both keys, so the operator need not know which one
+        // applies.
         let both = format!("{}\n{}\n", old.text().as_str(), new.text().as_str());
         std::fs::write(node.dir.path().join("unlock.key"), both).expect("write the unlock key");
         node.restart();

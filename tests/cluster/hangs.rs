@@ -1,4 +1,4 @@
-//! A leader that stalls but keeps sending heartbeats is replaced, and reports the stalled
+//! A leader that stalls but keeps sending raft heartbeats is replaced, and reports the stalled
 //! component.
 
 use crate::harness::members::{

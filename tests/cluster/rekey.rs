@@ -10,7 +10,7 @@ use swarm_manager::storage::state_dir::StateDir;
 
 const CONFIGS: usize = 200;
 
-/// Returns the PEM headers of the node key that hold the data keys and their rotation state.
+/// Returns the key file's `raft-dek*` PEM headers, which hold the data keys and the rotation state.
 fn key_headers(node: &Swarmd) -> Vec<String> {
     let path: PathBuf = node.state_dir().join("certificates/swarm-node.key");
     let text = std::fs::read_to_string(path).expect("read the node key");

@@ -21,7 +21,7 @@ use crate::docker_api::Result;
 use crate::docker_api::filters::Filters;
 use crate::docker_api::request::Call;
 
-/// Event types that only a manager emits, and hence not the paired Engine, which is a worker.
+/// Event types that only a manager emits. The paired Engine is a worker, so it has none.
 const SWARM_TYPES: [&str; 4] = ["service", "node", "secret", "config"];
 const MAX_EVENT_BYTES: usize = 1 << 20;
 /// The swarm API and the Engine both send their past events first, but neither marks where those

@@ -37,7 +37,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let version = call.object_version("node")?;
     let mut spec: NodeSpec = Input::new(&call.json()?, call.version).decode()?;
     let node = client.node(reference).await?;
-    // Keep the stored membership and indices, which have no JSON representation.
+    // Docker's JSON has no `membership` or `annotations.indices`, so keep the stored values.
     let stored = node.spec.unwrap_or_default();
     spec.membership = stored.membership;
     spec.annotations.get_or_insert_default().indices =

@@ -40,7 +40,7 @@ const UNREACHABLE: &str =
 
 /// A probe of the manager at an address.
 pub trait DialBack: Send + Sync + 'static {
-    /// Returns the capabilities of a healthy manager, or `None` for a Docker Engine.
+    /// Returns the manager's capabilities, or `None` for a Docker Engine. Fails if it is unhealthy.
     fn probe(&self, addr: String) -> BoxFuture<'_, Result<Option<Capabilities>, Status>>;
 }
 
@@ -113,8 +113,8 @@ pub struct JoinPlan {
 /// Plans the admission of a joiner whose log ends at `last_index`. `views` must have been taken
 /// before that index was read. Repeating a completed join changes nothing.
 ///
-/// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, it belongs to
-/// a log of another group, or its log lacks entries that it may have acknowledged.
+/// The joiner gets `fresh_id` if it cannot keep its own: the ID is taken or removed, or the
+/// joiner's log comes from another group or lacks entries that the joiner may have acknowledged.
 pub fn plan_join(
     members: &Members,
     views: &[MemberView],
@@ -335,8 +335,8 @@ impl MembershipService {
         Ok(raft_id)
     }
 
-    /// Repeats the join response for a Docker Engine that became the second voter but missed it.
-    /// No leader can be elected until that Engine runs. It is safe even if the Engine has lost its
+    /// Answers a Docker Engine that became the second voter but never got its join response. No
+    /// leader can be elected until that Engine runs. It is safe even if the Engine has lost its
     /// log, because this member is part of every quorum.
     fn repeat_engine_admission(
         &self,
@@ -587,6 +587,7 @@ mod tests {
             feature_level,
             ..Default::default()
         };
+        // `capabilities` is the peer's feature level; learners need 2. An Engine reports none.
         let peer = |reachable, capabilities: Option<u32>| {
             let capabilities = capabilities.map(level).map(Arc::new);
             [MemberView {
@@ -597,6 +598,7 @@ mod tests {
                 ..Default::default()
             }]
         };
+        // The last argument is whether Engine managers are allowed.
         assert!(may_have_engine(&peer(true, None), false));
         assert!(may_have_engine(&peer(false, None), true));
         assert!(!may_have_engine(&peer(false, None), false));

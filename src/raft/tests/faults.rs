@@ -11,7 +11,7 @@ fn no_space() -> DiskError {
 }
 
 #[test]
-fn full_log_fails_only_writes() {
+fn full_disk_under_raft_log_fails_only_writes() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     let before = node.write(term, b"before");
@@ -42,6 +42,7 @@ fn full_log_fails_only_writes() {
     node.stop();
 }
 
+/// Waits for a second `BeginTerm` in the same raft term: the store accepts transactions again.
 fn wait_for_term_restart(node: &TestMember, term: u64) {
     node.machine.0.wait("the term to begin again", |recording| {
         let begins = recording
@@ -68,7 +69,8 @@ fn writes_resume_once_the_store_has_space() {
         assert!(Instant::now() < deadline);
         std::thread::yield_now();
     }
-    // Proposals that slipped in before the error may still be on their way to the log.
+    // Leadership can still be confirmed. The commit index may advance meanwhile, because proposals
+    // that were accepted before the error may still be on their way to the log.
     let before = node.member.position().unwrap().commit;
     let confirmed = block_on(node.member.confirm_leader()).unwrap();
     let after = node.member.position().unwrap().commit;
@@ -133,7 +135,7 @@ fn term_restarts_even_if_the_raft_thread_missed_the_full_disk() {
 }
 
 #[test]
-fn member_stops_with_a_full_store() {
+fn member_can_be_stopped_while_store_is_out_of_space() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     node.machine
@@ -156,7 +158,7 @@ fn member_stops_with_a_full_store() {
 }
 
 #[test]
-fn member_stops_with_a_full_log() {
+fn member_can_be_stopped_while_raft_log_is_out_of_space() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
     node.log.0.with(|log| log.write_error = Some(no_space()));
@@ -173,6 +175,7 @@ fn writes_are_rejected_below_the_reserve() {
     let (hard_state, entries) = initial_log(&[raft_member(1)]);
     let mut config = Config::new(1, std::env::temp_dir());
     config.tick = TICK;
+    // Require more free space than any disk has.
     config.reserve_bytes = u64::MAX / 2;
     let machine = RecordingMachine::default();
     let applied = Applied {
@@ -279,6 +282,7 @@ fn unreadable_unapplied_entry_is_fatal() {
 #[test]
 fn inconsistent_state_fails_the_start() {
     let (mut hard_state, entries) = initial_log(&[raft_member(1)]);
+    // A commit index beyond the end of the log.
     hard_state.commit = 7;
     let applied = Applied {
         index: 0,

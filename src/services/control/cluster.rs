@@ -102,9 +102,9 @@ impl ControlService {
                 } else {
                     None
                 };
-                let needs_engine_check = starts_rotation(&current, new_root.as_ref()) && !force;
+                let check_engine_versions = starts_rotation(&current, new_root.as_ref()) && !force;
                 let update = |tx: &mut Tx| -> ControlResult<Arc<Cluster>> {
-                    if needs_engine_check {
+                    if check_engine_versions {
                         reject_if_engines_too_old(tx)?;
                     }
                     let mut cluster =
@@ -135,7 +135,7 @@ impl ControlService {
     }
 }
 
-/// Warns if `spec` resets a custom heartbeat period to the default, as a partial spec does.
+/// Warns if `spec` resets a custom heartbeat period to the default, for example by omitting it.
 fn warn_if_heartbeat_reset(cluster: &Cluster, spec: &ClusterSpec) {
     let custom_period = |spec: &ClusterSpec| {
         let period = crate::api::time::to_std(spec.dispatcher().heartbeat_period.as_ref()?)?;
@@ -159,7 +159,7 @@ fn without_signing_ca(mut spec: ClusterSpec) -> ClusterSpec {
     spec
 }
 
-/// Returns whether `new_root` starts a rotation that is not already in progress.
+/// Returns whether `new_root` starts a root CA rotation that is not already in progress.
 fn starts_rotation(cluster: &Cluster, new_root: Option<&RootCa>) -> bool {
     let next = |root: &RootCa| Some(root.root_rotation.as_ref()?.ca_cert.clone());
     let target = new_root.and_then(next);

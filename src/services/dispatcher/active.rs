@@ -89,7 +89,7 @@ pub struct ActiveTerm {
 }
 
 impl ActiveTerm {
-    /// Reads the cluster and all nodes, and subscribes to subsequent changes.
+    /// Builds the state from the store. Also returns the subscription and nodes that `run` needs.
     pub fn load(
         term: &Term,
         settings: Settings,
@@ -140,13 +140,13 @@ impl ActiveTerm {
         self.fill_registry(&nodes);
         let mut tasks = JoinSet::new();
         let result = self
-            .run_tasks(&mut tasks, events, nodes, start_serving)
+            .run_background_tasks(&mut tasks, events, nodes, start_serving)
             .await;
         tasks.shutdown().await;
         result
     }
 
-    async fn run_tasks(
+    async fn run_background_tasks(
         self: &Arc<ActiveTerm>,
         tasks: &mut JoinSet<anyhow::Result<()>>,
         events: Subscription,
@@ -160,7 +160,7 @@ impl ActiveTerm {
 
         tokio::select! {
             () = self.cancel.cancelled() => return Ok(()),
-            ended = tasks.join_next() => return task_result(ended),
+            ended = tasks.join_next() => return background_result(ended),
             () = self.mark_nodes_unknown(&nodes) => {}
         }
         drop(nodes);
@@ -173,7 +173,7 @@ impl ActiveTerm {
         start_serving();
         tokio::select! {
             () = self.cancel.cancelled() => Ok(()),
-            ended = tasks.join_next() => task_result(ended),
+            ended = tasks.join_next() => background_result(ended),
         }
     }
 
@@ -315,11 +315,11 @@ impl ActiveTerm {
         Ok(events)
     }
 
-    /// Processes deadlines.
+    /// Marks silent nodes as disconnected, then as down, and finally orphans their tasks.
     ///
-    /// Also wakes four times per period to detect that this process was suspended or starved, in
-    /// which case missed deadlines are not the nodes' fault. A node expires after three periods, so
-    /// an undetected pause of about one period is harmless.
+    /// Also wakes four times a heartbeat period to detect that this process was suspended or
+    /// starved, in which case missed deadlines are not the nodes' fault. A node expires after three
+    /// periods, so an undetected pause of about one period is harmless.
     async fn run_timers(&self) -> anyhow::Result<()> {
         let configured = self.cluster_info.borrow().heartbeat_period;
         let mut period_in_use = PeriodInUse::new(configured, Instant::now());
@@ -451,7 +451,7 @@ fn is_down(node: &Node) -> bool {
 }
 
 /// Converts the result of a background task into the result of the term.
-fn task_result(
+fn background_result(
     ended: Option<Result<anyhow::Result<()>, tokio::task::JoinError>>,
 ) -> anyhow::Result<()> {
     match ended {

@@ -134,9 +134,9 @@ impl Shared {
                 log_progress(progress);
             }
             self.progress.send_replace(progress.clone());
-            // Checkpoints taken from this phase on use only the new key.
-            let keep_old_key = progress.phase == Phase::Finishing && !self.delete_checkpoints();
-            if self.is_stopped() || keep_old_key {
+            // Checkpoints from before `Finishing` may need the old key, so they must go first.
+            let delete_failed = progress.phase == Phase::Finishing && !self.delete_checkpoints();
+            if self.is_stopped() || delete_failed {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())

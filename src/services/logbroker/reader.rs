@@ -1,4 +1,4 @@
-//! A log client that survives leader changes.
+//! A client for service and task logs that survives leader changes.
 
 use std::time::Duration;
 
@@ -98,7 +98,7 @@ impl LogReader {
         self.stream = None;
         self.interrupted = true;
         self.stream_id = self.delivered.open_stream();
-        // A `tail` of `-n - 1` requests the last `n` lines. Keep it until a line has arrived.
+        // A `tail` of `-n - 1` requests the last `n` lines. Request them again if none has arrived.
         let awaits_tail = self.options.tail < -1 && self.delivered.is_empty();
         if self.options.follow && self.options.tail < 0 && !awaits_tail {
             let since = self.options.since.as_ref().map_or(0, time::timestamp_nanos);

@@ -1,4 +1,4 @@
-//! The watermark file, a lower bound on the durable end of the log.
+//! The watermark file, a lower bound on the durable end of the raft log.
 //!
 //! raft-engine can silently lose the log's tail to one corrupt byte; comparing with the watermark
 //! at startup detects that. The watermark is synced after the log, at most once a second and at

@@ -1,8 +1,8 @@
-//! The stored form of rows, index entries and the membership.
+//! The stored form of rows, index entries and the raft membership.
 //!
 //! A row is sealed with its column family and key as associated data. Its plaintext header holds
-//! the index of the entry that wrote it and the payload length. Index entries have empty values,
-//! except that unique ones hold the owner's ID.
+//! the raft index at which it was written and the payload length. An entry of a unique index holds
+//! the ID of its object; other index entries have empty values.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use crate::storage::membership::Membership;
 use crate::storage::tables::keys;
 use crate::storage::tables::object::{AnyObject, Table};
 
-/// Size of a row header: u64be entry index and u32be payload length.
+/// Size of a row header: u64be raft index and u32be payload length.
 pub const HEADER_BYTES: usize = 12;
 
 pub struct DecryptedRow {
@@ -136,7 +136,7 @@ pub fn for_each_index_suffix(
     Ok(())
 }
 
-/// Returns the distinct values of the tasks' node index, with one seek for each.
+/// Returns the distinct node IDs of all tasks, with one index seek per node.
 pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
     let index = || keys::LookupKeyBuilder::new(Table::Task, keys::Index::Node);
     let prefix = index().bytes();
@@ -153,7 +153,7 @@ pub fn task_node_ids(view: &View) -> Result<Vec<String>, StoreError> {
     Ok(node_ids)
 }
 
-/// Looks up the owner of a unique value.
+/// Returns the ID of the object that has this value in a unique index.
 pub fn unique_owner(view: &View, value_prefix: &[u8]) -> Result<Option<String>, StoreError> {
     let key = keys::disk_prefix(value_prefix, view.db().hasher());
     let Some(id) = view.get(ColumnFamily::Uniq, &key)? else {

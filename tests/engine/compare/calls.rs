@@ -216,9 +216,9 @@ pub struct Case {
     run: Box<Run>,
     /// A substring required in both sides' errors.
     pub expected_error: Option<&'static str>,
-    /// True if version conflicts come from background services and should be retried.
+    /// True if version conflicts are retried, because the manager's control loops can cause them.
     retries_conflicts: bool,
-    /// A summary to poll for.
+    /// If set, the call is repeated until its response has this summary.
     awaited_summary: Option<&'static str>,
 }
 

@@ -123,7 +123,7 @@ impl ProcessController {
         }))
     }
 
-    /// Signals the shim and waits for the exit. `SIGTERM` stops gracefully and `SIGUSR1` kills.
+    /// Signals the shim and waits for the exit. `SIGTERM` stops the task; `SIGUSR1` kills it.
     async fn stop(&self, signal: Signal) -> Result<(), TaskError> {
         self.check_not_closed()?;
         wait_for_in_flight(&self.preparation).await;
@@ -177,7 +177,7 @@ impl ProcessController {
             .await
     }
 
-    /// Runs health checks until the task becomes unhealthy.
+    /// Runs health checks until the task becomes unhealthy, then stops it and fails.
     async fn monitor_health(&self, health: &HealthCheck) -> Result<(), TaskError> {
         let mut tracker = HealthTracker::new(health);
         // `start` has already waited for a successful check.

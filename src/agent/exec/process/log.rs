@@ -260,7 +260,7 @@ impl LogCursor for FileCursor {
     }
 }
 
-/// Reads the next complete frame, or returns `None` at the end of the data.
+/// Like `read_frame`, but returns `None` if the file ends before or within the frame.
 fn next_frame(file: &mut File) -> io::Result<Option<Vec<u8>>> {
     match read_frame(file) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),

@@ -259,7 +259,7 @@ fn format_raft_id(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// Streams the report as one JSON or YAML document, in constant memory.
+/// Streams the report and the objects as one JSON or YAML map, in constant memory.
 fn print_document(
     out: &mut impl Write,
     format: Format,

@@ -13,7 +13,7 @@ use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::unlock::UnlockArgs;
 use swarm_manager::storage::backup::{self, Backup};
 
-/// The node key in a backup.
+/// The path of the node's key file within a backup.
 const KEY_FILE: &str = "certificates/swarm-node.key";
 
 #[derive(clap::Args)]

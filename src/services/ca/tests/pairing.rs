@@ -42,7 +42,8 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     let (worker_id, _) = authority.join(&token).await;
     let (manager_id, _) = authority.join(MANAGER_TOKEN).await;
     let worker = member(&worker_id, NodeRole::Worker);
-    // Returns the ID of the new node's partner, "unpaired", or `None` if the join is rejected.
+    // Joins as an Engine would. Returns the ID of the `swarmd` node that the new node is paired
+    // with, "unpaired" if there is none, or `None` if the join is rejected.
     let partner_after_join = async |token: &str| {
         let joined = authority.issue(anonymous(), &new_csr(), token).await.ok()?;
         Some(
@@ -59,7 +60,7 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
         .unwrap();
     assert_eq!(partner_after_join(&alias).await, None);
 
-    // Only the alias pairs, and it works once.
+    // Joining with the plain token creates no pair. Joining with the alias does, but only once.
     let alias = exchange(&authority, worker.clone(), &token).await.unwrap();
     assert_eq!(partner_after_join(&token).await.unwrap(), "unpaired");
     assert_eq!(partner_after_join(&alias).await.unwrap(), worker_id);

@@ -58,6 +58,7 @@ async fn explicit_ingress_attachment_is_rejected() {
     let rejected = "InvalidArgument: Service cannot be explicitly attached to the ingress network";
     assert_eq!(env.try_create(attached_to("ingressid")).await, rejected);
 
+    // Updates are checked too. An unknown network, unlike the ingress network, is accepted.
     let service = env.create(attached_to("unknown")).await;
     let request = UpdateServiceRequest {
         service_id: service.id.clone(),
@@ -174,6 +175,7 @@ async fn tasks_with_or_without_a_service_can_be_removed() {
 #[tokio::test]
 async fn write_completes_after_caller_is_cancelled() {
     let env = Fixture::new();
+    // Keep the proposal uncommitted until the caller is gone.
     env.store.hold();
     let control = env.control.clone();
     let create = tokio::spawn(async move {

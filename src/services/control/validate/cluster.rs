@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_heartbeat_and_name() {
+    fn cert_expiry_heartbeat_period_and_name_are_validated() {
         let expiry = |node_cert_expiry| {
             is_valid(|spec| {
                 let ca_config = CaConfig {
@@ -115,6 +115,7 @@ mod tests {
         assert!(!expiry(seconds(59 * 60)));
         assert!(expiry(seconds(3_600)));
         assert!(expiry(None));
+        // Long enough, but malformed: the two fields have different signs.
         assert!(!expiry(Some(Duration {
             seconds: 7_200,
             nanos: -1
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     #[allow(deprecated)]
-    fn acceptance_policies() {
+    fn acceptance_policy_secrets_must_use_bcrypt() {
         use acceptance_policy::{RoleAdmissionPolicy, role_admission_policy::Secret};
         for (alg, valid) in [
             ("bcrypt", true),
@@ -164,7 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn raft_ticks() {
+    fn election_tick_must_exceed_heartbeat_tick() {
+        // Zero selects the default: 1 for the heartbeat tick and 10 for the election tick.
         for (heartbeat_tick, election_tick, valid) in [
             (0, 0, true),
             (1, 10, true),

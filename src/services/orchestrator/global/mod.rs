@@ -28,7 +28,7 @@ use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 use create::create_missing;
 
-/// The leader service.
+/// The leader's control loop for global services and jobs.
 pub type GlobalOrchestrator = OrchestratorService<GlobalMode>;
 
 /// The state machine of [`GlobalOrchestrator`].
@@ -122,7 +122,7 @@ struct Plan {
     occupied: Vec<Vec<Arc<Task>>>,
     /// Tasks on ineligible or removed nodes.
     misplaced: Vec<String>,
-    /// Tasks of other iterations of a job.
+    /// A job's tasks that do not belong to its current iteration.
     stale: Vec<String>,
 }
 

@@ -157,6 +157,7 @@ impl Recorder {
         }
         let mut trailers = HeaderMap::new();
         Status::ok("").add_header(&mut trailers).unwrap();
+        // Five zero bytes are the gRPC prefix of an empty message.
         let mut frames = vec![Frame::data(vec![0_u8; 5 + behavior.extra_bytes].into())];
         if !behavior.keep_open {
             frames.insert(0, Frame::trailers(trailers));
@@ -439,6 +440,7 @@ async fn leader_bounds_incomplete_requests() {
         (worker, HEARTBEAT, body::BUFFERED_KIB_MAX),
         (removed, join, body::BUFFERED_KIB_MAX),
     ] {
+        // Each request takes 4096 KiB, so this is one more than the whole quota holds.
         let mut calls = start_incomplete_requests(&channel, path, kib_max / 4096 + 1);
         let rejected = first_status(&mut calls).await;
         assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
@@ -546,7 +548,8 @@ async fn call_is_not_forwarded_twice() {
     assert_eq!(received.caller.node_id, "node3");
 }
 
-// A follower forwards Control calls from its control socket, but serves those on its remote port.
+// A follower forwards Control calls from its control socket, but serves them itself if they arrive
+// on its remote port.
 #[tokio::test]
 async fn control_socket_calls_use_manager_identity() {
     let (cluster, mut leader, mut follower) = leader_and_follower().await;
@@ -713,6 +716,7 @@ async fn call_for_old_leader_keeps_current_connection() {
         raft_id: 3,
         addr: old_leader.address,
     };
+    // A delayed call that was routed before the leader changed.
     let late = follower
         .proxy
         .link
