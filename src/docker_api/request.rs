@@ -106,13 +106,13 @@ impl Call {
         found.map_or("", |(_, value)| value)
     }
 
-    /// Returns a boolean parameter for which Docker treats any unknown value as true.
+    /// Parses a boolean parameter in Docker's lenient way: an unrecognized value is true.
     pub fn flag(&self, name: &str) -> bool {
         let value = self.param(name).trim().to_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// Returns a boolean parameter for which Docker rejects unknown values.
+    /// Parses a boolean parameter in Docker's strict way: an unrecognized value is an error.
     pub(crate) fn strict_flag(&self, name: &str) -> Result<bool> {
         match self.param(name) {
             "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
@@ -130,7 +130,7 @@ impl Call {
         })
     }
 
-    /// Returns a parameter in the format of [`parse_unix_time`].
+    /// Parses a parameter with [`parse_unix_time`]. Returns `None` if it is absent.
     pub fn time(&self, name: &str) -> Result<Option<Timestamp>> {
         let text = self.param(name);
         if text.is_empty() {

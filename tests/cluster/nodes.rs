@@ -59,14 +59,14 @@ pub fn join_worker(manager: &Swarmd, extra: &[&str]) -> Swarmd {
     Swarmd::start(&flags)
 }
 
-/// Creates a service of sleeping processes.
+/// Creates the service `web`, whose tasks are sleeping processes.
 pub fn create_sleep_service(manager: &Swarmd, replicas: &str) {
     let create = ["service", "create", "--name", "web", "--update-monitor=1ms"];
     let command = ["host", "sleep", "100000"];
     manager.ctl(&[&create[..], &["--replicas", replicas], &command].concat());
 }
 
-/// Lists the service's tasks through the CLI.
+/// Lists the tasks of the service `web` through the CLI.
 fn tasks(manager: &Swarmd) -> Vec<Value> {
     let tasks = manager.ctl_json(&["service", "ps", "web"]);
     tasks
@@ -115,8 +115,8 @@ async fn start_workers(manager: &Swarmd, count: usize, dir: &std::path::Path) ->
     started
 }
 
-// No node is marked down, the unknown state carries a reason, and all nodes are ready within ten
-// seconds of the election.
+// No worker is marked DOWN, a worker in state UNKNOWN shows the reason, and all workers are READY
+// within ten seconds of the election.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_nodes_are_ready_soon_after_a_failover() {
     let mut managers = start_managers(3);
@@ -152,8 +152,8 @@ async fn all_nodes_are_ready_soon_after_a_failover() {
             match waiting {
                 0 if saw_unknown => Ok(()),
                 0 => {
-                    // No node was seen as unknown: either all re-registered quickly or the new term
-                    // has not begun.
+                    // No node was seen as unknown: either all re-registered quickly or the new
+                    // leader has not started its dispatcher yet. Wait 5 s to rule out the latter.
                     let term = status(&managers[other])["term"].clone();
                     let has_settled = elected_at
                         .is_some_and(|elected_at| elected_at.elapsed() > Duration::from_secs(5));
@@ -234,7 +234,7 @@ fn frozen_leader_marks_no_node_down() {
                 break;
             }
             // With the third manager down, only the old leader can take over.
-            let third = 3 - old - leader;
+            let third = 3 - old - leader; // The three indexes add up to 3.
             managers[third].stop();
             managers[leader].stop();
             managers[third].restart_manager();
@@ -258,8 +258,8 @@ fn frozen_leader_marks_no_node_down() {
     }
 }
 
-// A down node's tasks are shown as stale, replaced and not counted as running. The node is found by
-// ID prefix, shown as superseded by its host's new node, and can be pruned.
+// A down node's tasks are replaced, shown as stale and not counted as running. `node ls` warns that
+// the node shares its hostname with a new node. It can still be found by ID prefix, and pruned.
 #[test]
 fn down_node_is_flagged_and_pruned() {
     let manager = Swarmd::start(NO_EXECUTOR);
@@ -319,7 +319,7 @@ fn down_node_is_flagged_and_pruned() {
         assert!(text.contains("DOWN") && text.contains("READY"), "{text}");
     }
 
-    // The name is ambiguous until one node gets an alias.
+    // Despite the shared hostname, a node can be selected by a name or label of its own.
     let label = ["--label-add", "alias=alpha"];
     manager.ctl(
         &[
@@ -383,6 +383,7 @@ async fn short_outage_replaces_no_task() {
     let before = manager.ctl(&["service", "ps", "web", "--quiet"]);
     let id = id_of(&worker);
     for _ in 0..short_or_full(1, 20) {
+        // 0 is the manager and 1 the worker.
         network.set_both_ways(0, 1, Link::Lost);
         tokio::time::sleep(Duration::from_millis(short_or_full(2_200, 3_200))).await;
         network.heal();

@@ -150,7 +150,7 @@ fn unauthorized(kind: &str, id: &str) -> TaskError {
     TaskError::Fatal(format!("task not authorized to access {kind} {id}"))
 }
 
-/// Returns the object or an error. After a restart, tasks are loaded before their dependencies
+/// Fails if the object is missing. A restarted agent loads its tasks before their dependencies
 /// arrive, so the error is temporary until the first complete assignment set.
 fn require<T>(
     object: Option<&Arc<T>>,
@@ -237,6 +237,7 @@ mod tests {
         );
         all.replace(&[
             change(secret("s1"), Update),
+            // The value of secret `s2` that is specific to task `t`.
             change(secret("s2.t"), Update),
             change(secret("other"), Update),
             change(config("c1"), Update),
@@ -281,6 +282,7 @@ mod tests {
             change(secret("s2"), Update),
             change(config("c2"), Update),
         ]);
+        // Formats the IDs as "<secrets> <configs> <volumes>".
         let ids = |all: &Dependencies| {
             let (secrets, configs, volumes) = all.ids();
             format!(

@@ -162,7 +162,7 @@ impl Evaluation<'_, '_> {
             self.eval_nodes(&branch.otherwise, dot)?;
         }
         for (key, value) in entries {
-            // A single variable gets the value.
+            // `range $v := ...` binds the value, and `range $k, $v := ...` also the key.
             let assigned = match &branch.pipeline.variables[..] {
                 [] => vec![],
                 [one] => vec![(one, value.clone())],
@@ -319,7 +319,7 @@ impl Evaluation<'_, '_> {
         }
     }
 
-    /// Evaluates `and` or `or`, returning the first deciding argument or else the last.
+    /// Returns the first false argument of `and` or the first true one of `or`, or else the last.
     fn short_circuit(
         &mut self,
         is_and: bool,
@@ -410,7 +410,7 @@ fn call_builtin(name: &str, values: &[Value]) -> EvalResult<Value> {
     }
 }
 
-/// Formats each element of an array or member of an object.
+/// Formats each element of an array, or each member of an object as `key:value`.
 fn format_elements(json: &Json) -> EvalResult<Vec<String>> {
     let text = |value: &Json| format_value(&value.into());
     match json {

@@ -30,8 +30,8 @@ pub(super) enum Token {
     Int(i64),
     /// A floating-point, imaginary or character constant, which `eval` does not support.
     OtherConstant,
-    Declare,
-    Assign,
+    Declare, // `:=`
+    Assign,  // `=`
     Pipe,
     Comma,
     LeftParen,

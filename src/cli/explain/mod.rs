@@ -52,7 +52,7 @@ pub fn service(response: &ExplainServiceResponse, now: &Timestamp) -> String {
         ),
     ];
     if !response.update_state.is_empty() {
-        // The stored messages of these two states do not say what the rollback is doing.
+        // The stored message alone does not show that a rollback is running or paused.
         let update = match response.update_state.as_str() {
             "ROLLBACK_STARTED" => format!("rolling back ({})", response.update_message),
             "ROLLBACK_PAUSED" => {

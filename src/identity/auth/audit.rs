@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::forwarded;
 use crate::identity::tls::connect::Connection;
 
-/// Minimum interval between log lines for one caller and method; also the [`LINES_MAX`] period.
+/// The period of both rate limits: one line per caller and method, and [`LINES_MAX`] in total.
 const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum lines per window across all callers.
 const LINES_MAX: u32 = 200;
@@ -133,6 +133,7 @@ mod tests {
         let lines = (0..100_000).filter(|key| state.admit(*key, start).is_some());
         assert_eq!(lines.count(), LINES_MAX as usize);
         assert_eq!(state.callers.len(), CALLERS_MAX.get());
+        // The last caller is still tracked, with its one suppressed denial.
         assert_eq!(state.admit(99_999, start + WINDOW), Some(1));
     }
 }

@@ -128,7 +128,7 @@ impl Monitor<'_> {
             self.respond(&mut reply, Ok(()));
             tokio::select! {
                 Ok(()) = manager.changed() => {}
-                () = pairing.engine_stopped() => tokio::time::sleep(RETRY_DELAY).await,
+                () = pairing.wait_for_engine_exit() => tokio::time::sleep(RETRY_DELAY).await,
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
                 () = tokio::time::sleep(MIGRATION_RECHECK_INTERVAL), if pairing.is_migrating() => {}
             }

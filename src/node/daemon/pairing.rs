@@ -1,7 +1,7 @@
 //! Pairing with the Docker Engine on this host, so that clients see it and `swarmd` as one node.
 //!
-//! An inactive Engine joins as a worker with availability `pause`, so that it gets no tasks meant
-//! for workers. One transaction then records the pair and activates the Engine. An Engine that is
+//! An Engine in no swarm ("inactive") joins as a paused worker, so that it gets no tasks meant
+//! for workers. One transaction then records the pair and unpauses the Engine. An Engine that is
 //! already a member of this cluster is only recorded, and an Engine of another cluster is never
 //! touched. Each step is idempotent, and the sequence repeats after either process restarts.
 
@@ -96,7 +96,7 @@ impl Pairing {
         self.swarm_info().await.map(drop)
     }
 
-    /// Fails if the Engine is in no swarm, which a worker cannot fix: tokens are not saved.
+    /// Fails if the Engine is in no swarm. A worker saves no join token, so it cannot fix that.
     pub async fn check_joined(&self) -> anyhow::Result<()> {
         ensure!(
             !self.swarm_info().await?.is_inactive(),
@@ -250,7 +250,7 @@ impl Pairing {
     }
 
     /// Waits until the Engine exits. Returns at once if it is unreachable.
-    pub async fn engine_stopped(&self) {
+    pub async fn wait_for_engine_exit(&self) {
         if let Ok(response) = self.engine.stream(QUIET_EVENTS_URI).await {
             let mut events = response.into_body().into_data_stream();
             while let Some(Ok(_)) = events.next().await {}
@@ -331,7 +331,7 @@ impl Pairing {
         self.swarm_info().await
     }
 
-    /// Fails if none of the manager addresses that the Engine knows is in use. An Engine learns new
+    /// Fails if the Engine knows only manager addresses that are unreachable. An Engine learns new
     /// addresses only through a session, and making it join again would stop its tasks and change
     /// its ID.
     async fn check_knows_a_manager(
@@ -379,8 +379,8 @@ impl Pairing {
     async fn join_addr(&self) -> anyhow::Result<Option<String>> {
         let info = self.engine.get("/info").await?;
         let swarm_dir = PathBuf::from(text(&info["DockerRootDir"])).join("swarm");
-        // `worker` was last modified by the join, which creates its only file. The default bridge
-        // dates from the last start, because `dockerd` recreates it.
+        // The `worker` directory was last modified by the join, which creates its only file. The
+        // default bridge dates from the last start, because `dockerd` recreates it.
         let joined_at = tokio::fs::metadata(swarm_dir.join("worker"))
             .await?
             .modified()?;

@@ -1,4 +1,5 @@
-//! Start order, stop order and failure handling of leader services.
+//! Start order, stop order and failure handling of leader services. A "term" here is a leadership
+//! term, not a raft term.
 
 use parking_lot::Mutex;
 
@@ -159,7 +160,7 @@ async fn hanging_service_is_aborted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_terms_leak_no_tasks() {
+async fn repeated_terms_leak_no_tokio_tasks() {
     let test_store = TestStore::new();
     let runtime = tokio::runtime::Handle::current();
     let before = runtime.metrics().num_alive_tasks();
@@ -212,7 +213,7 @@ async fn hanging_load_ends_term_within_30_seconds() {
             "{:?}",
             start.elapsed()
         );
-        // The services that had loaded were stopped, the first one last.
+        // The services that had loaded were stopped in reverse order, so `a` ended last.
         let last = journal.lock().last().cloned().unwrap_or_default();
         assert!(last == "end a" || hanging == "a", "{last}");
     }

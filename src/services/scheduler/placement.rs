@@ -133,7 +133,7 @@ pub struct Flat {
     /// Cursor over the nodes without the service, which rank first. A node that gets a task leaves
     /// this set.
     cursor: Option<Rank>,
-    /// Nodes with the service, once those without are used up.
+    /// Nodes that have a task of the service. `None` until the cursor is exhausted.
     with_service: Option<NodeQueue>,
     /// Nodes with many failures come after all others.
     faulty: NodeQueue,
@@ -176,7 +176,7 @@ impl Flat {
 
     fn requeue(&mut self, nodes: &Nodes, index: NodeIndex) {
         let Some(with_service) = &mut self.with_service else {
-            return;
+            return; // `queue_remaining_nodes` will pick the node up.
         };
         if let Some(key) = self.ranking.key(nodes, index) {
             if key.failures > 0 {
@@ -238,10 +238,10 @@ impl Tree {
         tree
     }
 
-    fn add_child(&mut self, parent: usize, label: &str) -> usize {
+    fn add_child(&mut self, parent: usize, label_value: &str) -> usize {
         self.vertices.push(Vertex {
             parent: Some(parent),
-            label_value: label.to_owned(),
+            label_value: label_value.to_owned(),
             ..Vertex::default()
         });
         self.vertices.len() - 1

@@ -23,7 +23,7 @@ use crate::identity::tls::connect::{Connection, enable_keepalive};
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
-/// Maximum concurrent handshakes per address. Further connections are closed.
+/// Maximum concurrent handshakes per client IP address. Further connections are closed.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 256;
 /// Maximum open connections that are authenticated or local.
 const AUTHENTICATED_MAX: usize = 65_536;

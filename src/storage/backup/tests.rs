@@ -119,6 +119,7 @@ async fn backup_round_trips() {
         create_nodes(&store, 20, 25).await;
         assert_eq!(completed.label.applied, applied_index);
         assert_eq!(completed.manifest.objects["node"], 20);
+        // The raft term comes from `source_info`.
         assert_eq!(completed.manifest.term, 9);
         assert!(completed.label.database_version.contains('.'));
         assert_eq!((mode(&directory), mode(&completed.path)), (0o700, 0o700));
@@ -130,6 +131,7 @@ async fn backup_round_trips() {
             panic!("{listed:?}")
         };
         assert_eq!(**label, completed.label);
+        // The manifest of a sealed backup cannot be listed without the passphrase.
         assert_eq!(manifest.is_some(), passphrase.is_none());
 
         let restored = restore_to(&completed.path, passphrase.as_ref(), &target).unwrap();
@@ -205,6 +207,7 @@ async fn restore_error_names_the_corrupt_or_missing_file() {
         for entry in completed.manifest.files.iter().filter(is_tested) {
             let path = completed.path.join(&entry.path);
             let original = fs::read(&path).unwrap();
+            // Replaces the file's content, or deletes the file if `content` is `None`.
             let assert_rejected = |content: Option<&[u8]>| {
                 fs::remove_file(&path).unwrap();
                 if let Some(content) = content {
@@ -300,6 +303,7 @@ async fn restore_requires_empty_directory_and_matching_data_key() {
     let error = StateDir::open(&target).unwrap_err().to_string();
     assert!(error.contains(".restoring"), "{error}");
     fs::remove_dir(target.join(".restoring")).unwrap();
+    // A directory with only `lost+found` counts as empty.
     fs::create_dir(target.join("lost+found")).unwrap();
     restore_to(&completed.path, None, &target).unwrap();
     // The keys must be those of the backup.
@@ -346,9 +350,9 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
         passphrase: None,
         live_state_dir: None,
     };
-    for expected in [Step::Writing, Step::Verifying] {
+    for cancel_at in [Step::Writing, Step::Verifying] {
         let mut stop = |progress: Progress| {
-            if progress.step == expected {
+            if progress.step == cancel_at {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -381,6 +385,7 @@ async fn interrupted_backup_is_unusable_and_cleaned_up() {
     assert!(leftover.exists());
     drop(lock);
     back_up(&store, temp.path(), None).unwrap();
+    // Another node's partial backup is left alone.
     assert!(!leftover.exists() && foreign.exists());
 }
 
@@ -434,6 +439,7 @@ async fn prune_removes_oldest_complete_backups_of_the_node() {
     fs::copy(completed[0].join(BACKUP_FILE), other.join(BACKUP_FILE)).unwrap();
     // A corrupt backup is neither counted nor removed.
     fs::write(completed[1].join(BACKUP_FILE), "nonsense").unwrap();
+    // Keep two of the three intact backups.
     let pruned = prune(temp.path(), NODE, 2, &completed[3]).unwrap();
     assert_eq!(pruned.removed.len(), 1);
     let exists: Vec<bool> = completed.iter().map(|path| path.exists()).collect();

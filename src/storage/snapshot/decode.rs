@@ -21,12 +21,12 @@ const HEADER_BYTES_MAX: usize = 20;
 pub(super) struct Decoder {
     /// Input that has not been decoded yet.
     buffer: BytesMut,
-    /// Bytes remaining in the current `StoreSnapshot` message.
+    /// Bytes remaining in the nested `StoreSnapshot` message, or 0 at the top level.
     store_remaining: u64,
     membership: ClusterSnapshot,
 }
 
-/// A field's key and first varint.
+/// The start of a protobuf field: its key (number and wire type) and the varint that follows.
 struct Header {
     field: u32,
     wire_type: WireType,

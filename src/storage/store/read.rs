@@ -1,5 +1,5 @@
 //! Selector evaluation for views and transactions. Results are ordered by index key, then by ID.
-//! See [`keys`] for the `T I value` notation and the plain form of index keys.
+//! `T I value` is an index key's table, index and value; see [`keys`], also for "plain" keys.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -106,7 +106,6 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns true if an object with this ID exists.
     pub fn exists(&self, table: Table, id: &str) -> Result<bool, StoreError> {
         let key = keys::row(table, id);
         match self.overlay_row(&key) {
@@ -281,7 +280,6 @@ impl Reader<'_> {
         overlays.flat_map(|overlay| overlay.rows.get(key)).next()
     }
 
-    /// Counts the matching objects.
     pub fn count(&self, table: Table, by: &By) -> Result<usize, StoreError> {
         check_selector(table, by)?;
         if matches!(by, By::All) && self.overlays.iter().all(|overlay| overlay.is_empty()) {
@@ -297,7 +295,8 @@ impl Reader<'_> {
                 return Ok(entry.owner.clone());
             }
         }
-        // Unique names are in memory. Resources can share a name, so the on-disk index decides.
+        // Unique names are in memory. `Resource` objects can share a name, so they need the index
+        // on disk.
         match rows::table_of(value) {
             Some(Table::Resource) => Ok(rows::unique_owner(&self.state.view, value)?.map(Id::from)),
             _ => Ok(self.state.summary.owner(value).cloned()),
@@ -408,7 +407,8 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Returns the owners of the plain keys that start with `prefix`, merged with `derived`.
+    /// Returns the IDs under the plain index keys that start with `prefix`, merged in key order
+    /// with `derived`, the result of `derived_names`.
     fn ids_with_prefix(&self, prefix: &[u8], mut derived: BTreeMap<Key, Id>) -> Vec<Id> {
         let mut entries = BTreeMap::new();
         for (key, owner) in self.state.summary.entries_with_prefix(prefix) {

@@ -44,7 +44,7 @@ impl<'a> RotationStepper<'a> {
         }
     }
 
-    /// Delivers pending events and performs due work. Returns whether there was any.
+    /// Delivers pending events and performs due work. Returns whether any work was performed.
     pub(super) async fn step(&mut self) -> bool {
         while let Some(batch) = self.events.try_recv().unwrap() {
             self.reconciler.observe(&batch, Now::system());
@@ -93,7 +93,7 @@ impl CaFixture {
         nodes.iter().filter(in_state).count()
     }
 
-    /// Reports `root` as the issuer of the node's certificate, and marks that as issued.
+    /// Reports `root` as the issuer of the node's certificate, and sets its state to `Issued`.
     async fn report_issuer(&self, node_id: &str, root: &[u8]) {
         let root = X509::parse_bundle(root).unwrap().swap_remove(0);
         let info = NodeTlsInfo {
@@ -126,6 +126,7 @@ async fn renews_thirty_nodes_per_batch() {
     let authority = CaFixture::stopped().await;
     let ids: Vec<String> = (0..63).map(|number| format!("node{number:02}")).collect();
     for (number, id) in ids.iter().enumerate() {
+        // The first three nodes are busy: they already await a certificate.
         let busy = [State::Renew, State::Pending, State::Rotate];
         let state = busy.get(number).copied().unwrap_or(State::Issued);
         let node = Node {
@@ -150,13 +151,13 @@ async fn renews_thirty_nodes_per_batch() {
         assert_eq!(authority.node(id), *before, "busy nodes are untouched");
     }
 
-    // Changing the target midway makes rotated nodes renew again.
+    // Starting a rotation to yet another root makes the nodes that have rotated renew again.
     for id in &ids[..31] {
         authority.report_issuer(id, &first.ca_cert).await;
     }
     let second = authority.start_rotation().await;
     assert!(stepper.step().await);
-    // node31 and node32 are left from the first batch.
+    // node31 and node32 are still in this state from the first batch.
     assert_eq!(authority.count_certificates(State::Rotate), 2 + 30);
     let states = ids[..30]
         .iter()
@@ -198,7 +199,7 @@ async fn renews_thirty_nodes_per_batch() {
 async fn warns_before_root_expires() {
     let authority = CaFixture::stopped().await;
     let at = |days: i64| Clock::with_offset(days * 24 * 3600);
-    // A generated root is valid for 7,300 days.
+    // A generated root is valid for 7,300 days. Only whole days count, hence 79 and not 80.
     for (days, days_left) in [(0, None), (7200, None), (7220, Some(79)), (7310, Some(-10))] {
         let stepper = RotationStepper::with_clock(&authority, at(days));
         assert_eq!(
@@ -237,21 +238,31 @@ async fn progress_explains_pending_nodes() {
             ..Default::default()
         })
     };
-    let old = || Some(NodeTlsInfo::default());
+    let old_issuer = || Some(NodeTlsInfo::default());
     for (id, description, status, certificate) in [
         ("a", None, Status::Unknown, State::Issued),
-        ("b", description("away", old()), Status::Down, State::Rotate),
+        (
+            "b",
+            description("away", old_issuer()),
+            Status::Down,
+            State::Rotate,
+        ),
         ("c", description("old", None), Status::Ready, State::Rotate),
         (
             "d",
-            description("told", old()),
+            description("told", old_issuer()),
             Status::Ready,
             State::Rotate,
         ),
-        ("e", description("busy", old()), Status::Ready, State::Renew),
+        (
+            "e",
+            description("busy", old_issuer()),
+            Status::Ready,
+            State::Renew,
+        ),
         (
             "f",
-            description("next", old()),
+            description("next", old_issuer()),
             Status::Ready,
             State::Issued,
         ),
@@ -400,6 +411,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     }
     let mut stepper = RotationStepper::new(authority);
     assert!(stepper.step().await);
+    // Only the CA's own manager still has to renew.
     assert_eq!(authority.count_certificates(State::Rotate), 1);
     server
         .renew_under_new_root(&remote, [&old.ca_cert, &next.ca_cert])
@@ -421,6 +433,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
             let id = authority.issue(caller, &csr, "").await.unwrap().node_id;
             let response = authority.status(&id).await.unwrap();
             let bundle = response.certificate.unwrap().certificate;
+            // The reloaded signer no longer appends the cross-signed intermediate.
             if X509::parse_bundle(&bundle).unwrap().len() == 1 {
                 return;
             }
@@ -499,8 +512,8 @@ async fn old_certificates_are_rejected_after_rotation() {
 
     // Root and certificate are swapped while the port stays open.
     server.replace_root(both).unwrap();
-    let pair = cluster.cert_and_key("manager", Role::Manager);
-    server.replace_certificate(&pair).unwrap();
+    let cert_and_key = cluster.cert_and_key("manager", Role::Manager);
+    server.replace_certificate(&cert_and_key).unwrap();
     server.replace_root(new_root.without_signer()).unwrap();
     let error = call(outdated.security.clone()).await;
     assert!(error.is_err());

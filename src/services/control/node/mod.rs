@@ -2,7 +2,7 @@
 //!
 //! Nodes are created by joining, not through this API. A role change only sets the desired role,
 //! which the role manager then applies. A demotion that would lose the quorum is rejected unless
-//! forced. With `METADATA_MERGE`, a pair of `swarmd` and Engine is one node (see [`pairs`]).
+//! forced. Requests with `METADATA_MERGE` see a `swarmd` and its Engine as one node ([`pairs`]).
 
 pub(super) mod gc;
 pub(super) mod orphans;
@@ -43,13 +43,13 @@ impl ControlService {
         &self,
         request: Request<GetNodeRequest>,
     ) -> ControlResult<Response<GetNodeResponse>> {
-        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let id = required(&request.get_ref().node_id)?;
         let members = self.members.members().unwrap_or_default();
         self.read(|tx| {
             let mut node = fetch::<Node>(tx, "node", id)?;
             members::fill_manager_status(&members, &mut node);
-            if merged {
+            if merge_pairs {
                 node = pairs::merged_view(tx, &members, node)?
                     .ok_or_else(|| ControlError::not_found("node", id))?;
             }
@@ -63,7 +63,7 @@ impl ControlService {
         request: Request<UpdateNodeRequest>,
     ) -> ControlResult<Response<UpdateNodeResponse>> {
         let force = request.metadata().contains_key(METADATA_FORCE);
-        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
         let version = present(request.node_version)?;
@@ -93,7 +93,7 @@ impl ControlService {
                         }
                         Ok(())
                     };
-                    if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merged) {
+                    if let Some(id) = pairs::hidden_swarmd_id(&node).filter(|_| merge_pairs) {
                         // The role belongs to the swarmd node; the Engine stays a worker.
                         let mut swarmd = fetch_for_update::<Node>(tx, "node", id)?;
                         check_role(tx, &swarmd)?;
@@ -126,7 +126,7 @@ impl ControlService {
         request: Request<RemoveNodeRequest>,
     ) -> ControlResult<Response<RemoveNodeResponse>> {
         let removal = Removal::of(&request, self.security.clock());
-        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let request = request.into_inner();
         required(&request.node_id)?;
         let members = self.members.members();
@@ -138,7 +138,7 @@ impl ControlService {
                     let remove = |tx: &mut Tx, id: &str| {
                         remove(tx, id, request.force, members.as_deref(), &removal)
                     };
-                    if merged {
+                    if merge_pairs {
                         pairs::remove_swarmd(tx, id, remove)?;
                     }
                     remove(tx, id)
@@ -161,7 +161,7 @@ impl Scan for ListNodesRequest {
         request: Request<Self>,
         emit: Emit<Node>,
     ) -> ControlResult<()> {
-        let merged = request.metadata().contains_key(pair::METADATA_MERGE);
+        let merge_pairs = request.metadata().contains_key(pair::METADATA_MERGE);
         let filters = request.into_inner().filters.unwrap_or_default();
         let members = control.members.members().unwrap_or_default();
         let names = NameFilters::new(&filters.names, &filters.name_prefixes, &filters.id_prefixes)?;
@@ -170,7 +170,7 @@ impl Scan for ListNodesRequest {
             .iter()
             .filter_map(|role| NodeRole::try_from(*role).ok());
         // The role index cannot serve the merged view, where an Engine has its `swarmd`'s role.
-        let by_role = any_of(roles.filter(|_| !merged).map(By::Role));
+        let by_role = any_of(roles.filter(|_| !merge_pairs).map(By::Role));
         let by_membership = any_of(filters.memberships.iter().copied().map(By::Membership));
         let [by_name, by_name_prefix, by_id_prefix] = names.selectors();
         let by = [
@@ -182,7 +182,7 @@ impl Scan for ListNodesRequest {
         ];
         tx.try_each(first_or_all(by), |node: Arc<Node>| {
             let node = Arc::unwrap_or_clone(node);
-            let node = if merged {
+            let node = if merge_pairs {
                 pairs::merged_view(tx, &members, node)?
             } else {
                 Some(node)
@@ -360,11 +360,11 @@ pub(super) fn purge_expired_revocations(tx: &mut Tx, cluster: &mut Cluster) -> C
     for revoked in cluster.blacklisted_certificates.values_mut() {
         revoked.expiry.get_or_insert(fallback_expiry);
     }
-    let keep_after = time::now().seconds - REVOCATION_GRACE_SECONDS;
+    let expiry_cutoff = time::now().seconds - REVOCATION_GRACE_SECONDS;
     let revoked = cluster.blacklisted_certificates.iter();
     let expired = revoked.filter(|(_, revoked)| {
         let expiry = revoked.expiry.as_ref();
-        expiry.is_some_and(|expiry| expiry.seconds <= keep_after)
+        expiry.is_some_and(|expiry| expiry.seconds <= expiry_cutoff)
     });
     let expired: Vec<String> = expired
         .map(|(id, _)| id.clone())

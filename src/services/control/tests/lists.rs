@@ -70,6 +70,7 @@ async fn node_filters() {
     manager.spec.as_mut().unwrap().membership = node_spec::Membership::Accepted as i32;
     env.put([first, manager, pending, blank]).await;
 
+    // Results are ordered by filter value, then by index key, so not always by ID.
     assert_eq!(nodes(&env, |_| {}).await, "a1 b2 c3 d4");
     let none = Request::new(ListNodesRequest { filters: None });
     assert_eq!(
@@ -99,7 +100,7 @@ async fn node_filters() {
         "a1 d4"
     );
 
-    // Engine labels and node labels have separate filters.
+    // Engine labels and node labels have separate filters. An empty value matches any value.
     assert_eq!(
         nodes(&env, |f| f.labels = map(&[("disk", "hdd")])).await,
         "a1"
@@ -123,7 +124,7 @@ async fn node_filters() {
     };
     assert_eq!(nodes(&env, both).await, "b2");
 
-    // Roles and memberships intersect.
+    // A node must match one of the roles and one of the memberships.
     let (worker, manager) = (NodeRole::Worker as i32, NodeRole::Manager as i32);
     assert_eq!(nodes(&env, |f| f.roles = vec![manager]).await, "b2");
     assert_eq!(
@@ -216,6 +217,7 @@ async fn task_filters() {
     let id = service.id.as_str();
 
     assert_eq!(tasks(&env, |_| {}).await, "t1 t2 t3 u1");
+    // A task without a name of its own is named `service.slot.id`, or `service.node.id` in slot 0.
     assert_eq!(tasks(&env, |f| f.names = strings(&["own"])).await, "u1");
     assert_eq!(
         tasks(&env, |f| f.names = strings(&["Web.1.t1", "Web.n2.t2"])).await,
@@ -448,6 +450,7 @@ async fn stalled_list() -> (Fixture, Pages<Task>) {
     });
     for number in 0..12 {
         let mut task = task(&format!("t{number:02}"), "s1", "n1", TaskState::Running);
+        // Two such tasks fill a page of 1 MiB.
         task.status.get_or_insert_default().message = "x".repeat(600_000);
         env.put([task]).await;
     }
@@ -461,7 +464,7 @@ async fn stalled_list() -> (Fixture, Pages<Task>) {
 }
 
 #[tokio::test]
-async fn stalled_list_keeps_its_view_and_blocks_no_other() {
+async fn stalled_list_keeps_its_store_view_and_blocks_no_other_list() {
     let (env, pages) = stalled_list().await;
     env.put([task("t99", "s2", "n1", TaskState::Running)]).await;
     assert_eq!(
@@ -481,6 +484,7 @@ async fn stalled_list_keeps_its_view_and_blocks_no_other() {
 async fn abandoned_list_stops_its_scan() {
     let (env, pages) = stalled_list().await;
     drop(pages);
+    // A running scan holds a permit, so this hangs unless the scan stops.
     let all_permits = env
         .control
         .paged_lists
@@ -502,6 +506,7 @@ async fn interrupted_list_ends_with_an_error() {
 async fn small_list_does_not_wait_for_large_ones() {
     let env = Fixture::new();
     env.put([task("t1", "s1", "n1", TaskState::Running)]).await;
+    // Use up the permits, as open lists of several pages would.
     env.control
         .paged_lists
         .forget_permits(list::PAGED_LISTS_MAX);

@@ -22,7 +22,7 @@ pub enum Progress {
     /// The slot is waiting for this task to run.
     Waiting {
         task_id: String,
-        /// The step created the task.
+        /// Whether this step created the task.
         created: bool,
     },
     /// The new task terminated while the old task is still serving.
@@ -40,9 +40,9 @@ pub fn advance(
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
     let tasks = key.tasks(|by| tx.find::<Task>(by))?;
-    let mut live = tasks.clone();
-    live.retain(|task| task::is_runnable(task));
-    if live.is_empty() {
+    let mut runnable = tasks.clone();
+    runnable.retain(|task| task::is_runnable(task));
+    if runnable.is_empty() {
         // A task that may not restart occupies its slot until the spec changes.
         let last = tasks.iter().filter(|task| task.desired_state < REMOVE);
         let last = last.max_by_key(|task| task::slot_order_key(task));
@@ -53,10 +53,10 @@ pub fn advance(
             _ => Ok(Progress::Done),
         };
     }
-    match best_up_to_date(tx, service, &live)? {
-        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &live)),
-        Some(task) => keep(tx, service, task, &live, start_first),
-        None => replace(tx, service, key, &live, start_first, factory),
+    match best_up_to_date(tx, service, &runnable)? {
+        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &runnable)),
+        Some(task) => keep(tx, service, task, &runnable, start_first),
+        None => replace(tx, service, key, &runnable, start_first, factory),
     }
 }
 
@@ -67,18 +67,18 @@ pub fn follow_restart(
     key: &SlotKey,
     start_first: bool,
 ) -> Result<Progress, StoreError> {
-    let mut live = key.tasks(|by| tx.find::<Task>(by))?;
-    live.retain(|task| task::is_runnable(task));
-    match best_up_to_date(tx, service, &live)? {
-        Some(_) if live.len() == 1 => Ok(Progress::Done),
-        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &live)),
-        Some(task) => keep(tx, service, task, &live, start_first),
+    let mut runnable = key.tasks(|by| tx.find::<Task>(by))?;
+    runnable.retain(|task| task::is_runnable(task));
+    match best_up_to_date(tx, service, &runnable)? {
+        Some(_) if runnable.len() == 1 => Ok(Progress::Done),
+        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &runnable)),
+        Some(task) => keep(tx, service, task, &runnable, start_first),
         None => Ok(Progress::Done),
     }
 }
 
-fn leave_to_restart_policy(task: &Task, live: &[Arc<Task>]) -> Progress {
-    match live.len() {
+fn leave_to_restart_policy(task: &Task, runnable: &[Arc<Task>]) -> Progress {
+    match runnable.len() {
         1 => Progress::Done,
         _ => Progress::Terminated {
             task_id: task.id.clone(),
@@ -90,10 +90,10 @@ fn leave_to_restart_policy(task: &Task, live: &[Arc<Task>]) -> Progress {
 fn best_up_to_date<'a>(
     tx: &Tx,
     service: &Service,
-    live: &'a [Arc<Task>],
+    runnable: &'a [Arc<Task>],
 ) -> Result<Option<&'a Arc<Task>>, StoreError> {
     let mut best = None;
-    for task in live {
+    for task in runnable {
         if !is_outdated(tx, service, task)? {
             best = closer_to_running(best, task);
         }
@@ -129,10 +129,10 @@ fn keep(
     tx: &mut Tx,
     service: &Service,
     kept: &Task,
-    live: &[Arc<Task>],
+    runnable: &[Arc<Task>],
     start_first: bool,
 ) -> Result<Progress, StoreError> {
-    let mut others = live.to_vec();
+    let mut others = runnable.to_vec();
     others.retain(|task| task.id != kept.id);
     let is_running = task::observed_state(kept) == RUNNING;
     shut_down(tx, service, &others, start_first && !is_running)?;
@@ -145,12 +145,12 @@ fn keep(
     })
 }
 
-/// Creates a READY task and stops the old ones. With start-first, one old task keeps running.
+/// Creates a task with desired state READY and stops the old ones. Start-first spares one of them.
 fn replace(
     tx: &mut Tx,
     service: &Service,
     key: &SlotKey,
-    live: &[Arc<Task>],
+    runnable: &[Arc<Task>],
     start_first: bool,
     factory: &TaskFactory,
 ) -> Result<Progress, StoreError> {
@@ -164,23 +164,23 @@ fn replace(
     let mut new = factory.new_task(service, key.slot, &key.node_id);
     new.desired_state = READY;
     let new = tx.create(new)?;
-    shut_down(tx, service, live, start_first)?;
+    shut_down(tx, service, runnable, start_first)?;
     Ok(Progress::Waiting {
         task_id: new.id.clone(),
         created: true,
     })
 }
 
-/// Stops `tasks`. With `keep_serving`, spares the oldest one that is running.
+/// Stops `tasks`. With `spare_one`, spares the oldest one that is running.
 fn shut_down(
     tx: &mut Tx,
     service: &Service,
     tasks: &[Arc<Task>],
-    keep_serving: bool,
+    spare_one: bool,
 ) -> Result<(), StoreError> {
     let serving = tasks
         .iter()
-        .filter(|task| keep_serving && task::observed_state(task) == RUNNING)
+        .filter(|task| spare_one && task::observed_state(task) == RUNNING)
         .min_by_key(|task| task::creation_key(task));
     for task in tasks {
         if serving.is_some_and(|serving| serving.id == task.id) {

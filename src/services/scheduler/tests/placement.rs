@@ -31,14 +31,16 @@ fn model_nodes() -> impl Strategy<Value = Vec<ModelNode>> {
     prop::collection::vec(model_node, 0..9)
 }
 
-const LEVELS: [&str; 2] = ["node.labels.zone", "node.labels.rack"];
+const SPREAD_LABELS: [&str; 2] = ["node.labels.zone", "node.labels.rack"];
 
 /// A naive implementation of the placement rules.
 struct Model {
+    /// The nodes with their IDs.
     nodes: Vec<(ModelNode, String)>,
 }
 
 impl Model {
+    /// Returns whether the node has a free CPU. Every task reserves one.
     fn has_capacity(&self, index: usize) -> bool {
         let model_node = &self.nodes[index].0;
         model_node.own_tasks + model_node.other_tasks < model_node.cpus
@@ -120,7 +122,7 @@ proptest! {
             }
         }
         for number in 0..tasks {
-            all_tasks.push(task(&format!("new-{number:02}"), "web", 1, &LEVELS[..levels]));
+            all_tasks.push(task(&format!("new-{number:02}"), "web", 1, &SPREAD_LABELS[..levels]));
         }
         let nodes = named.iter().map(|(model_node, id)| to_node(model_node, id)).collect();
         let (decisions, _) = state(nodes, all_tasks).pass(tokio::time::Instant::now());
@@ -218,7 +220,7 @@ fn overflow_from_a_full_zone_is_spread_over_racks() {
 }
 
 #[test]
-fn resources_beat_spreading() {
+fn full_node_is_skipped_although_it_has_fewer_tasks() {
     let mut tasks = vec![running(task("a", "web", 1, &[]), "n1")];
     tasks.extend(["b", "c", "d"].map(|id| running(task(id, "web", 1, &[]), "n2")));
     tasks.extend(["e", "f"].map(|id| task(id, "web", 1, &[])));
@@ -246,6 +248,8 @@ fn spread_counts_existing_tasks_per_branch() {
         let task = task(&format!("old{number}"), "web", 0, &spread);
         tasks.push(running(task, node_id));
     }
+    // dc2 has three tasks against dc1's four, so it gets one. Then dc1 wins the tie, and r2 is its
+    // emptier rack.
     assert_eq!(
         place_and_count(nodes, tasks),
         expected([("n2", 1), ("n3", 1)])
@@ -284,7 +288,8 @@ fn large_clusters_are_filled_evenly() {
     let counts = count_per_node(&placed);
     assert_eq!(counts.len(), nodes);
     assert!(counts.values().all(|count| *count == 10));
-    let index = state.nodes.find("n00000").expect("a node");
-    let info = state.nodes.info(index).expect("node info");
+    let index = state.nodes.find("n00000").expect("the node exists");
+    let info = state.nodes.info(index).expect("the node is tracked");
+    // Ten tasks reserve one each of the node's 1,000 CPUs.
     assert_eq!(info.nano_cpus_left(), i128::from(990 * CPU));
 }
