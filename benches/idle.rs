@@ -77,21 +77,21 @@ fn resident_kb(pid: u32) -> u64 {
     let line = status
         .lines()
         .find(|line| line.starts_with("VmRSS:"))
-        .expect("a VmRSS line");
+        .expect("find the VmRSS line");
     line.split_whitespace()
         .nth(1)
         .and_then(|text| text.parse().ok())
-        .expect("a number")
+        .expect("parse VmRSS")
 }
 
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read stat");
     let after_name = stat
         .rsplit_once(") ")
-        .expect("a command name in parentheses")
+        .expect("find the end of the command name")
         .1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
-    let ticks = |at: usize| fields[at].parse::<f64>().expect("ticks");
+    let ticks = |at: usize| fields[at].parse::<f64>().expect("parse clock ticks");
     // User and system time are fields 14 and 15, and `fields` starts at field 3.
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
@@ -99,10 +99,10 @@ fn cpu_seconds(pid: u32) -> f64 {
 /// Returns the disk space allocated to a directory tree.
 fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let entries = std::fs::read_dir(dir).expect("a directory").flatten();
+    let entries = std::fs::read_dir(dir).expect("list directory").flatten();
     entries
         .map(|entry| {
-            let metadata = entry.metadata().expect("metadata");
+            let metadata = entry.metadata().expect("read metadata");
             if metadata.is_dir() {
                 disk_bytes(&entry.path())
             } else {
@@ -116,7 +116,7 @@ fn disk_bytes(dir: &Path) -> u64 {
 async fn main() {
     let root =
         tempfile::tempdir_in(std::env::var_os("SWARM_BENCH_DIR").unwrap_or_else(|| ".".into()))
-            .expect("a directory");
+            .expect("create directory");
     let disk = sync_rate(root.path(), Duration::from_secs(2)).expect("measure the disk");
     println!(
         "disk: {:.0} appends of 4 KiB with fdatasync per second",
@@ -125,7 +125,7 @@ async fn main() {
     let mut times = Vec::new();
     for number in 0..STARTS {
         let dir = root.path().join(number.to_string());
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).expect("create directory");
         let (child, time) = time_to_first_write(&dir).await;
         times.push(time);
         stop(child);
@@ -137,7 +137,7 @@ async fn main() {
         times[STARTS - 1]
     );
     let dir = root.path().join("idle");
-    std::fs::create_dir(&dir).expect("a directory");
+    std::fs::create_dir(&dir).expect("create directory");
     let (child, _) = time_to_first_write(&dir).await;
     // Let the startup work finish before measuring.
     tokio::time::sleep(Duration::from_secs(3)).await;

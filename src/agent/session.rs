@@ -41,8 +41,8 @@ const DESCRIPTION_POLL_INTERVAL: Duration = Duration::from_secs(20);
 const GAP_DELAY: Duration = Duration::from_millis(100);
 /// More gaps than this in a row end the session.
 const GAPS_MAX: u32 = 3;
-/// Delay before ending a session after assignments could not be stored, so that the reporter can
-/// still report the new tasks as rejected.
+/// If assignments cannot be stored, the session stays open this long, so that the new tasks can
+/// still be reported as rejected.
 const REJECTION_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for applying an assignment set, which needs one synced write.
 const ASSIGN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -376,13 +376,13 @@ pub(crate) struct Sequence {
 impl Sequence {
     pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
-        let follows = match &self.last_results_in {
+        let is_in_sequence = match &self.last_results_in {
             None => complete,
             Some(last_results_in) => *last_results_in == message.applies_to,
         };
         // An out-of-sequence complete set is accepted only if its `applies_to` is empty.
         let starts_new_sequence = complete && message.applies_to.is_empty();
-        if !follows && !starts_new_sequence {
+        if !is_in_sequence && !starts_new_sequence {
             self.last_results_in = None;
             return SequenceCheck::Gap;
         }

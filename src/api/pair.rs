@@ -20,7 +20,7 @@ pub(crate) const METADATA_ENGINE_TOKEN: &str = "swarm-engine-token";
 /// The port on which a promoted Engine listens by default.
 pub const ENGINE_PORT: u16 = 2377;
 
-/// The [`join_addr`] of an Engine whose data directory cannot be read. It resolves to no address.
+/// The [`join_addr`] of an Engine whose data directory cannot be read. Not a valid address.
 pub(crate) const JOIN_ADDR_UNKNOWN: &str = "unknown";
 
 const KEY_PREFIX: &str = "swarmmanager.pair.";

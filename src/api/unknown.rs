@@ -141,6 +141,7 @@ mod tests {
 
     /// Encodes a service whose spec has `value` in field 99.
     fn service(id: u8, value: u8) -> [u8; 8] {
+        // The field keys are 0x0a (`id`), 0x1a (`spec`) and 0x98 0x06 (99); 1 and 3 are lengths.
         [0x0a, 1, id, 0x1a, 3, 0x98, 0x06, value]
     }
 

@@ -22,8 +22,8 @@ use crate::services::server::control_socket::{ControlSocket, ControlSocketError}
 const MAX_CONNECTIONS: usize = 8192;
 /// Bounds the request head, and the buffer of a streamed body.
 const MAX_BUFFER_BYTES: usize = 1 << 20;
-/// Closes a connection that sends no complete request head. Longer than clients keep idle
-/// connections, so that they close first. Streams and upgraded connections are not affected.
+/// Closes a connection that sends no complete request head. It exceeds the clients' own idle
+/// timeouts, so that they close first. Streams and upgraded connections are not affected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 

@@ -92,7 +92,7 @@ pub fn ensure_dir(path: &Path, mode: u32) -> Result<(), FileError> {
 }
 
 /// Removes temporary files left by interrupted writes.
-pub fn sweep_temporary(dir: &Path) {
+pub fn remove_temp_files(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else {
         return;
     };

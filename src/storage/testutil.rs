@@ -112,7 +112,7 @@ impl TestStore {
         self.proposer.release();
     }
 
-    /// Fails the held proposals and returns their entries, which a new leader could still commit.
+    /// Steps down, fails the held proposals and returns them. A new leader could still commit them.
     pub fn lose_leadership(&self) -> Vec<CommittedEntry> {
         self.proposer.lose_leadership()
     }
@@ -182,7 +182,7 @@ impl TestProposer {
         std::mem::take(&mut self.state.lock().held).into()
     }
 
-    /// Compacts the log up to and including `through`.
+    /// Compacts the fake raft log up to and including `through`.
     pub fn compact(&self, through: u64) {
         self.state.lock().compacted = through;
     }

@@ -23,7 +23,7 @@ pub fn corrupt_log(node: &Swarmd) {
     std::fs::write(&newest, bytes).expect("write the log file");
 }
 
-/// Starts a node, asserts that it fails, and returns its log.
+/// Starts a node, asserts that it fails, and returns its standard error.
 fn start_error(node: &Swarmd, flags: &[&str]) -> String {
     let output = node.command().args(flags).output().expect("swarmd runs");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -31,7 +31,8 @@ fn start_error(node: &Swarmd, flags: &[&str]) -> String {
     text
 }
 
-// Once the original is gone, the copy needs a new raft ID, because it lacks acknowledged entries.
+// The copy can start once the original is gone, but needs a new raft ID, because it lacks
+// acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_running_manager_is_refused() {
     let mut nodes = start_managers(3);
@@ -148,6 +149,8 @@ async fn corrupt_member_rejoins_with_a_new_raft_id() {
     );
 
     // The flag acts once, until `swarm-db rearm` enables it again.
+    // Round 1 keeps the used flag, which is ignored. Round 2 omits it. Round 3 adds it back, which
+    // is refused until it is rearmed.
     for (with_flag, raft_id_changes) in [(true, false), (false, false), (true, true)] {
         let before = raft_ids(&nodes[0])[&id].clone();
         nodes[2].stop();
@@ -208,6 +211,7 @@ async fn rolled_back_disk_is_reported() {
 async fn member_without_raft_data_joins_again() {
     let mut nodes = start_managers(3);
     create_config(&nodes[0], "kept").await;
+    // First a manager that joined, then the one that created the cluster.
     for index in [2, 0] {
         let id = id_of(&nodes[index]);
         let before = raft_ids(&nodes[1])[&id].clone();
@@ -325,6 +329,7 @@ async fn lose_write_to_a_rollback() -> (Vec<Swarmd>, Swarmd, String) {
     (nodes, holder, format!("last-copy-{attempt}"))
 }
 
+/// Waits until `node` quarantines its state, and asserts that this state contains `config`.
 fn assert_quarantined(node: &mut Swarmd, config: &str) {
     node.wait_line("state quarantined");
     let inspection = output_text(&swarm_db(

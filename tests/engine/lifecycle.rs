@@ -75,6 +75,7 @@ fn init_and_leave_repeat_in_one_process() {
         let stored =
             "docker info -f {{.Swarm.Cluster.Spec.Orchestration.TaskHistoryRetentionLimit}}";
         assert_eq!(sh(&node, stored), limit);
+        // Reusing the name fails if the previous cluster's state has survived the `leave`.
         sh(&node, "echo x | docker secret create same-name -");
         assert_fails(&node, "docker swarm init", "already part of a swarm");
         assert_fails(&node, "docker swarm leave", "Removing the last manager");
@@ -105,6 +106,7 @@ fn locked_manager_unlocks_with_its_saved_address() {
     assert_fails(&node, "docker node ls", "needs to be unlocked");
     assert_fails(&node, "docker swarm leave", "encrypted and locked");
     assert_fails(&node, "echo x | docker swarm unlock", "invalid key string");
+    // A well-formed key: 32 bytes are 43 base64 characters.
     let wrong = format!("echo SWMKEY-1-{} | docker swarm unlock", "A".repeat(43));
     assert_fails(&node, &wrong, "invalid key provided");
     sh(&node, &format!("echo {key} | docker swarm unlock"));
@@ -133,6 +135,7 @@ fn force_new_cluster_is_checked_and_repeatable() {
     join(&second, &first, "manager");
     join(&third, &first, "manager");
     wait_output(&first, COUNT_MANAGERS, "3");
+    // Forced recovery is refused while the group still has a leader.
     assert_fails(&third, FORCE, "leader");
     wait_output(&third, COUNT_MANAGERS, "3");
     sh(&third, "docker swarm leave --force");

@@ -20,6 +20,7 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Runs `swarmctl` with the arguments in `line`.
     fn try_ctl(&self, line: &str) -> Result<String, String> {
         let words = shlex::split(line).unwrap();
         stdout(
@@ -100,6 +101,7 @@ fn failed_rollback_pauses_and_shows_the_crash_loop(cluster: &Cluster) {
     );
     cluster.ctl("service update -d --secret-rm old --update-failure-action rollback api");
     cluster.wait_output("service explain api", "update in progress");
+    // A rollback would need the secret again.
     let error = cluster.try_ctl("secret rm old").unwrap_err();
     assert!(error.contains("in use"), "{error}");
 

@@ -244,7 +244,7 @@ impl Driver {
     }
 
     fn publish(&self, status: TaskStatus) {
-        let stamped = machine::stamp(&self.status.borrow(), status, time::now());
+        let stamped = machine::timestamped(&self.status.borrow(), status, time::now());
         if let Some(status) = stamped {
             self.status.send_replace(status.clone());
             self.sink.put(&self.current.id, status);

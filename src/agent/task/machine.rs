@@ -144,7 +144,7 @@ fn succeeded(step: Step, before: &TaskStatus) -> TaskStatus {
     status
 }
 
-/// Returns the `ACCEPTED` status, or `None` if the task has already reached it.
+/// Returns the `ACCEPTED` status, or `None` if the task is already in or past that state.
 pub fn accepted(before: &TaskStatus) -> Option<TaskStatus> {
     (before.state < TaskState::Accepted as i32)
         .then(|| succeeded(Step::Advance(TaskState::Accepted, "accepted"), before))
@@ -168,7 +168,11 @@ pub fn controller_failed(before: &TaskStatus, reason: &str) -> Option<TaskStatus
 }
 
 /// Timestamps a changed status. Returns `None` if it is unchanged or would move backwards.
-pub fn stamp(before: &TaskStatus, mut after: TaskStatus, now: Timestamp) -> Option<TaskStatus> {
+pub fn timestamped(
+    before: &TaskStatus,
+    mut after: TaskStatus,
+    now: Timestamp,
+) -> Option<TaskStatus> {
     after.timestamp = before.timestamp;
     if after == *before || after.state < before.state {
         return None;
@@ -363,13 +367,13 @@ mod tests {
         let now = |seconds| Timestamp { seconds, nanos: 0 };
         let mut before = status(Running, "started");
         before.timestamp = Some(now(1));
-        assert_eq!(stamp(&before, before.clone(), now(2)), None);
+        assert_eq!(timestamped(&before, before.clone(), now(2)), None);
         let mut changed = before.clone();
         changed.err = "x".to_owned();
-        let stamped = stamp(&before, changed, now(2)).unwrap();
+        let stamped = timestamped(&before, changed, now(2)).unwrap();
         assert_eq!(stamped.timestamp, Some(now(2)));
         assert_eq!(
-            stamp(&before, status(Starting, "starting"), now(2)),
+            timestamped(&before, status(Starting, "starting"), now(2)),
             None,
             "the state must not move backwards"
         );
@@ -392,7 +396,7 @@ mod tests {
         assert!(should_apply(&current, &task(Running, 2)));
         assert!(
             !should_apply(&task(Shutdown, 1), &task(Running, 1)),
-            "lower"
+            "the desired state must not move backwards"
         );
         let other = Task {
             id: "u".to_owned(),

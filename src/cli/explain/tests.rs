@@ -48,7 +48,7 @@ fn service(id: &str, replicas: u64, mebibytes: i64) -> Service {
     service
 }
 
-/// A task of a service, 12 seconds old.
+/// A task of a service, 12 seconds old. Its ID is the service ID and the slot, such as `db1`.
 fn task(service: &Service, slot: u64, state: TaskState, node_id: &str) -> Task {
     let factory = TaskFactory {
         cluster: None,
@@ -315,6 +315,7 @@ async fn each_stage_is_explained() {
         assert!(output.contains(reason), "{reason}: {output}");
     }
     let output = fixture.explain_service("web").await;
+    // `web3` is on a down node, so only `web4` counts. Slots 5 and 7 to 9 have no active task.
     assert!(output.contains("Running:  1 of 9\n"), "{output}");
     assert!(
         output.contains("4 replicas: their tasks have ended"),

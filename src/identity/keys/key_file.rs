@@ -220,7 +220,7 @@ impl KeyFile {
             state.kek.version = version;
         }
         let certificate_pem = self.read_certificate(&key)?;
-        files::sweep_temporary(&self.dir);
+        files::remove_temp_files(&self.dir);
         if files::is_accessible_to_others(&self.key_path()) {
             let path = self.key_path();
             tracing::warn!(path = %path.display(), "node key is accessible to other users; chmod 600 it");

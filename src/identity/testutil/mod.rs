@@ -76,18 +76,18 @@ impl TestCluster {
         self.node_with(&self.cert_and_key(node_id, role), Clock::system())
     }
 
-    /// Creates a node with the given credentials and clock.
-    pub fn node_with(&self, pair: &CertAndKey, clock: Clock) -> TestNode {
+    /// Creates a node with the given credentials and clock. The certificate may have expired.
+    pub fn node_with(&self, issued: &CertAndKey, clock: Clock) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let certificates = certificates_dir(dir.path());
         tls::save_root(&certificates, self.root.roots_pem()).unwrap();
         let key_file = Arc::new(KeyFile::new(&certificates, Kek::default()));
         key_file
-            .write(&pair.certificate_pem, &pair.key, None)
+            .write(&issued.certificate_pem, &issued.key, None)
             .unwrap();
         let root = self.root.clone();
         let security =
-            SecurityConfig::new(&certificates, key_file, root, pair, clock, true).unwrap();
+            SecurityConfig::new(&certificates, key_file, root, issued, clock, true).unwrap();
         TestNode {
             security: Arc::new(security),
             dir,

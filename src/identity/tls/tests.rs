@@ -47,18 +47,18 @@ fn root_or_certificate_of_another_cluster_is_rejected() {
     );
     assert!(Arc::ptr_eq(&before, &node.security.current()));
     drop(node.security.subscribe());
-    let pair = TestCluster::new().cert_and_key("node", Role::Worker);
-    assert!(node.security.replace_certificate(&pair).is_err());
+    let issued = TestCluster::new().cert_and_key("node", Role::Worker);
+    assert!(node.security.replace_certificate(&issued).is_err());
 }
 
 #[test]
 fn certificate_without_common_name_is_rejected() {
     let cluster = TestCluster::new();
-    let pair = cluster.cert_and_key_in_organization("", Role::Worker, &cluster.id);
+    let issued = cluster.cert_and_key_in_organization("", Role::Worker, &cluster.id);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();
-    let result = SecurityConfig::new(dir.path(), key_file, root, &pair, Clock::system(), false);
+    let result = SecurityConfig::new(dir.path(), key_file, root, &issued, Clock::system(), false);
     let error = result.unwrap_err().to_string();
     assert_eq!(error, "no valid subject names found for TLS configuration");
 }

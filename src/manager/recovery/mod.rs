@@ -22,9 +22,9 @@ use crate::storage::{Store, Table};
 /// The result of `--force-new-cluster --dry-run`.
 #[derive(Debug)]
 pub struct Preview {
-    /// The planned change of the log.
+    /// The planned change to the raft log.
     pub plan: ForcePlan,
-    /// Whether the flag has already been used and would have no effect.
+    /// Whether `--force-new-cluster` has already been used and would not act again.
     pub already_used: bool,
     /// The other members, with their hostnames where known.
     pub members_to_remove: Vec<(RaftMember, Option<String>)>,
@@ -32,7 +32,7 @@ pub struct Preview {
     pub applied: u64,
     pub last_index: u64,
     /// The approximate time of the last entry: the modification time of the watermark, the file
-    /// that tracks the end of the log.
+    /// that tracks the end of the raft log.
     pub last_write: Option<SystemTime>,
     /// The number of objects in each table at the applied index.
     pub objects: Vec<(Table, u64)>,

@@ -20,10 +20,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between pairing checks, which detect an Engine that was made to leave through its
 /// own socket. Also caps the retry delay.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval during a migration. Only a `swarmd` leader can record the pair, and one may take
-/// over at any time.
+/// The recheck interval in a migration. Only a `swarmd` leader can record the pair, and one may
+/// take over at any time.
 const MIGRATION_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Pairing failures after which a waiting client gets the error. Retries continue.
+/// Number of pairing failures after which a waiting Docker client gets the error. Retries continue.
 const FAILURES_BEFORE_REPLY: u32 = 4;
 
 /// The background task of one run of the node.
@@ -135,7 +135,7 @@ impl Monitor<'_> {
         }
     }
 
-    /// Makes one pairing attempt, then kills the tasks that mount a previous API socket.
+    /// Makes one pairing attempt, then kills tasks that mount an earlier process's API socket.
     async fn pair(&self, pairing: &Pairing) -> anyhow::Result<()> {
         // Do not hold the `RunningManager`: its open database would block a manager restart.
         let manager = self

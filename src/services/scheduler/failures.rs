@@ -108,8 +108,10 @@ mod tests {
         let now = start + Duration::from_secs(10);
         assert_eq!(failures.faulty_nodes(&version(1), now).get(&node), Some(&5));
         assert!(failures.faulty_nodes(&version(2), now).is_empty());
+        // The first failure expires, which leaves the node below the threshold.
         let later = start + WINDOW;
         assert!(failures.faulty_nodes(&version(1), later).is_empty());
+        // Recording purges the expired failures of version 1.
         failures.record(version(2), &node, start + 3 * WINDOW);
         assert_eq!(failures.versions.len(), 1);
     }

@@ -72,7 +72,7 @@ impl SchedulerView {
         state.unwrap_or_default()
     }
 
-    /// Returns all counters, for comparison with a recount.
+    /// Returns the model's node usage counters, for comparison with a recount.
     #[cfg(test)]
     pub fn counts(&self) -> Vec<String> {
         self.state().lock().nodes.counts()
@@ -133,14 +133,14 @@ impl Reconciler for SchedulerLoop {
         let mut state = self.state.lock();
         state.reset();
         view.each::<Service>(By::All, |service| {
-            state.observe_service(service, false);
+            state.observe_service(service, /* removed */ false);
         })?;
         let is_live = |_, observed| (PENDING..=RUNNING).contains(&observed);
         view.each_task_in_states(is_live, |task| {
             state.observe_task(task, now.instant);
         })?;
         view.each::<Node>(By::All, |node| {
-            state.observe_node(node, false);
+            state.observe_node(node, /* removed */ false);
         })?;
         state.loaded = true;
         self.next_pass_at = Some(now.instant);

@@ -1,6 +1,6 @@
 //! The RocksDB wrapper: snapshots, atomic write batches and range scans.
 //!
-//! The write-ahead log (WAL) is enabled but not synced on each write. A process crash loses
+//! RocksDB's write-ahead log (WAL) is on, but not synced on each write. A process crash loses
 //! nothing; a power loss reverts to an earlier consistent state, from which the raft log is
 //! replayed. Call [`Db::sync_wal`] before compacting the raft log.
 //!
@@ -44,7 +44,7 @@ pub mod meta {
     pub(crate) const APPLIED: &[u8] = b"applied";
     /// Members, removed raft IDs and the raft configuration at the applied index.
     pub(crate) const MEMBERSHIP: &[u8] = b"membership";
-    /// [`super::Applied`] of a snapshot that is installed here but not yet in the raft log.
+    /// [`super::Applied`] of a raft snapshot that is installed here but not yet in the raft log.
     pub(crate) const INSTALLING: &[u8] = b"installing";
     /// [`super::Schema`]: how rows are laid out.
     pub(crate) const SCHEMA: &[u8] = b"schema";
@@ -64,7 +64,7 @@ const SCHEMA_VERSION_MIN: u32 = 2;
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ColumnFamily {
-    /// Local records: applied index, membership, schema. Keys in [`meta`].
+    /// Records that are not objects: applied index, membership, schema. Keys in [`meta`].
     Meta,
     /// Rows of all tables but tasks.
     Obj,
@@ -440,7 +440,7 @@ impl Db {
         decode_record(&self.path, meta::APPLIED, &bytes)
     }
 
-    /// Takes a snapshot. It pins obsolete files, so do not hold it for long.
+    /// Takes a RocksDB snapshot. It pins obsolete files, so do not hold it for long.
     pub fn view(self: &Arc<Self>) -> View {
         View::new(self.clone())
     }
@@ -469,7 +469,7 @@ impl Db {
             .map_err(|error| engine_error("sync", &self.path, error))
     }
 
-    /// Writes all unflushed changes of all families to table files.
+    /// Writes all unflushed changes of all families to SST files.
     pub fn flush(&self) -> Result<(), DbError> {
         self.check_wal()?;
         // A manual flush covers one family. `meta` holds the applied index, so it goes last.
@@ -589,7 +589,7 @@ impl fmt::Debug for Db {
 pub struct Changes<'a> {
     db: &'a Db,
     batch: WriteBatch,
-    /// Deferred until commit.
+    /// The error of a `put` or `delete`, which the commit returns.
     missing_family_error: Option<DbError>,
 }
 
@@ -608,7 +608,7 @@ impl Changes<'_> {
         }
     }
 
-    /// Puts a local record into `meta`.
+    /// Encodes a record and puts it into the `meta` family.
     pub(crate) fn put_record<R: Record>(&mut self, key: &[u8], record: &R) -> Result<(), DbError> {
         let bytes = codec::encode(record).map_err(|error| DbError::Record {
             record: String::from_utf8_lossy(key).into_owned(),

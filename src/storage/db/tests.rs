@@ -46,7 +46,7 @@ fn writes_and_safety_options_survive_reopen() {
     assert_eq!(db.get(ColumnFamily::Task, b"key").unwrap(), None);
     assert_eq!(db.hasher().hash(b"n", b"web"), hash);
     drop(db);
-    // WAL tracking is visible only in RocksDB's OPTIONS file.
+    // The safety options are visible only in RocksDB's OPTIONS file.
     let options = std::fs::read_dir(&path)
         .unwrap()
         .map(|entry| entry.unwrap().path());

@@ -35,7 +35,7 @@ pub fn replicated(replicas: u64) -> Option<Mode> {
     Some(Mode::Replicated(ReplicatedService { replicas }))
 }
 
-/// Builds a service without replicas, so that neither manager starts anything.
+/// Builds a service with zero replicas, so that neither `swarmd` nor the Engine starts anything.
 pub fn service(name: &str) -> ServiceSpec {
     ServiceSpec {
         annotations: annotations(name),

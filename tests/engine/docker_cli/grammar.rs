@@ -8,6 +8,7 @@ use crate::harness::swarmd::Swarmd;
 
 const COMMANDS: &str = include_str!("../../data/service-commands.txt");
 
+/// A CLI program and the manager that it drives.
 struct Client {
     manager: Swarmd,
     program: &'static str,
@@ -94,6 +95,7 @@ impl Client {
         spec
     }
 
+    /// Returns the username, password and server address in the service's registry credentials.
     fn stored_registry_auth(&self, service: &str) -> [Value; 3] {
         let template = "{{.spec.task.container.pullOptions.registryAuth}}";
         let encoded = self

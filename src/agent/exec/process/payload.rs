@@ -258,8 +258,8 @@ mod tests {
         })
     }
 
-    /// Expands a config in a task that also has the secrets `word` and `bytes` and the config
-    /// `raw`.
+    /// Expands a config in a task that also has the secrets `word` and `bytes` (not UTF-8) and the
+    /// config `raw`. An empty `driver` turns templating off.
     fn expand_config(template: &str, driver: &str) -> Result<Payload, TaskError> {
         let secrets = [
             ("s", "word", &b"{{not expanded}}"[..]),

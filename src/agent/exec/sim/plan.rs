@@ -91,7 +91,7 @@ pub struct Plan {
     pub fail_prepare: f64,
     /// Probability that starting fails.
     pub fail_start: f64,
-    /// Probability of exiting early with code 1 (immediately if `run` is unbounded).
+    /// Probability of exiting early with code 1 (immediately if `run` is `None`).
     pub fail_run: f64,
     /// Seed that is combined with the task ID.
     pub seed: u64,
@@ -237,7 +237,7 @@ mod tests {
             Some(DurationDistribution::Uniform(SECOND, 3 * SECOND))
         );
         assert_eq!(plan.start, DurationDistribution::Exponential(SECOND));
-        for (setting, part) in [
+        for (setting, expected) in [
             ("prepare", "KEY=VALUE"),
             ("color=red", "unknown simulation setting \"color\""),
             ("run=soon", "a time such as"),
@@ -247,7 +247,7 @@ mod tests {
             ("exit=none", "an exit code"),
         ] {
             let error = Plan::with_settings(&[setting]).unwrap_err().to_string();
-            assert!(error.contains(part), "{setting}: {error}");
+            assert!(error.contains(expected), "{setting}: {error}");
         }
     }
 
@@ -265,6 +265,7 @@ mod tests {
             .iter()
             .filter(|timeline| timeline.prepare.fails)
             .count();
+        // About 30% of the 1000 tasks.
         assert!((200..400).contains(&failing), "{failing} of 1000");
         assert_ne!(first[0].run, first[1].run);
         plan.seed = 1;

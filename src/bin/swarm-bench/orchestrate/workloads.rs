@@ -124,7 +124,7 @@ impl Run {
         self.record(&stopwatch, work).await
     }
 
-    /// Measures the start of as many [`Stack`]s as the task count requires.
+    /// Measures the start of enough [`Stack`]s to reach the run's task count.
     pub async fn deploy_stacks(&mut self) -> Result<()> {
         let tasks_per_stack: u64 = STACK_REPLICAS.iter().sum();
         self.tasks = self.tasks.next_multiple_of(tasks_per_stack);
@@ -204,7 +204,7 @@ impl Run {
                 let replicas = LARGE_SERVICE_REPLICAS.min(self.tasks - earlier_tasks);
                 service_spec(replicas, bare_container(), None)
             });
-        // Requests are sent all at once, so that they do not queue behind the tasks they cause.
+        // Requests are sent all at once, or later ones would queue behind earlier ones' tasks.
         let requests = specs.map(|spec| services::create_service(&self.testbed.control, spec));
         let service_ids = futures::future::try_join_all(requests).await?;
         self.testbed.wait_running(&service_ids, self.tasks).await?;
@@ -251,7 +251,7 @@ impl Run {
         self.tasks = 0;
         let testbed = &mut self.testbed;
         fill_with_configs(&mut testbed.control, total_mb * 1_000_000).await?;
-        // Otherwise the list could reuse memory that the writes have freed, which hides its cost.
+        // Without a restart, listing could reuse memory that the writes freed, hiding its cost.
         testbed.restart_leader().await?;
         testbed
             .wait(async || probe_write(&mut testbed.control.clone()).await)

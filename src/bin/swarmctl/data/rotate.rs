@@ -61,7 +61,7 @@ pub async fn run(context: &mut Context, kind: Kind, args: Args) -> Result<()> {
             .insert(VERSION_OF_LABEL.into(), base_name(newest).into());
         let current = oldest_in_use.unwrap_or(newest);
         // If the rotation to `newest` is unfinished, `newest` is not known to work. `next` then
-        // rolls back to the same version as `newest`, whose `REPLACES_LABEL` it has copied.
+        // keeps the `REPLACES_LABEL` copied from `newest`, so that a rollback skips `newest`.
         let is_unfinished = current.id == newest.id
             && versions.iter().any(|old| replaces(newest, old))
             && services

@@ -24,11 +24,11 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which failed requests are retried, for example during an election.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Default timeouts: for the whole wait, and for a service that stays in `Phase::Blocked`.
+/// Default timeouts: for the whole wait, and for a service that cannot progress (`Phase::Blocked`).
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time that the orchestrator gets to create a task before a slot counts as abandoned.
+/// Time that the orchestrator gets to replace exited tasks before the wait fails.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A progress display: a bar on a terminal, plain lines otherwise.
@@ -100,8 +100,8 @@ impl WaitOptions {
         }
     }
 
-    /// Waits until all tasks of the `requested` service have run for the monitor period or, in a
-    /// job, have completed. Fails with the cause on a crash loop, a failed update or a timeout.
+    /// Unless `--detach` is set, waits until all tasks of the `requested` service have run for the
+    /// monitor period or, in a job, completed. Fails on a crash loop, a failed update or a timeout.
     pub async fn until_converged(
         &self,
         context: &mut Context,
@@ -180,7 +180,7 @@ impl WaitOptions {
         }
     }
 
-    /// Prints the outcome of the update, and the nodes that it left out.
+    /// Prints the outcome of the update, and the paused or down nodes that a global service skips.
     fn report(&self, view: &View) {
         if let Some(status) = view.service.update_status.as_ref().filter(|_| !self.quiet) {
             eprintln!("{}", status.message);

@@ -10,52 +10,52 @@ use crate::services::leader::reconcile::{Now, Reconciler};
 
 /// Creates a stopped CA service and an external CA for its root.
 async fn with_external_ca() -> (CaFixture, TestAuthority) {
-    let authority = CaFixture::stopped().await;
-    let server = TestAuthority::start(&authority.cluster.root).await;
+    let fixture = CaFixture::stopped().await;
+    let external = TestAuthority::start(&fixture.cluster.root).await;
     let external_ca = ExternalCa {
-        url: server.url.clone(),
+        url: external.url.clone(),
         ..Default::default()
     };
     let change = |cluster: &mut Cluster| {
         let spec = cluster.spec.get_or_insert_default();
         spec.ca_config.get_or_insert_default().external_cas = vec![external_ca];
     };
-    authority.change_cluster(change).await;
-    (authority, server)
+    fixture.change_cluster(change).await;
+    (fixture, external)
 }
 
 #[tokio::test]
 async fn external_ca_signs_node_certificates() {
     // An external CA takes precedence over the cluster's key.
-    let (mut authority, server) = with_external_ca().await;
-    authority.start().await;
-    let (node_id, certificate) = authority.join(MANAGER_TOKEN).await;
+    let (mut fixture, external) = with_external_ca().await;
+    fixture.start().await;
+    let (node_id, certificate) = fixture.join(MANAGER_TOKEN).await;
     assert_eq!(certificate.common_name, node_id);
     assert_eq!(certificate.units, ["swarm-manager"]);
-    let requests = server.requests();
+    let requests = external.requests();
     assert_eq!(requests.len(), 1);
     let name = &requests[0]["subject"]["names"][0];
-    assert_eq!(name["O"], authority.cluster.id.as_str());
+    assert_eq!(name["O"], fixture.cluster.id.as_str());
 
     // Rejected and malformed requests fail with the reason.
     let rejection = r#"{"success":false,"result":null,"errors":[{"code":7,"message":"no"}]}"#;
-    server.set_behavior(Behavior::Returns(rejection.to_owned()));
+    external.set_behavior(Behavior::Returns(rejection.to_owned()));
     for (csr, text) in [
         (new_csr(), "[7 no]"),
         (b"garbage".to_vec(), "CSR Decode failed"),
     ] {
-        let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
-        let response = authority.status(&accepted.unwrap().node_id).await.unwrap();
+        let accepted = fixture.issue(anonymous(), &csr, WORKER_TOKEN).await;
+        let response = fixture.status(&accepted.unwrap().node_id).await.unwrap();
         let status = response.status.unwrap();
         assert_eq!(status.state(), State::Failed);
         assert!(status.err.contains(text), "{}", status.err);
     }
-    assert_eq!(server.requests().len(), 2);
+    assert_eq!(external.requests().len(), 2);
 }
 
 #[tokio::test]
 async fn transient_failures_are_retried() {
-    let (authority, server) = with_external_ca().await;
+    let (fixture, external) = with_external_ca().await;
     for number in 0..20 {
         let id = format!("node{number:02}");
         let node = Node {
@@ -68,18 +68,18 @@ async fn transient_failures_are_retried() {
             id,
             ..Default::default()
         };
-        authority.store.update(|tx| tx.create(node)).await.unwrap();
+        fixture.store.update(|tx| tx.create(node)).await.unwrap();
     }
-    let shared = authority.service.shared.clone();
+    let shared = fixture.service.shared.clone();
     let run = SigningGuard::start(shared.clone()).unwrap();
     let mut signing = SigningLoop::new(shared, run.term.clone());
-    let store = authority.store.store();
+    let store = fixture.store.store();
     store
         .view(|view| signing.load(view, Now::system()))
         .unwrap();
     let issued = || {
         let is_issued = |number: &usize| {
-            let node = authority.node(&format!("node{number:02}"));
+            let node = fixture.node(&format!("node{number:02}"));
             let status = node.certificate.as_ref().unwrap().status.as_ref().unwrap();
             assert!(matches!(status.state(), State::Renew | State::Issued));
             status.state() == State::Issued
@@ -87,18 +87,18 @@ async fn transient_failures_are_retried() {
         (0..20).filter(is_issued).collect::<Vec<_>>()
     };
 
-    server.set_behavior(Behavior::Fails(500));
+    external.set_behavior(Behavior::Fails(500));
     let start = Now::system();
     let work = signing.plan(start).unwrap();
     let outcome = SigningLoop::perform(store.clone(), work).await.unwrap();
     signing.settle(outcome, start);
     // One batch of 16 fails. The other four requests are deferred too, to spare the external CA.
-    assert_eq!((issued().len(), server.requests().len()), (0, 16));
+    assert_eq!((issued().len(), external.requests().len()), (0, 16));
     assert!(signing.plan(Now::system()).is_none());
     let retry_at = signing.next_due().unwrap();
     assert_eq!(retry_at - start.instant, Duration::from_secs(10));
 
-    server.set_behavior(Behavior::Signs);
+    external.set_behavior(Behavior::Signs);
     let later = Now {
         instant: retry_at,
         ..start
@@ -115,23 +115,23 @@ async fn transient_failures_are_retried() {
 
 #[tokio::test]
 async fn root_rotates_to_external_ca() {
-    let mut authority = CaFixture::stopped().await;
+    let mut fixture = CaFixture::stopped().await;
     let now = Clock::system().now();
     let new_root = RootCa::generate(now).unwrap();
-    let both_roots = [authority.cluster.root.roots_pem(), new_root.roots_pem()].concat();
+    let both_roots = [fixture.cluster.root.roots_pem(), new_root.roots_pem()].concat();
     let both_roots = RootCa::from_roots(&both_roots, now).unwrap();
-    let server = TestAuthority::start_trusting(&new_root, &both_roots).await;
+    let external = TestAuthority::start_trusting(&new_root, &both_roots).await;
     let config = CaConfig {
         signing_ca_cert: new_root.roots_pem().to_vec(),
         external_cas: vec![ExternalCa {
-            url: server.url.clone(),
+            url: external.url.clone(),
             ca_cert: new_root.roots_pem().to_vec(),
             ..Default::default()
         }],
         ..Default::default()
     };
-    let cluster = authority.cluster_object();
-    let root = plan_root_change(&cluster, &config, &authority.manager.security).await;
+    let cluster = fixture.cluster_object();
+    let root = plan_root_change(&cluster, &config, &fixture.manager.security).await;
     let root = root.unwrap().unwrap();
     assert!(root.root_rotation.as_ref().unwrap().ca_key.is_empty());
     let change = |cluster: &mut Cluster| {
@@ -145,12 +145,12 @@ async fn root_rotates_to_external_ca() {
             ..config
         });
     };
-    authority.change_cluster(change).await;
-    authority.start().await;
+    fixture.change_cluster(change).await;
+    fixture.start().await;
     // The certificate verifies under both the old and the new root.
-    let (node_id, _) = authority.join(WORKER_TOKEN).await;
-    assert_eq!(server.requests().len(), 1);
-    let chain = authority.node(&node_id).certificate.clone().unwrap();
+    let (node_id, _) = fixture.join(WORKER_TOKEN).await;
+    assert_eq!(external.requests().len(), 1);
+    let chain = fixture.node(&node_id).certificate.clone().unwrap();
     new_root.verify(&chain.certificate, now, false).unwrap();
     assert_eq!(X509::parse_bundle(&chain.certificate).unwrap().len(), 2);
 }
@@ -158,7 +158,7 @@ async fn root_rotates_to_external_ca() {
 // The request stays pending until the external CA is fixed.
 #[tokio::test]
 async fn invalid_external_certificate_is_not_stored() {
-    let (mut authority, server) = with_external_ca().await;
+    let (mut fixture, external) = with_external_ca().await;
     let foreign = TestCluster::new();
     let csr = new_csr();
     let names = crate::identity::pki::issue::NodeNames {
@@ -170,18 +170,18 @@ async fn invalid_external_certificate_is_not_stored() {
     let certificate = foreign.root.issue(&csr, names, now).unwrap();
     let certificate = String::from_utf8(certificate).unwrap();
     let response = serde_json::json!({"success": true, "result": {"certificate": certificate}});
-    server.set_behavior(Behavior::Returns(response.to_string()));
-    authority.start().await;
-    let accepted = authority.issue(anonymous(), &csr, WORKER_TOKEN).await;
+    external.set_behavior(Behavior::Returns(response.to_string()));
+    fixture.start().await;
+    let accepted = fixture.issue(anonymous(), &csr, WORKER_TOKEN).await;
     let node_id = accepted.unwrap().node_id;
     let requested = async {
-        while server.requests().is_empty() {
+        while external.requests().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, requested).await.unwrap();
-    server.set_behavior(Behavior::Signs);
-    let state = authority.node(&node_id).certificate.clone().unwrap().status;
+    external.set_behavior(Behavior::Signs);
+    let state = fixture.node(&node_id).certificate.clone().unwrap().status;
     assert_eq!(state.unwrap().state(), State::Pending);
     // Changing the lifetime reloads the signer, which retries immediately.
     let set_lifetime = |cluster: &mut Cluster| {
@@ -192,6 +192,6 @@ async fn invalid_external_certificate_is_not_stored() {
             nanos: 0,
         });
     };
-    authority.change_cluster(set_lifetime).await;
-    authority.wait_for_certificate(&node_id, &csr).await;
+    fixture.change_cluster(set_lifetime).await;
+    fixture.wait_for_certificate(&node_id, &csr).await;
 }

@@ -12,7 +12,7 @@ use crate::services::control::{fetch, fetch_for_update};
 use crate::services::members::{self, Member};
 use crate::storage::{ReadTx, Tx};
 
-/// Pairs a manager with an Engine and dissolves any other pair that either belongs to.
+/// Pairs a `swarmd` manager with an Engine and dissolves any other pair that either belongs to.
 pub(super) fn create(
     tx: &mut Tx,
     manager_id: &str,
@@ -26,8 +26,8 @@ pub(super) fn create(
         pair::JOIN_ADDR_UNKNOWN if stored_addr.is_some() => stored_addr.as_deref(),
         addr => Some(addr),
     };
-    // Already paired. Both links are checked, because a Docker Engine that leads the cluster erases
-    // a node's link when it updates that node.
+    // If they are already paired, only update the join address. Check both links, because a Docker
+    // Engine that leads the cluster erases a node's link when it updates that node.
     if pair::swarmd_id(&engine) == Some(manager_id) && pair::engine_id(&swarmd) == Some(&engine.id)
     {
         if pair::join_addr(&engine) != join_addr {
