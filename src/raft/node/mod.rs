@@ -981,7 +981,7 @@ impl<L: LogStore> Node<L> {
                 .map(|member| self.member_view(member))
                 .collect(),
             wedged: disk_error.is_none() && self.watchdog.is_wedged(),
-            storage_error: disk_error.or_else(|| self.rollback.error()),
+            storage_error: [self.rollback.error(), disk_error].into_iter().flatten().reduce(|rollback, disk| format!("{rollback}; {disk}")),
             term_starts: self.rollback.term_starts(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };
@@ -1023,9 +1023,12 @@ impl<L: LogStore> Node<L> {
     fn stop_if_due(&mut self, now: Instant) -> Result<Step, Fatal> {
         if self.removed {
             self.rollback.persist(self.raw.mut_store().log_mut())?;
-            tracing::warn!("this manager was removed from the raft group");
-            self.shut_down()?;
-            return Err(Fatal::Removed);
+            // Only the stored marker keeps the data from being erased, so wait for disk space.
+            if !self.rollback.has_unsaved_loss() {
+                tracing::warn!("this manager was removed from the raft group");
+                self.shut_down()?;
+                return Err(Fatal::Removed);
+            }
         }
         let Some(deadline) = self.drain_deadline else {
             return Ok(Step::Continue);

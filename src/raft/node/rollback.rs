@@ -88,10 +88,18 @@ impl RollbackGuard {
     pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
         if starts
             .iter()
-            .any(|(term, index)| term_conflicts(raft, *index, *term))
+            .any(|(term, index)| term_conflicts(raft, *index, *term) || self.rules_out(*index, *term))
         {
             self.lost = DIVERGED;
         }
+    }
+
+    /// Returns whether the term starts, which outlive compaction, rule out a committed entry with
+    /// this index and term. Terms never decrease along a log.
+    fn rules_out(&self, index: u64, term: u64) -> bool {
+        self.term_starts.iter().any(|(&local, &start)| {
+            (local > term && start <= index) || (local < term && start >= index)
+        })
     }
 
     /// Isolates this member if a leader's message contradicts a committed entry, or any entry of
@@ -166,6 +174,11 @@ impl RollbackGuard {
         }
     }
 
+    /// Returns whether a detected rollback has yet to be written to the log.
+    pub fn has_unsaved_loss(&self) -> bool {
+        self.lost.index != 0 && self.lost != self.stored_lost
+    }
+
     fn write_changes(&mut self, log: &mut impl LogStore) -> Result<(), DiskError> {
         if self.lost != self.stored_lost {
             log.set_lost_position(self.lost)?;
@@ -222,6 +235,20 @@ fn entry_conflicts<L: LogStore>(raft: &Raft<LogView<L>>, entry: &Entry) -> bool 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn term_starts_reveal_conflicts_without_the_log() {
+        let mut guard = RollbackGuard::default();
+        guard.observe_commit(10, 2);
+        guard.observe_commit(40, 5);
+        for (index, term) in [(50, 4), (40, 4), (40, 6), (10, 3), (10, 1)] {
+            assert!(guard.rules_out(index, term), "{index} {term}");
+        }
+        // A term may have begun before its lowest known index.
+        for (index, term) in [(9, 1), (39, 2), (39, 4), (30, 5), (50, 5), (41, 6)] {
+            assert!(!guard.rules_out(index, term), "{index} {term}");
+        }
+    }
 
     #[test]
     fn rolled_back_member_rejects_a_longer_log_of_an_earlier_term() {
