@@ -61,7 +61,7 @@ fn apply_test_offset(now: SystemTime) -> Option<SystemTime> {
     }
 }
 
-/// Converts a system time to a timestamp, saturating at ±292 billion years.
+/// Converts a system time to a timestamp.
 pub fn from_system(time: SystemTime) -> Timestamp {
     time.into()
 }

@@ -95,7 +95,9 @@ impl Authorizer {
         }
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
         let caller = self.identify(method, connection, headers);
-        if method.insecure {
+        let is_retryable =
+            matches!(&caller, Err(status) if status.code() == tonic::Code::Unavailable);
+        if method.insecure && !is_retryable {
             // Open methods treat any caller that fails authentication as anonymous.
             return Ok(caller.unwrap_or_else(|_| self.anonymous(connection, headers)));
         }

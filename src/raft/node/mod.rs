@@ -981,7 +981,10 @@ impl<L: LogStore> Node<L> {
                 .map(|member| self.member_view(member))
                 .collect(),
             wedged: disk_error.is_none() && self.watchdog.is_wedged(),
-            storage_error: [self.rollback.error(), disk_error].into_iter().flatten().reduce(|rollback, disk| format!("{rollback}; {disk}")),
+            storage_error: [self.rollback.error(), disk_error]
+                .into_iter()
+                .flatten()
+                .reduce(|rollback, disk| format!("{rollback}; {disk}")),
             term_starts: self.rollback.term_starts(),
             log_repair: self.compactor.last_repair().map(str::to_owned),
         };

@@ -86,10 +86,9 @@ impl RollbackGuard {
 
     /// Isolates this member if a peer's term starts contradict its committed entries.
     pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
-        if starts
-            .iter()
-            .any(|(term, index)| term_conflicts(raft, *index, *term) || self.rules_out(*index, *term))
-        {
+        if starts.iter().any(|(term, index)| {
+            term_conflicts(raft, *index, *term) || self.rules_out(*index, *term)
+        }) {
             self.lost = DIVERGED;
         }
     }

@@ -4,6 +4,7 @@
 //! stored as unknown. When the term ends, all sessions, pending calls, queues and timers end with
 //! it.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -305,12 +306,15 @@ impl ActiveTerm {
 
     fn resync(&self) -> anyhow::Result<Subscription> {
         let (loaded, events) = read_and_watch(&self.store, &self.cluster_id);
-        let (cluster, _) = loaded.context("cannot reload cluster and nodes")?;
+        let (cluster, nodes) = loaded.context("cannot reload cluster and nodes")?;
         if let Some(cluster) = cluster {
             self.set_cluster_info(&cluster);
         }
+        let present: HashSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
         // Read with the registry locked, since a node may have joined after the view above.
-        let exists = |id: &str| !matches!(self.store.view(|tx| tx.get::<Node>(id)), Ok(None));
+        let exists = |id: &str| {
+            present.contains(id) || !matches!(self.store.view(|tx| tx.get::<Node>(id)), Ok(None))
+        };
         self.registry.lock().retain(exists);
         Ok(events)
     }

@@ -262,7 +262,7 @@ fn exited_unexpectedly(service: &Service, state: i32) -> bool {
     matches!(state, FAILED | REJECTED) || (state == COMPLETE && !task::is_job(service))
 }
 
-/// The fields that [`read_failures`] keeps per task, which take far less memory than the task.
+/// The fields that [`fill_failures`] keeps per task, which take far less memory than the task.
 struct TaskDigest {
     slot: SlotKey,
     desired_state: i32,

@@ -130,7 +130,7 @@ impl Verification {
         reason: impl ToString,
     ) {
         self.fault_count += 1;
-        if self.faults.len() < LISTED_FAULTS_MAX {
+        if self.faults.len() < LISTED_FAULTS_MAX || matches!(part, Part::NodeFiles) {
             self.faults.push(Fault {
                 part,
                 file: file.display().to_string(),
