@@ -39,7 +39,7 @@ const ASSIGNED_MARK: &[u8] = &[0xff];
 
 /// Memtable size per column family. Rows are few and small.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
-/// WAL size that triggers a flush.
+/// Size of RocksDB's WAL that triggers a memtable flush.
 const WAL_BYTES_MAX: u64 = 4 << 20;
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 /// The database is compacted when deletions exceed both this and the number of live tasks.
@@ -49,7 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Assignment messages are handled serially, so the queue stays short.
 const QUEUED_CHANGES_MAX: usize = 64;
 
-/// A task database error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
     #[error("cannot {action} the task database {}: {reason}", path.display())]
@@ -597,7 +596,8 @@ mod tests {
             TaskDb::open(&self.path(), &self.key, self.on_status.clone()).unwrap()
         }
 
-        /// Reopens the database and returns `id state assigned` for each task.
+        /// Reopens the database and returns `<ID> <task state> <assigned|unassigned>` for each
+        /// task.
         fn stored(&self) -> Vec<String> {
             let (_, stored) = self.open();
             stored
@@ -707,6 +707,7 @@ mod tests {
         }
         let contains = |word: &str| file_bytes.windows(word.len()).any(|w| w == word.as_bytes());
         assert!(contains("task-id-1"));
+        // The service name and the status message both contain this word.
         assert!(!contains("canary"));
     }
 
@@ -717,6 +718,7 @@ mod tests {
             let (db, _) = fixture.open();
             db.assign(assignments(&["a"], &[])).await.unwrap();
         }
+        // Rows that are sealed with another key count as corrupt.
         let other_key =
             WorkerKey::open_or_create(&fixture.dir.path().join("other"), &Default::default())
                 .unwrap();

@@ -15,7 +15,7 @@ use tracing::Instrument as _;
 use super::request::ApiVersion;
 use crate::storage::metrics::registered;
 
-// Labels are taken from these lists, so that clients cannot create time series without bound.
+// Metric labels come from these lists, so that clients cannot create unlimited time series.
 const METHODS: &[&str] = &["GET", "HEAD", "POST", "PUT", "DELETE"];
 const RESOURCES: &[&str] = &[
     "_ping",

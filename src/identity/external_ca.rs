@@ -79,7 +79,7 @@ pub enum ExternalErrorKind {
 }
 
 impl ExternalErrorKind {
-    /// Returns whether a retry may succeed: always, unless the CA sent valid JSON with status 200.
+    /// Returns whether a retry may succeed. True unless the CA sent valid JSON with status 200.
     pub fn is_retryable(&self) -> bool {
         use ExternalErrorKind::{Failed, InvalidCertificateType, InvalidResultType, Rejected};
         !matches!(

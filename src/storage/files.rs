@@ -34,7 +34,7 @@ fn temp_path(path: &Path) -> io::Result<PathBuf> {
     Ok(path.with_file_name(temp_path))
 }
 
-/// Creates or overwrites a file and syncs it, not atomically. No other handle to it may be open.
+/// Creates or overwrites a file in place and syncs it. No other handle to it may be open.
 pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -155,6 +155,7 @@ mod tests {
         assert_eq!(mode & 0o777, 0o640);
         assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 1);
 
+        // Renaming over a directory fails, and the temporary file is removed.
         let occupied = temp.path().join("taken");
         create_directory(&occupied.join("deep"), 0o711).unwrap();
         assert!(replace(&occupied, b"three", 0o600).is_err());

@@ -50,9 +50,9 @@ fn wait_members(manager: &Swarmd, expected: &BTreeSet<String>) {
             let id = node["id"].as_str().unwrap_or_default();
             let record = query(manager, &["node", "inspect", "--raw", id])?;
             let is_manager = record["role"] == "MANAGER";
-            let status = if is_manager { "REACHABLE" } else { "" };
+            let expected_status = if is_manager { "REACHABLE" } else { "" };
             let is_desired = record["spec"]["desiredRole"] == "MANAGER";
-            if node["manager_status"] != status || is_manager != is_desired {
+            if node["manager_status"] != expected_status || is_manager != is_desired {
                 return Err(format!("{node}: {record}"));
             }
             if is_manager {
@@ -76,9 +76,9 @@ fn manager_with_broken_executor_does_not_join() {
     let (address, token) = (first.remote(), first.token("manager"));
     let mut node = Swarmd::prepare(&["--join-addr", &address, "--join-token", &token]);
     let worker = node.state_dir().join("worker");
-    std::fs::create_dir_all(&worker).expect("a directory");
+    std::fs::create_dir_all(&worker).expect("create the worker directory");
     // A file blocks the run directory.
-    std::fs::write(worker.join("run"), "").expect("a file");
+    std::fs::write(worker.join("run"), "").expect("create the blocking file");
     node.spawn();
     assert!(!node.wait_ready_or_exit());
     assert!(!node.wait_exit().success());
@@ -100,7 +100,7 @@ fn node_objects_converge_with_raft_membership() {
     let ids: Vec<String> = nodes.iter().map(id_of).collect();
     let mut members: BTreeSet<String> = ids[..3].iter().cloned().collect();
     for _ in 0..scaled(60) {
-        let (index, roll) = {
+        let (index, action_choice) = {
             let mut rng = rand::rng();
             (rng.random_range(0..nodes.len()), rng.random_range(0..4))
         };
@@ -108,9 +108,9 @@ fn node_objects_converge_with_raft_membership() {
         let mut others = ids.iter().enumerate();
         let (via, _) = others
             .rfind(|(other, id)| *other != index && members.contains(*id))
-            .expect("another manager");
+            .expect("at least two managers remain");
         let is_member = members.contains(&ids[index]);
-        let action = match (roll, is_member) {
+        let action = match (action_choice, is_member) {
             (0, _) => {
                 nodes[index].kill();
                 nodes[index].restart();
@@ -155,7 +155,10 @@ async fn create_large_configs(node: &Swarmd, objects: usize) {
             ..Default::default()
         };
         let request = CreateConfigRequest { spec: Some(spec) };
-        control.create_config(request).await.expect("a config");
+        control
+            .create_config(request)
+            .await
+            .expect("create a config");
     }
 }
 
@@ -192,7 +195,7 @@ async fn managers_are_replaced_under_load() {
     let writer = Writer::start(&nodes[0], "w", started);
     let mut slowest = Duration::ZERO;
     for _ in 0..short_or_full(2, 50) {
-        let leaving = nodes.pop().expect("a manager");
+        let leaving = nodes.pop().expect("three managers are running");
         let id = id_of(&leaving);
         nodes[0].ctl(&["node", "demote", "--wait", &id]);
         nodes[0].ctl(&["node", "rm", "--force", &id]);
@@ -220,12 +223,12 @@ async fn rolled_back_disk_causes_no_disruption() {
     let id = id_of(&nodes[2]);
     let old_raft_id = raft_ids(&nodes[0])[&id].clone();
     nodes[2].stop();
-    let snapshot = nodes[2].dir.path().join("snapshot");
+    let disk_copy = nodes[2].dir.path().join("snapshot");
     let copy = |from: &std::path::Path, to: &std::path::Path| {
         let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
         assert!(copied.expect("cp runs").success());
     };
-    copy(&nodes[2].state_dir(), &snapshot);
+    copy(&nodes[2].state_dir(), &disk_copy);
     nodes[2].restart_manager();
     wait_converged(&nodes);
     nodes[0].ctl(&["node", "demote", "--wait", &id]);
@@ -236,8 +239,8 @@ async fn rolled_back_disk_causes_no_disruption() {
     create_config(&nodes[0], "later").await;
 
     nodes[2].kill();
-    std::fs::remove_dir_all(nodes[2].state_dir()).expect("a directory");
-    copy(&snapshot, &nodes[2].state_dir());
+    std::fs::remove_dir_all(nodes[2].state_dir()).expect("remove the state directory");
+    copy(&disk_copy, &nodes[2].state_dir());
     let before = status(&nodes[0])["term"].clone();
     let started = Instant::now();
     let writer = Writer::start(&nodes[0], "w", started);
@@ -257,6 +260,7 @@ async fn rolled_back_disk_causes_no_disruption() {
     let after = raft_ids(&nodes[0])[&id].clone();
     assert!(after != old_raft_id, "a removed raft ID was reused");
     wait_applied(&nodes);
+    // The two extra configs are "kept" and "later".
     assert_eq!(config_count(&nodes[2]).await, written.len() + 2);
 }
 

@@ -84,7 +84,8 @@ async fn list(backends: &Backends, uri: &str) -> Result<Value> {
     }
 }
 
-/// Prefers an exactly matching local network, then the cluster's (with the Engine's details).
+/// Returns the local network with exactly this name or ID, or else the cluster's network. If the
+/// Engine also knows the latter, returns the Engine's copy, which lists containers and peers.
 async fn inspect(backends: &Backends, uri: &str, reference: &str, scope: &str) -> Result<Value> {
     let engine = backends.engine.get(uri).await;
     // With `scope=swarm` the client wants an ID for a service spec, even for `host` and `bridge`.

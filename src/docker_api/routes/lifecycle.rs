@@ -25,7 +25,8 @@ const SPEC_UPDATE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Serves `POST /swarm/{verb}`.
 pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
-    let (timeout, message_part) = match verb {
+    // Completes "Timeout was reached before ... will continue in the background".
+    let (timeout, timeout_message_middle) = match verb {
         "join" => (JOIN_TIMEOUT, "node joined. The attempt to join the swarm"),
         _ => (COMMAND_TIMEOUT, "the operation completed. It"),
     };
@@ -48,8 +49,9 @@ pub async fn serve(cx: &Context, call: &Call, verb: &str) -> Result<Response> {
         .await
         .map_err(|_| {
             Error::unavailable(format!(
-                "Timeout was reached before {message_part} will continue in the background. Use the \
-             \"docker info\" command to see the current swarm status of your node."
+                "Timeout was reached before {timeout_message_middle} will continue in the \
+                 background. Use the \"docker info\" command to see the current swarm status of \
+                 your node."
             ))
         })?
 }

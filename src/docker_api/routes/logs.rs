@@ -202,6 +202,7 @@ mod tests {
         };
         let payload = "1970-01-01T00:00:01.000000500Z com.docker.swarm.node.id=n,\
             com.docker.swarm.service.id=s,com.docker.swarm.task.id=t,z=a+b%2C%26 hello\n";
+        // The header is the frame kind (2 is stderr), three zeros and the big-endian length.
         for (multiplexed, header) in [
             (true, &[2, 0, 0, 0, 0, 0, 0, payload.len() as u8][..]),
             (false, &[]),

@@ -35,13 +35,13 @@ pub fn start(
         membership: store.membership(),
         retention: machine.retention(),
     };
-    // A term can begin as soon as the threads run, so the store needs its proposer first.
+    // This member may lead as soon as the threads run, so the store needs its proposer first.
     spawn(config, log, machine, applied, outbox, |handle| {
         store.set_proposer(Arc::new(handle.clone()));
     })
 }
 
-/// Starts both threads on any log and state machine, after calling `before_run`.
+/// Starts both threads after calling `before_run`. Generic, so that tests can pass fakes.
 pub(in crate::raft) fn spawn<L: LogStore, M: StateMachine>(
     config: Config,
     log: L,

@@ -41,7 +41,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const RETIRE_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Concurrent outgoing snapshots. Each reads the whole store.
+/// The limit on concurrent outgoing snapshots. Each reads the whole store.
 pub const SNAPSHOTS_MAX: usize = 2;
 
 /// A handle to a peer's task, which stops when this is dropped.
@@ -140,8 +140,7 @@ struct PeerTask {
     backoff: Backoff,
 }
 
-/// A channel with its own close notification, so that an abandoned connection cannot affect the
-/// next.
+/// A channel with its own close notification, which an earlier connection cannot trigger.
 struct Connection {
     channel: Channel,
     closed: CancellationToken,
@@ -259,7 +258,7 @@ impl PeerTask {
                 let closed =
                     tokio::time::timeout(CLOSE_NOTICE_TIMEOUT, connection.closed.cancelled());
                 match closed.await {
-                    // Redial without backoff only if the peer has responded before.
+                    // Redial without backoff only if the peer responded on this connection.
                     Ok(()) if self.responded => Disconnect::Closed,
                     _ => Disconnect::Failed(match result {
                         Err(status) => status,
@@ -273,7 +272,7 @@ impl PeerTask {
     /// Sends messages over one stream.
     async fn stream(&mut self, connection: &Connection) -> Result<(), Status> {
         let stop = CancellationToken::new();
-        // Stops an abandoned stream from draining the queue.
+        // Ends the stream on return, or it would keep taking messages from the queue.
         let _stop = stop.clone().drop_guard();
         let sent = Arc::new(AtomicU64::new(0));
         let outgoing = Outgoing {
@@ -460,6 +459,7 @@ mod tests {
     #[test]
     fn silent_peer_times_out_but_slow_peer_does_not() {
         let begin = Instant::now();
+        // The first argument of `is_overdue` is the total sent so far. The timeout is 2,000 ms.
         let at = |ms| begin + Duration::from_millis(ms);
         let mut unacked = Unacked::new(begin);
         assert!(!unacked.is_overdue(0, at(60_000)), "nothing was sent");

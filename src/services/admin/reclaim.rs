@@ -12,7 +12,7 @@ use crate::storage::Store;
 
 /// The interval between checks.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A store that applied more entries than this in one interval is busy, and is left alone.
+/// A store that applied more raft entries than this in one interval is too busy to compact.
 const QUIET_ENTRIES_MAX: u64 = 100;
 /// A pass is followed by a pause this many times as long, which bounds its share of disk I/O.
 const PAUSE_FACTOR: u32 = 100;

@@ -149,7 +149,7 @@ fn validate_spec(spec: &NetworkSpec) -> ControlResult<()> {
     Ok(ipam.configs.iter().try_for_each(validate_ipam_config)?)
 }
 
-/// Stores a network if a trial allocation succeeds, so that conflicts are reported to the caller.
+/// Stores a network unallocated, after a trial allocation that reports conflicts to the caller.
 fn create(tx: &mut Tx, network: Network) -> ControlResult<Arc<Network>> {
     let name = network::name(&network);
     if tx.count::<Network>(By::Name(name.to_owned()))? > 0 {

@@ -115,8 +115,8 @@ impl Explainer {
         self.run_with_context(move |context| {
             let id = required(&request.service_id)?;
             fetch::<Service>(context.view, "service", id)?;
-            let resource = context.view.get::<Resource>(id)?;
-            let updates = resource.as_deref().map(records::read);
+            let history = context.view.get::<Resource>(id)?;
+            let updates = history.as_deref().map(records::read);
             Ok(ListUpdatesResponse {
                 updates: updates.unwrap_or_default(),
             })
@@ -125,14 +125,14 @@ impl Explainer {
     }
 
     pub async fn rebalance(&self, request: RebalanceRequest) -> ControlResult<RebalanceResponse> {
-        let planned = self.run_with_context(move |context| {
+        let planning = self.run_with_context(move |context| {
             if request.drain_node_id.is_empty() {
                 rebalance::plan(context, &request)
             } else {
                 rebalance::plan_drain(context, &request)
             }
         });
-        let (mut response, ready_moves) = planned.await?;
+        let (mut response, ready_moves) = planning.await?;
         let started = rebalance::begin(&self.store, ready_moves).await?;
         response.in_progress += started.len() as u64;
         response.started = u32::try_from(started.len()).unwrap_or(u32::MAX);

@@ -172,7 +172,9 @@ fn latest_network_event_is_relayed() {
 
 #[test]
 fn ping_with_raw_address_is_acknowledged_to_its_source() {
-    // A MessagePack ping with number 7, source 192.0.2.9:7946 as a string, and an unknown field.
+    // A MessagePack ping with sequence number 7, source 192.0.2.9:7946 and an unknown field `New`.
+    // The IP address is four raw bytes, tagged as a MessagePack string (0xa4) instead of as binary.
+    // The ack must go to that source, `addr(9)`, and not to the packet's sender, `addr(2)`.
     let packet =
         b"\0\x84\xa5SeqNo\x07\xaaSourceAddr\xa4\xc0\0\x02\x09\xaaSourcePort\xcd\x1f\x0a\xa3New\xc0";
     let now = Instant::now();

@@ -16,7 +16,7 @@ use super::requirements::{Requirements, SpreadLabel};
 use super::state::State;
 use crate::api::types::Task;
 
-/// The interchangeable tasks of a service that may be moved.
+/// One service's movable tasks, which are interchangeable.
 #[derive(Debug)]
 pub struct Movable {
     /// A representative task.
@@ -121,7 +121,7 @@ impl State {
     }
 }
 
-/// Task counts of a service by branch, keyed by the path of label values.
+/// Task counts of a service by branch: a path of spread label values, such as `[zone, rack]`.
 struct BranchCounts(BTreeMap<Vec<String>, u64>);
 
 impl BranchCounts {

@@ -32,7 +32,7 @@ const CHECK_BYTES: usize = 8;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that sealing adds to a chunk.
 pub const CHUNK_OVERHEAD_BYTES: usize = MAX_TAG_LEN;
-/// Short passphrases can be guessed however slow the derivation is.
+/// Even a slow key derivation cannot protect a shorter passphrase from guessing.
 const PASSPHRASE_BYTES_MIN: usize = 8;
 const PASSPHRASE_BYTES_MAX: usize = 1024;
 const ALGORITHM: &str = "pbkdf2-hmac-sha256, aes-256-gcm in pieces";
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_passphrase_and_a_weak_derivation_are_rejected() {
+    fn bad_passphrase_or_iteration_count_is_rejected() {
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         let (_, params) = Cipher::create(&passphrase).unwrap();
         let wrong = Passphrase::new(b"battery staple").unwrap();

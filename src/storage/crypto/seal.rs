@@ -2,7 +2,7 @@
 //!
 //! A [`DekRing`] holds the node's data encryption keys (DEKs): the current one, and older ones that
 //! a rotation still needs. A [`Sealer`] derives keys from them for one salt and label, so a value
-//! copied to another database or log does not open there.
+//! copied to another database or raft log does not open there.
 //!
 //! The associated data binds each value to its location (column family and key, or an entry's raft
 //! group, index, term and type) and covers the header, so swapped or modified values are detected.
@@ -57,7 +57,6 @@ const DERIVED_KEYS_MAX: usize = 1024;
 /// A sealing or opening error. The caller adds which value it concerns.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The record names a data key that this node's key file does not hold.
     #[error(
         "sealed with data key {key_id}, which the node's key file does not hold (it holds {available_ids})"
     )]
@@ -77,7 +76,6 @@ pub enum SealError {
     /// The system's random source or the cipher failed.
     #[error("cannot {0}: the cryptographic library failed")]
     Crypto(&'static str),
-    /// The key is not 32 bytes long.
     #[error("invalid data key length {0}: expected 32 bytes")]
     KeyLength(usize),
 }
@@ -176,7 +174,6 @@ impl DekRing {
         DekRing { current, older }
     }
 
-    /// Creates a ring with one key.
     pub fn single(current: Dek) -> DekRing {
         DekRing::new(current, Vec::new())
     }
@@ -723,6 +720,7 @@ mod tests {
         let sealed: Vec<Vec<u8>> = (0..25_u8)
             .map(|n| sealer.seal(&[&[n]], b"", &[n]).unwrap())
             .collect();
+        // Bytes 5..9 hold the key generation. 25 values at 10 per key need three generations.
         let generations: std::collections::HashSet<&[u8]> =
             sealed.iter().map(|value| &value[5..9]).collect();
         assert_eq!(generations.len(), 3);
@@ -750,6 +748,7 @@ mod tests {
     #[test]
     fn index_hashes_depend_on_key_index_and_value() {
         let hasher = IndexHasher::new(&[1; 32]);
+        // The context is `[table number, index number]`.
         let hash = hasher.hash(&[8, 1], b"web");
         assert_eq!(hash, IndexHasher::new(&[1; 32]).hash(&[8, 1], b"web"));
         assert_ne!(hash, IndexHasher::new(&[2; 32]).hash(&[8, 1], b"web"));

@@ -18,7 +18,7 @@ pub struct DbOptions {
     pub write_buffer_bytes: usize,
     /// Block cache size, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// WAL size at which a flush is forced.
+    /// Size of RocksDB's WAL at which the memtables are flushed.
     pub wal_bytes: u64,
 }
 
@@ -120,8 +120,7 @@ fn family_options(family: ColumnFamily, options: &DbOptions, cache: &Cache) -> O
     let mut cf = Options::default();
     let buffer_bytes = match family {
         ColumnFamily::Meta => 1 << 20,
-        // 8 MiB by default. RocksDB preallocates slightly more than this for its WAL, even when
-        // idle.
+        // 8 MiB by default. Even an idle RocksDB preallocates a WAL slightly larger than this.
         _ => (options.write_buffer_bytes / 8).max(1 << 20),
     };
     cf.set_write_buffer_size(buffer_bytes);

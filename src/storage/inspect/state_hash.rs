@@ -2,8 +2,8 @@
 //!
 //! All replicas hold byte-identical objects at the same index. To check this, the leader appends an
 //! empty *marker* entry ([`Store::propose_hash_marker`]), and every member hashes its state at that
-//! index in the background. The empty first entry of a term is not a marker, to avoid a full scan
-//! right after an election.
+//! index in the background. The empty first entry of a raft term is not a marker, to avoid a full
+//! scan right after an election.
 //!
 //! Objects are read from the database, bypassing the object cache. A read error counts as a
 //! mismatch.
@@ -47,7 +47,7 @@ impl MarkerState {
         self.0.applied
     }
 
-    /// Hashes all objects. Returns `None` if cancelled by `should_continue`. Blocks on disk I/O.
+    /// Hashes all objects. Returns `None` once `should_continue` is false. Blocks on disk I/O.
     pub fn hash(
         &self,
         should_continue: &dyn Fn() -> bool,
@@ -203,7 +203,8 @@ pub(crate) mod tests {
         entry(index, [(CREATE, Target::Service(service(id, id)))])
     }
 
-    /// Returns a term's first entry, two services, a marker and another service.
+    /// Returns a raft log: the term's empty first entry, two service creations, a marker at index 4
+    /// and another creation.
     fn log() -> Vec<CommittedEntry> {
         vec![
             empty_entry(1),

@@ -1,4 +1,4 @@
-//! Batches and the entry size limit.
+//! Store batches, which split their changes into raft entries, and the entry size limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,8 @@ async fn many_creations_become_few_entries() {
         created.unwrap();
     }
     batch.commit().await.unwrap();
-    // There is one event batch per entry. The test store's index advances by 3 per entry.
+    // A raft entry holds up to 200 changes and yields one event batch. The test store's index
+    // advances by 3 per entry.
     assert_eq!(drain_events(&mut events), [(3, 200), (6, 200), (9, 5)]);
     assert_eq!(store.proposer().history().len(), 3);
     assert_eq!(store.len(Table::Task), 405);
@@ -133,17 +134,19 @@ async fn request_size_limit_is_enforced() {
 
 #[test]
 fn computed_request_size_is_exact() {
+    // Payload sizes whose length prefixes take one, two and three bytes.
     for payload in [0usize, 1, 127, 128, 300, 70_000] {
         let bytes = proposal::REQUEST_ID_BYTES + proposal::change_bytes(Table::Service, payload);
         let data = vec![0; payload].into();
         let changes = [(Action::Create, Table::Service, &data)];
+        // The request ID `1 << 63` has the longest varint encoding.
         let encoded = proposal::encode(1 << 63, bytes, changes.into_iter());
         assert_eq!(encoded.len(), bytes);
     }
 }
 
 #[tokio::test]
-async fn committed_parts_survive_a_later_failure() {
+async fn committed_entries_survive_a_later_failure() {
     let store = TestStore::new();
     let mut events = store.watch(&[Interest::All]);
     let mut batch = store.batch();
@@ -152,6 +155,7 @@ async fn committed_parts_survive_a_later_failure() {
         let result = batch
             .update::<(), StoreError>(|tx| {
                 if number == 209 {
+                    // Any error will do.
                     return Err(StoreError::NoKind);
                 }
                 tx.create(task(&format!("{number:03}"), "s", number))
@@ -255,7 +259,7 @@ async fn idle_batch_does_not_delay_other_writers() {
     assert_eq!(store.len(Table::Task), 2);
 }
 
-/// After a full disk the leader resumes in the same term, but its pending writes are gone.
+/// After a full disk the leader resumes in the same raft term, but its pending writes are gone.
 #[tokio::test]
 async fn batch_fails_with_the_transactions_it_depends_on() {
     let store = TestStore::new();
@@ -271,7 +275,7 @@ async fn batch_fails_with_the_transactions_it_depends_on() {
     assert_eq!(store.proposer().take_held().len(), 1);
     store.release();
     store.lead(1);
-    // Reporting lost leadership here would make a control loop wait for the term to end.
+    // Reporting lost leadership here would make a control loop wait for its leadership term to end.
     assert!(matches!(
         batch.commit().await,
         Err(StoreError::Propose(ProposeError::DiskFull(_)))

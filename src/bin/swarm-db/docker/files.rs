@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use swarm_manager::identity::DekHeaders;
 use swarm_manager::identity::keys::dek::{self, Dek, RecordError};
 
-/// Suffixes of the `wal` and `snap` directories, newest layout first. Only that one is encrypted.
+/// Suffixes of the `wal` and `snap` directories, newest first. Only the newest is encrypted.
 const LAYOUT_SUFFIXES: [&str; 3] = ["-v3-encrypted", "-v3", ""];
 /// The maximum size of a protobuf message, and so of a snapshot file.
 const FILE_BYTES_MAX: u64 = 2 << 30;
@@ -52,7 +52,7 @@ pub fn is_docker_directory(dir: &Path) -> bool {
     (has_log || dir.join("docker-state.json").exists()) && !dir.join("raft/FORMAT").exists()
 }
 
-/// A directory of log segments or snapshots.
+/// A directory of raft log segments or snapshots.
 pub(super) struct RaftFiles {
     pub dir: PathBuf,
     /// `(sequence number, raft index, path)` for segments, or `(term, raft index, path)` for

@@ -2,15 +2,21 @@
 //!
 //! | Command | Effect |
 //! |---|---|
-//! | `start`, `force`, `rejoin` HOST... | Start without a flag, with `--force-new-cluster`, with `--rejoin` |
+//! | `start` HOST... | Start without a flag |
+//! | `force` HOST... | Start with `--force-new-cluster` |
+//! | `rejoin` HOST... | Start with `--rejoin` |
 //! | `reboot` HOST... | Restart with the last flag still in the unit file |
 //! | `interrupt_join` HOST... | Crash in the next join, after giving up the old data |
 //! | `via` HOST=HOST | Set the first host's `--join-addr` |
 //! | `kill`, `cut_power` HOST... | Crash; a power cut also loses unsynced writes |
-//! | `demote`, `renumber` HOST... | Request removal; restart at a new address |
+//! | `demote` HOST... | Request removal from the raft group |
+//! | `renumber` HOST... | Restart at a new address |
 //! | `partition`, `heal` HOST... | Move to, or back from, a separate network |
-//! | `fill_log`, `fill_store`, `free`, `corrupt` HOST... | Fill the log's or the store's disk; free it; corrupt an applied entry |
-//! | `save`, `roll_back` HOST | Copy the disk; kill the host and restore that copy |
+//! | `fill_log`, `fill_store` HOST... | Fill the disk of the raft log, or of the store |
+//! | `free` HOST... | Make space on a full disk |
+//! | `corrupt` HOST... | Corrupt an applied entry |
+//! | `save` HOST | Copy the disk |
+//! | `roll_back` HOST | Kill the host and restore the saved copy |
 //! | `write` HOST... | Write through the host's leader, run for 500 ms and print the outcome |
 //! | `run` DURATION | Advance virtual time |
 //! | `status` | Print the state of all hosts |

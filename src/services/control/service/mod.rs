@@ -121,8 +121,8 @@ fn new_job_status() -> JobStatus {
     }
 }
 
-/// Adds an endpoint's published ports to the port index. If there are any, runs on the blocking
-/// pool, because the index may have to load all services.
+/// Adds an endpoint's published ports to the port index. Uses the blocking pool unless there are
+/// none, because the index may have to load all services.
 pub(super) async fn claim_ports(
     ports: PortIndex,
     service_id: &str,

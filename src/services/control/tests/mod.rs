@@ -221,7 +221,7 @@ pub(super) fn port(published: u32, mode: port_config::PublishMode) -> PortConfig
     }
 }
 
-/// Returns a spec that publishes `ports`.
+/// Returns a service spec that publishes `ports`.
 pub(super) fn spec_with_ports(name: &str, ports: &[PortConfig]) -> ServiceSpec {
     ServiceSpec {
         endpoint: Some(EndpointSpec {

@@ -15,8 +15,8 @@ pub const MESSAGE_DUPLICATE: &str = "in use at two addresses: the state director
 /// How long a session replacement counts as evidence.
 const DETECTION_WINDOW: Duration = Duration::from_secs(600);
 
-/// Returns the host of the current session if it and `host` have recently replaced each other.
-/// `host` is the one that is registering; `sessions` is the node's history, oldest first.
+/// Returns the host of the current session if that host and `host` have each recently replaced the
+/// other's session. `host` is registering now; `sessions` is the node's history, oldest first.
 pub fn duplicate_host(sessions: &[&SessionRecord], host: &str, now: SystemTime) -> Option<String> {
     let current = sessions.last().filter(|session| session.ended.is_none())?;
     let current = host_of(current)?;
@@ -58,6 +58,7 @@ mod tests {
         peers.iter().enumerate().map(session).collect()
     }
 
+    /// Registers from `host`, `elapsed` after the sessions from `peers`, and returns the duplicate.
     fn detect(peers: &[&str], host: &str, elapsed: Duration) -> Option<String> {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let sessions = sessions(peers, now);

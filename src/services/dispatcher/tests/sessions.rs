@@ -65,13 +65,14 @@ async fn each_registration_gets_new_session() {
 #[tokio::test(start_paused = true)]
 async fn move_session_off_ends_sessions_forwarded_by_the_given_managers() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
+    // Returns true only if the node already has a session that "engine" does not forward.
     let try_move_session = || {
         harness
             .dispatcher
             .move_session_off("n1", &["engine".into()], seconds(90))
     };
     assert!(!try_move_session());
-    // More registrations than the rate limit allows.
+    // The rate limit of three registrations must not hold back a node that is being moved.
     for _ in 0..5 {
         let mut request = request_from("n1", SessionRequest::default());
         request
@@ -94,6 +95,7 @@ async fn move_session_off_ends_sessions_forwarded_by_the_given_managers() {
     let (session_id, _feed) = harness.register("n1").await;
     assert!(try_move_session());
     harness.heartbeat("n1", &session_id).await.unwrap();
+    // The new session has the normal heartbeat timeout again.
     tokio::time::sleep(seconds(30)).await;
     assert_eq!(harness.node_status("n1").0, NodeState::Down);
 }
@@ -353,7 +355,7 @@ async fn replacing_session_ends_its_streams() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_is_invalid_in_next_term() {
+async fn session_is_invalid_in_next_leadership_term() {
     let mut harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let (session_id, _feed) = harness.register("n1").await;
     harness.step_down().await;
@@ -368,7 +370,7 @@ async fn session_is_invalid_in_next_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_terms_cannot_run_at_once() {
+async fn two_leadership_terms_cannot_run_at_once() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let (second, loaded) = harness.start_term();
     let error = second.task.await.unwrap().unwrap_err();
@@ -378,7 +380,7 @@ async fn two_terms_cannot_run_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn term_fails_without_cluster() {
+async fn leadership_term_fails_without_cluster_object() {
     let harness = Harness::new(Settings::default(), ONE_NODE).await;
     harness.delete::<Cluster>(CLUSTER).await;
     let (running_term, loaded) = harness.start_term();
@@ -388,7 +390,7 @@ async fn term_fails_without_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn aborted_term_ends_sessions() {
+async fn aborted_leadership_term_ends_sessions() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let (session_id, mut feed) = harness.register("n1").await;
     harness.running_term.as_ref().unwrap().task.abort();
@@ -448,6 +450,7 @@ async fn streams_per_session_are_limited() {
     let harness = Harness::leading(Settings::default(), ONE_NODE).await;
     let (session_id, session) = harness.register("n1").await;
     let mut open = Vec::new();
+    // Starts at 1, because the session stream counts toward the limit.
     for _ in 1..Settings::default().session_streams_max {
         open.push(harness.assignments("n1", &session_id).await.unwrap());
     }

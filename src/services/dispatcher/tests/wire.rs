@@ -71,8 +71,9 @@ async fn session_stream_ends_with_status() {
 }
 
 #[tokio::test]
-async fn complete_set_can_exceed_default_message_limit() {
+async fn complete_assignment_set_can_exceed_default_message_limit() {
     let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
+    // Six tasks of 1 MiB exceed gRPC's default limit of 4 MiB.
     for number in 0..6 {
         let mut large = task(&format!("t{number}"), "n1", TaskState::Running);
         large.annotations = Some(Annotations {

@@ -94,6 +94,7 @@ fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord
         outcome: match policy::state(after) {
             Some(UpdateState::Completed) => "completed",
             Some(UpdateState::Paused) => "paused",
+            // The update ends when its rollback starts. The rollback gets a record of its own.
             Some(UpdateState::RollbackStarted) => "rolled back",
             Some(UpdateState::RollbackPaused) => "rollback paused",
             Some(UpdateState::RollbackCompleted) => "rollback completed",

@@ -268,7 +268,7 @@ impl Additions {
 }
 
 /// Removes entries by key, then adds entries. An added entry overwrites an existing entry with the
-/// same key. Duplicates among the new keys are left for the manager to reject.
+/// same key. A new key that is added twice appears twice, for the manager to reject.
 fn merge<T: Clone, K: PartialEq>(
     list: &mut Vec<T>,
     add: &[T],
