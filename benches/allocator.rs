@@ -26,6 +26,7 @@ struct Leader {
     events: Subscription,
     /// Time spent observing and planning, which excludes the store.
     allocator_time: Duration,
+    /// Store changes observed, including those that the allocator made.
     event_count: usize,
 }
 

@@ -156,7 +156,7 @@ impl Agent {
     }
 }
 
-/// The owner of an agent's background tasks.
+/// The owner of an agent's tokio tasks.
 struct Supervisor {
     worker_task: JoinHandle<()>,
     persist_task: Option<JoinHandle<()>>,
@@ -508,7 +508,7 @@ mod tests {
         }
     }
 
-    fn as_log_listen(call: &Call) -> Option<()> {
+    fn as_listen_subscriptions(call: &Call) -> Option<()> {
         (*call == Call::ListenSubscriptions).then_some(())
     }
 
@@ -594,6 +594,7 @@ mod tests {
             fixture.next(as_heartbeat).await;
         }
         let waited = started_at.elapsed().as_secs_f64();
+        // Three periods of 7 s.
         assert!((21.0..21.5).contains(&waited), "{waited}");
     }
 
@@ -673,7 +674,7 @@ mod tests {
             .set_logs_behavior(Some(Behavior::Fail(Status::unavailable("no"))));
         fixture.manager.close_session();
         fixture.next_session().await;
-        fixture.next(as_log_listen).await;
+        fixture.next(as_listen_subscriptions).await;
         fixture.next_session().await;
         fixture.manager.set_logs_behavior(Some(Behavior::Succeed));
     }
@@ -724,7 +725,7 @@ mod tests {
         );
     }
 
-    // For example, a node with a full disk can register but not accept assignments.
+    // Sessions fail quickly on a node with a full disk, which registers but cannot store tasks.
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_when_sessions_fail_quickly() {
         let mut fixture = Fixture::new();
@@ -827,6 +828,7 @@ mod tests {
         fixture
             .manager
             .assign(incremental(5, vec![running("wrong"), remove("a")]));
+        // The agent expected a message after sequence number 1, not 5, so it reopens the stream.
         fixture.next_assignments().await;
         fixture.manager.assign(incremental(1, vec![running("b")]));
         fixture.wait_for_state("b", TaskState::Running).await;
@@ -863,6 +865,7 @@ mod tests {
             .manager
             .set_session_behavior(Behavior::Fail(Status::unavailable("no leader")));
         let agent = fixture.start().await;
+        // Let the backoff grow to its maximum.
         for _ in 0..8 {
             fixture.next_session().await;
         }

@@ -54,7 +54,7 @@ pub enum NodeError {
     Leave(#[from] LeaveError),
     #[error("the node was interrupted")]
     Interrupted,
-    /// The error that ended the task which supervises the manager.
+    /// The error that ended the tokio task that supervises the manager.
     #[error("{0}")]
     Supervisor(Arc<NodeError>),
 }

@@ -35,7 +35,7 @@ const CHANGE_BACKOFF: Duration = Duration::from_millis(50);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wait for a new leader before a transfer is retried; about one election timeout.
 const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The timeout for all attempts of a transfer.
+/// The timeout for all attempts of a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// This member's role as announced to the services.
@@ -120,7 +120,7 @@ pub(super) struct Shared {
     pub election_timeout: Duration,
     pub inbox: Arc<Inbox>,
     leadership: watch::Sender<Leadership>,
-    /// The term of the announced leadership, or 0. A lock-free copy for the write path.
+    /// The raft term of the announced leadership, or 0. A lock-free copy for the write path.
     leader_term: AtomicU64,
     commit: AtomicU64,
     last: AtomicU64,
@@ -249,8 +249,8 @@ impl Handle {
         }
     }
 
-    /// Confirms leadership with a quorum and returns a read index. A reader that has applied it
-    /// sees every write acknowledged before the call.
+    /// Confirms leadership with a quorum and returns a read index. A reader that has applied the
+    /// log up to that index sees every write acknowledged before the call.
     pub(crate) async fn confirm_leader(&self) -> Result<u64, ProposeError> {
         if !self.is_running() {
             return Err(ProposeError::Stopped);
@@ -309,8 +309,8 @@ impl Handle {
         result.unwrap_or(Err(RaftError::NoClusterLeader))
     }
 
-    /// Sets whether removing this member skips the quorum check, for the rest of this leader's
-    /// term. The last voter can never be removed.
+    /// Sets whether removing this member skips the quorum check, until this node stops leading. The
+    /// last voter can never be removed.
     pub(crate) fn set_force_removal(&self, raft_id: u64, force: bool) {
         let members = self.configuration();
         let mut forced_removals = self.shared.forced_removals.lock();

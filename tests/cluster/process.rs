@@ -57,7 +57,7 @@ fn node_advertises_generic_resources() {
 #[test]
 fn a_second_process_on_the_same_directory_is_refused() {
     let node = Swarmd::start(&["--executor", "none"]);
-    let time_failed_start = |_| {
+    let measure_refused_start = |_| {
         let started = Instant::now();
         let output = node
             .command()
@@ -71,7 +71,7 @@ fn a_second_process_on_the_same_directory_is_refused() {
         elapsed
     };
     // Take the fastest run, to exclude machine load and a cold page cache.
-    let fastest = (0..5).map(time_failed_start).min().expect("five runs");
+    let fastest = (0..5).map(measure_refused_start).min().expect("five runs");
     assert_within(fastest, Duration::from_secs(2));
     assert_eq!(node.ctl_json(&["node", "ls"])[0]["status"], "READY");
 }
@@ -81,7 +81,7 @@ fn state_is_readable_only_by_owner() {
     let node = Swarmd::start(&["--executor", "none"]);
     let mode = |path: &std::path::Path| {
         std::fs::metadata(path)
-            .expect("metadata")
+            .expect("stat the path")
             .permissions()
             .mode()
             & 0o777

@@ -27,7 +27,7 @@ fn running_range_during(engine: &Engine, f: impl FnOnce()) -> (usize, usize) {
             }
             range
         });
-        // The scope would wait for the watcher forever after a panic.
+        // Stop the watcher even if `f` panics, or the scope would wait for it forever.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(f));
         done.store(true, Ordering::Relaxed);
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -124,17 +124,17 @@ fn containers_are_updated_and_rolled_back() {
         "100000",
     ]);
 
-    // The old container has stopped before the new one starts.
     let update = |flags: &[&str]| {
         let mut args = vec!["service", "update", "web"];
         args.extend_from_slice(flags);
         manager.ctl(&args);
     };
+    // Stop-first, the default: of the two replicas, at most one is missing and none is extra.
     let (fewest, most) = running_range_during(&engine, || update(&["--image", NEXT_IMAGE]));
     assert!(fewest >= 1 && most == 2, "{fewest} to {most} ran");
     assert_eq!(images(&engine), [NEXT_IMAGE, NEXT_IMAGE]);
 
-    // The new container runs before the old one stops.
+    // Start-first: the new container runs before the old one stops.
     let (fewest, most) = running_range_during(&engine, || {
         update(&["--image", IMAGE, "--update-order=start-first"]);
     });

@@ -9,11 +9,11 @@ use std::process::Command;
 pub fn write_tar(dir: &Path) -> std::path::PathBuf {
     let root = dir.join("image-root");
     let bin = root.join("bin");
-    std::fs::create_dir_all(&bin).expect("a directory");
-    std::fs::copy(which("busybox").expect("busybox"), bin.join("busybox"))
+    std::fs::create_dir_all(&bin).expect("create the bin directory");
+    std::fs::copy(which("busybox").expect("find busybox"), bin.join("busybox"))
         .expect("busybox is copied");
     let list = Command::new("busybox").arg("--list").output();
-    let applets = super::stdout(list.expect("busybox starts")).expect("a list of applets");
+    let applets = super::stdout(list.expect("busybox starts")).expect("list the applets");
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
         symlink("busybox", bin.join(applet)).expect("the applet is linked");
     }

@@ -38,7 +38,7 @@ use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, Trans
 use crate::identity::tls::{self, SecurityConfig, TlsError};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit applies separately to each step of a join or renewal.
+/// Maximum attempts for each step of a join or renewal.
 const ATTEMPTS_MAX: u32 = 5;
 /// Delay between the attempts of a joining node.
 pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -190,7 +190,7 @@ pub enum JoinCredential {
         availability: i32,
     },
     /// A node that has already joined, authenticated by its current certificate.
-    Member(Arc<SecurityConfig>),
+    Certificate(Arc<SecurityConfig>),
 }
 
 /// A newly issued certificate with its key, and the key encryption key (KEK) under which to store
@@ -313,7 +313,7 @@ fn transport_for(
     clock: &Clock,
 ) -> Result<TransportSecurity, JoinError> {
     Ok(match credential {
-        JoinCredential::Member(security) => TransportSecurity::node(security),
+        JoinCredential::Certificate(security) => TransportSecurity::node(security),
         JoinCredential::Token { .. } => {
             let config = tls::anonymous_client_config(root, clock)?;
             TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
@@ -344,8 +344,7 @@ impl CertificateRequest<'_> {
         Ok((address, channel))
     }
 
-    /// Makes one attempt. Stores a new node's ID in `assigned_node_id`, so later attempts only
-    /// poll.
+    /// Makes one attempt. Stores a new node's ID in `assigned_node_id`, so retries only poll.
     async fn attempt(
         &self,
         credential: &JoinCredential,
@@ -361,7 +360,7 @@ impl CertificateRequest<'_> {
                 token,
                 availability,
             } => (token.clone(), *availability),
-            JoinCredential::Member(_) => (String::new(), 0),
+            JoinCredential::Certificate(_) => (String::new(), 0),
         };
         let request = IssueNodeCertificateRequest {
             csr: self.csr.to_vec(),

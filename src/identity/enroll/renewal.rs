@@ -244,7 +244,7 @@ impl Renewer {
 
     async fn obtain(&self) -> Result<IssuedCertificate, JoinError> {
         let root = self.security.current().root().clone();
-        let credential = JoinCredential::Member(self.security.clone());
+        let credential = JoinCredential::Certificate(self.security.clone());
         let clock = self.security.clock();
         join::obtain_certificate(&*self.managers, &root, &credential, clock).await
     }

@@ -102,7 +102,7 @@ impl Compactor {
         self.last_repair.as_deref()
     }
 
-    /// Schedules dropping all applied entries. Returns false if that is already in progress.
+    /// Schedules dropping all applied entries. Returns false if a repair is already pending.
     pub fn request_repair(&mut self, reason: String, applied: u64) -> bool {
         if [self.requested, self.syncing].contains(&Some(Cause::Corruption)) {
             return false;
@@ -139,8 +139,8 @@ impl Compactor {
             }
         }
         if now >= self.next_purge {
-            // Compact well below the limit, or an idle member would keep up to `log_bytes_max` of
-            // deleted data.
+            // Compact from 3/8 of the limit on, or an idle member would keep up to `log_bytes_max`
+            // of deleted data.
             if self.log_bytes > self.log_bytes_max / 8 * 3 {
                 self.requested.get_or_insert(Cause::Size);
             }
@@ -154,11 +154,11 @@ impl Compactor {
         if self.syncing.is_some() {
             return false;
         }
-        let count = progress.applied.saturating_sub(self.started_at_index);
+        let new_entries = progress.applied.saturating_sub(self.started_at_index);
         let interval = progress.retention.interval;
-        let is_due = interval != 0 && count >= interval;
+        let is_due = interval != 0 && new_entries >= interval;
         let scheduled = if self.log_bytes > self.log_bytes_max {
-            (is_due || count >= OVERSIZED_RETENTION.interval).then_some(Cause::Size)
+            (is_due || new_entries >= OVERSIZED_RETENTION.interval).then_some(Cause::Size)
         } else {
             is_due.then_some(Cause::Interval)
         };
@@ -232,12 +232,13 @@ mod tests {
         interval: 9,
         slow_follower_entries: 2,
     };
-    const LIMIT: u64 = 1000;
+    const LOG_BYTES_MAX: u64 = 1000;
 
     fn compactor(truncated: u64) -> Compactor {
-        Compactor::new(truncated, RETENTION, LIMIT, Instant::now())
+        Compactor::new(truncated, RETENTION, LOG_BYTES_MAX, Instant::now())
     }
 
+    /// Returns the progress of an applier that has applied and synced up to `index`.
     fn at(index: u64) -> ApplyProgress {
         ApplyProgress {
             applied: index,
@@ -255,6 +256,7 @@ mod tests {
         assert!(!compactor.start(&at(20)), "one at a time");
         assert_eq!(compactor.take_target(&at(8), PeerLimits::NONE), None);
         assert_eq!(compactor.take_target(&at(20), PeerLimits::NONE), Some(18));
+        // The interval counts from index 9, where the last compaction started.
         assert!(!compactor.start(&at(17)));
         assert!(compactor.start(&at(18)));
     }
@@ -278,7 +280,8 @@ mod tests {
         };
         let mut compactor = compactor(0);
         assert!(!compactor.start(&progress));
-        compactor.log_bytes = LIMIT + 1;
+        // An oversized log keeps the 50 entries of `OVERSIZED_RETENTION`, not 500.
+        compactor.log_bytes = LOG_BYTES_MAX + 1;
         assert!(compactor.start(&progress));
         assert_eq!(
             compactor.take_target(&progress, PeerLimits::NONE),
@@ -292,7 +295,12 @@ mod tests {
             followers: 10,
             catching_up: 20,
         };
-        for (bytes, target) in [(LIMIT, 10), (4 * LIMIT, 20), (4 * LIMIT + 1, 98)] {
+        // 4 is `CATCH_UP_SIZE_FACTOR`. Above that size, only the last 2 of 100 entries are kept.
+        for (bytes, target) in [
+            (LOG_BYTES_MAX, 10),
+            (4 * LOG_BYTES_MAX, 20),
+            (4 * LOG_BYTES_MAX + 1, 98),
+        ] {
             let mut compactor = compactor(0);
             compactor.log_bytes = bytes;
             assert!(compactor.start(&at(100)));

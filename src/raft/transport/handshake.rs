@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn engine_left_behind_by_a_recovery_is_in_another_epoch() {
         let mut epoch = Epoch::new(7);
-        for node_id in ["left", "rejoined"] {
+        for node_id in ["left-behind", "rejoined"] {
             epoch.former_members.push(crate::api::admin::FormerMember {
                 node_id: node_id.into(),
                 ..Default::default()
@@ -344,17 +344,18 @@ mod tests {
         let members = Members::new(vec![rejoined], Vec::new());
         let directory = PeerDirectory::new(epoch, 1, "one:1".into());
         let epochs =
-            ["left", "rejoined", "new"].map(|id| directory.engine_hello(&members, id).epoch);
+            ["left-behind", "rejoined", "new"].map(|id| directory.engine_hello(&members, id).epoch);
         assert_eq!(epochs, [0, 7, 7]);
     }
 
     #[test]
-    fn only_admitted_peers_announce_an_address() {
+    fn only_accepted_handshakes_announce_an_address() {
         let member = RaftMember {
             raft_id: 2,
             node_id: "two".into(),
             ..Default::default()
         };
+        // Raft ID 3 was removed, 4 is not known yet, and the local epoch is 7.
         let members = Members::new(vec![member], vec![3]);
         for (epoch, raft_id, node_id, expected) in [
             (7, 2, "two", Ok(())),

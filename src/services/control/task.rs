@@ -73,7 +73,7 @@ impl Scan for ListTasksRequest {
         let mut services = HashMap::new();
         let by = match (filter.selector(), filters.labels.get(STACK_LABEL)) {
             (By::All, Some(stack)) if !stack.is_empty() => by_stack(tx, stack)?,
-            // Each state can take a scan, so several states are cheaper to filter from one.
+            // A lookup by state may scan all tasks, so for several states, scan once and filter.
             (By::All, _) if filters.desired_states.len() == 1 => filters
                 .desired_states()
                 .next()

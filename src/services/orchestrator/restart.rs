@@ -31,7 +31,7 @@ pub struct RestartContext<'a> {
 
 /// Stops a task and creates its replacement. Returns the delayed start for the caller to schedule
 /// after the commit, or `None` if the task was already told to stop, the restart policy forbids a
-/// replacement, or the slot has a successor. Call only after `task`'s own restart delay has ended.
+/// replacement, or another task fills the slot. `task`'s own restart delay must have ended.
 pub fn restart(
     tx: &mut Tx,
     task: &Task,

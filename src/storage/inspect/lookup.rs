@@ -92,14 +92,14 @@ impl Inspection {
         if tables::is_unindexed(table, &by) {
             return Ok(scan_tasks(&view, value.map(|_| &by), f)?);
         }
-        let plain = match value {
+        let unhashed = match value {
             Some(_) => value_prefix(table, index, &by),
             None => vec![table as u8, index as u8],
         };
         let is_unique = index == Index::Name && tables::name_rule(table) == NameRule::Unique;
-        // Unique names are kept in name records; only resources have entries in `Uniq`.
+        // Unique names are kept in name records; only `Resource` objects have entries in `Uniq`.
         if is_unique && table != Table::Resource {
-            for id in ids_by_name(&view, table, &plain, value.is_some())? {
+            for id in ids_by_name(&view, table, &unhashed, value.is_some())? {
                 if f(read_indexed(&view, table, index, &id)).is_break() {
                     break;
                 }
@@ -107,8 +107,8 @@ impl Inspection {
             return Ok(());
         }
         let prefix = match value {
-            Some(_) => keys::disk_prefix(&plain, view.db().hasher()),
-            None => plain,
+            Some(_) => keys::disk_prefix(&unhashed, view.db().hasher()),
+            None => unhashed,
         };
         let family = if is_unique {
             ColumnFamily::Uniq
@@ -159,20 +159,20 @@ fn scan_tasks(view: &View, by: Option<&By>, mut f: impl Visitor) -> Result<(), S
     Ok(())
 }
 
-/// Returns the IDs whose name records match the unhashed index key `plain`, exactly or by prefix.
+/// Returns the IDs whose name records match the index key `unhashed`, exactly or by prefix.
 fn ids_by_name(
     view: &View,
     table: Table,
-    plain: &[u8],
+    unhashed: &[u8],
     exact: bool,
 ) -> Result<Vec<String>, StoreError> {
     let mut ids = Vec::new();
     records::each_name_record(view, table, |id, names| {
         let matches = names.iter().any(|name| {
             if exact {
-                name.as_ref() == plain
+                name.as_ref() == unhashed
             } else {
-                name.starts_with(plain)
+                name.starts_with(unhashed)
             }
         });
         if matches {

@@ -35,12 +35,12 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// The pending transactions and their combined changes.
 pub(crate) struct Pipeline {
-    /// The current term, while this member is the leader and has applied its whole log.
+    /// The current raft term, while this member is the leader and has applied its whole log.
     pub term: Option<u64>,
-    /// Incremented whenever a term begins or ends. The term alone is not enough: it can resume, for
-    /// example after a full disk, without its pending transactions.
+    /// Incremented by each `fail_pending`. Comparing `term` is not enough: writes can resume in the
+    /// same raft term, for example after a full disk, without the pending transactions.
     generation: u64,
-    /// The reason the last term ended.
+    /// The reason why the store last stopped accepting transactions.
     end_reason: ProposeError,
     /// The changes of all pending transactions, and of those in `applied`.
     overlay: Arc<Overlay>,
@@ -66,7 +66,7 @@ struct PendingTx {
     started_at: Instant,
     changes: Arc<[TxChange]>,
     reply: oneshot::Sender<Reply>,
-    /// True if a `Batch` proposed it. The batch may not be polling when it is applied.
+    /// True if a `Batch` proposed it. A batch may poll for the reply only much later.
     is_batch_part: bool,
     /// Read-only or failed transactions whose result depends on this one.
     dependents: Vec<oneshot::Sender<Reply>>,

@@ -39,7 +39,7 @@ pub(crate) enum Mode {
     Apply,
 }
 
-/// The sequence number in a transaction's private overlay.
+/// The tag of a transaction's own overlay entries. Pending transactions are numbered from 1.
 const OWN_SEQUENCE: u64 = 0;
 
 /// A write transaction. Reads see its own writes and those of all transactions before it.
@@ -197,7 +197,7 @@ impl Tx {
     /// error is returned.
     fn check_update(&self, info: &ObjectInfo) -> Result<AnyObject, StoreError> {
         self.check_kind(info)?;
-        // SwarmKit does not check the names of updated resources, so replay must not either.
+        // Replay must match SwarmKit, which does not check the name of an updated `Resource`.
         let must_check_name = match info.table {
             Table::Extension => return Err(StoreError::Rule("extensions are immutable")),
             Table::Resource => self.is_proposing(),
@@ -214,7 +214,7 @@ impl Tx {
             .ok_or(StoreError::NotExist)
     }
 
-    /// Checks that a resource's kind is registered by an extension.
+    /// Checks that a `Resource` object's kind is registered by an extension.
     fn check_kind(&self, info: &ObjectInfo) -> Result<(), StoreError> {
         let Some(kind) = &info.kind else {
             return Ok(());
@@ -237,7 +237,7 @@ impl Tx {
         })
     }
 
-    /// Returns true if resources of an extension's kind exist. Ignores case only when proposing.
+    /// Returns true if a `Resource` of the extension's kind exists. Ignores case only if proposing.
     fn extension_in_use(&self, extension: &AnyObject) -> Result<bool, StoreError> {
         let name = extension.name().unwrap_or_default();
         let exact = By::Kind(name.to_string());
@@ -385,7 +385,7 @@ struct ObjectInfo<'a> {
     id: &'a str,
     lower_name: String,
     exact_name: String,
-    /// Set only for resources.
+    /// Set only for `Resource` objects.
     kind: Option<&'a str>,
 }
 
@@ -442,8 +442,8 @@ fn index_changes(
             changes.push((removed.to_owned(), None));
         }
         let unchanged = before.next_if(|old| *old == key).is_some();
-        // As in SwarmKit, an update reclaims its unique name. This matters only for resources,
-        // which can end up sharing a name because replayed updates do not check it.
+        // As in SwarmKit, an update reclaims its unique name. This matters only for `Resource`
+        // objects, which can share a name because replayed updates do not check it.
         let reclaimed = object.table() == Table::Resource && key.is_unique();
         if !unchanged || reclaimed {
             put(key, &mut changes);

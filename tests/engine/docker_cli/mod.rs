@@ -34,7 +34,8 @@ fn stack_is_deployed_updated_and_removed() {
     deploy("update-v1", "upd");
     wait_replicas("upd", "upd_api 1/1 upd_worker 1/1");
 
-    // full_web is not checked: its mounts and encrypted network depend on the host's setup.
+    // The service `full_web` is not checked: its mounts and encrypted network depend on the host's
+    // setup.
     pair.wait_output(
         "docker service ls -f name=full_agent --format '{{.Replicas}}'",
         "1/1",

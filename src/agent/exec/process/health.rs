@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_test_forms() {
+    fn parses_none_cmd_and_cmd_shell() {
         assert_eq!(HealthCheck::of(None), Ok(None));
         assert_eq!(HealthCheck::of(Some(&config(&[]))), Ok(None));
         assert_eq!(HealthCheck::of(Some(&config(&["NONE"]))), Ok(None));

@@ -1,7 +1,7 @@
 //! `swarmctl node prune`: removes workers that have been down for a long time.
 //!
-//! A machine gets a new node ID whenever it rejoins, which leaves old nodes behind. Managers and
-//! nodes with runnable tasks are never pruned.
+//! A machine gets a new node ID each time it joins the swarm, which leaves old nodes behind.
+//! Managers and nodes with runnable tasks are never pruned.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -177,6 +177,7 @@ mod tests {
 
     #[test]
     fn only_workers_that_are_gone_are_pruned() {
+        // `node` sets the creation time to 1 and the last update time to 5.
         let since = |node: &Node| down_since(node).map(|stamp| stamp.seconds);
         let worker = NodeRole::Worker;
         assert_eq!(since(&node("a", "h", State::Down, worker)), Some(5));

@@ -13,7 +13,7 @@
 //! `legacy` moves the preceding networks from the task template to the service spec. `restart`
 //! replaces the allocator, as a leader change does. `stop` only sets the desired state.
 //!
-//! In scripts, the allocator runs at the end of each block.
+//! In goldenscript files, the allocator runs at the end of each block.
 
 use std::collections::{BTreeMap, HashSet};
 use std::error::Error;
@@ -331,6 +331,7 @@ impl Harness {
     }
 }
 
+/// Returns the addresses and ports of `object` that no other object may hold.
 fn exclusive_resources(object: &AnyObject) -> impl Iterator<Item = String> {
     claims(object).into_iter().filter_map(|claim| match claim {
         Claim::Address {

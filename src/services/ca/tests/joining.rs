@@ -266,7 +266,7 @@ async fn renewal_of_deleted_node_reports_reason() {
         .await
         .unwrap();
     let manager = Address::tcp(&remote.address);
-    let credential = join::JoinCredential::Member(security.clone());
+    let credential = join::JoinCredential::Certificate(security.clone());
     let root = security.current().root().clone();
     let error = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;
     let error = error.unwrap_err().to_string();
@@ -439,7 +439,7 @@ async fn manager_renews_through_control_socket() {
         .await
         .unwrap();
     let security = authority.manager.security.clone();
-    let credential = join::JoinCredential::Member(security.clone());
+    let credential = join::JoinCredential::Certificate(security.clone());
     let root = security.current().root().clone();
     let manager = Address::Unix(path);
     let obtained = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;

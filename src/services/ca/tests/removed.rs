@@ -49,7 +49,7 @@ async fn removed_node_is_listed_and_restored() {
         let managers = Address::tcp(&remote.address);
         let (root, credential) = (
             credentials.root().clone(),
-            JoinCredential::Member(security.clone()),
+            JoinCredential::Certificate(security.clone()),
         );
         join::obtain_certificate(&managers, &root, &credential, security.clock()).await
     };

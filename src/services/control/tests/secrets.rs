@@ -40,15 +40,15 @@ async fn create_validates_name_and_size() {
     let config = create_config(&env, "c1", 1_023_999).await.unwrap();
     assert_eq!(config.spec.unwrap().data.len(), 1_023_999);
 
-    let secret_size =
+    let secret_size_error =
         "InvalidArgument: secret data must be larger than 0 and less than 512000 bytes";
-    let config_size =
+    let config_size_error =
         "InvalidArgument: config data must be larger than 0 and less than 1024000 bytes";
     let bad_name = "InvalidArgument: invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, \
                     and the start and end character must be [a-zA-Z0-9]";
     for (name, bytes, expected) in [
-        ("new", 0, secret_size),
-        ("new", 512_000, secret_size),
+        ("new", 0, secret_size_error),
+        ("new", 512_000, secret_size_error),
         ("", 1, "InvalidArgument: name must be provided"),
         ("-new", 1, bad_name),
         ("s1", 1, "AlreadyExists: secret s1 already exists"),
@@ -60,8 +60,8 @@ async fn create_validates_name_and_size() {
         );
     }
     for (name, bytes, expected) in [
-        ("new", 0, config_size),
-        ("new", 1_024_000, config_size),
+        ("new", 0, config_size_error),
+        ("new", 1_024_000, config_size_error),
         ("", 1, "InvalidArgument: name must be provided"),
         ("-new", 1, bad_name),
         ("C1", 1, "AlreadyExists: config C1 already exists"),
@@ -71,9 +71,12 @@ async fn create_validates_name_and_size() {
             Err(expected.to_owned())
         );
     }
-    let none = Request::new(CreateSecretRequest { spec: None });
-    let none = Control::create_secret(&env.control, none).await;
-    assert_eq!(status_text(&none), "InvalidArgument: invalid argument");
+    let without_spec = Request::new(CreateSecretRequest { spec: None });
+    let without_spec = Control::create_secret(&env.control, without_spec).await;
+    assert_eq!(
+        status_text(&without_spec),
+        "InvalidArgument: invalid argument"
+    );
     assert_eq!(
         (env.all::<Secret>().len(), env.all::<Config>().len()),
         (1, 1)
@@ -153,8 +156,8 @@ async fn secret_data_is_never_returned() {
 async fn only_labels_of_a_secret_can_be_changed() {
     let env = Fixture::new();
     let id = create_secret(&env, "s1", 3).await.unwrap().id;
-    let renamed = "InvalidArgument: only updates to Labels are allowed: the name differs";
-    let changed = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
+    let name_error = "InvalidArgument: only updates to Labels are allowed: the name differs";
+    let data_error = "InvalidArgument: only updates to Labels are allowed: the data differs; use \
                    `swarmctl secret rotate`";
     let wrong_version = Some(Version { index: 98_765 });
     let current = || version_of(&env.get::<Secret>(&id).unwrap().meta);
@@ -192,9 +195,14 @@ async fn only_labels_of_a_secret_can_be_changed() {
             Some(spec("s1", &[])),
             "NotFound: secret nope not found",
         ),
-        (id.as_str(), current(), Some(spec("s2", &[])), renamed),
-        (id.as_str(), current(), Some(spec("S1", &[])), renamed),
-        (id.as_str(), current(), Some(spec("s1", &[7, 7])), changed),
+        (id.as_str(), current(), Some(spec("s2", &[])), name_error),
+        (id.as_str(), current(), Some(spec("S1", &[])), name_error),
+        (
+            id.as_str(),
+            current(),
+            Some(spec("s1", &[7, 7])),
+            data_error,
+        ),
         (
             id.as_str(),
             wrong_version,
@@ -210,6 +218,7 @@ async fn only_labels_of_a_secret_can_be_changed() {
         let result = Control::update_secret(&env.control, Request::new(request)).await;
         assert_eq!(status_text(&result), expected);
     }
+    // The request may omit the data or repeat the stored bytes.
     for data in [&[][..], &[7, 7, 7]] {
         let request = UpdateSecretRequest {
             secret_id: id.clone(),

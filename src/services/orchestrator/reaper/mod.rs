@@ -40,8 +40,8 @@ const BATCH_ENTRIES_MAX: usize = 1000;
 /// Cluster label with the retention of failed tasks in removed slots, such as `10m`.
 pub const FAILED_TASK_RETENTION_LABEL: &str = "swarmmanager.failed-task-retention";
 
-/// Maximum number of restarts retained per slot for `max_attempts`. A new leader cannot count older
-/// ones.
+/// Maximum number of stopped tasks kept per slot so that a new leader can count the restarts
+/// towards `max_attempts`.
 const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
 
 /// Default for [`FAILED_TASK_RETENTION_LABEL`].
@@ -76,7 +76,7 @@ pub struct Reaper {
     failed_task_retention: Duration,
     /// Retained failed tasks, by expiry.
     retained: BTreeSet<(Instant, String)>,
-    /// If set, the tasks that the pass retains are rechecked, as their service may be gone.
+    /// Makes `settle` recheck the tasks that the pass retained, as their service may be gone.
     service_removed_during_pass: bool,
     down_nodes: BTreeSet<String>,
     to_scan: BTreeSet<ScanScope>,
@@ -253,7 +253,7 @@ impl Reaper {
         }
     }
 
-    /// Rechecks retained tasks and tasks on down nodes, since a removed service keeps neither.
+    /// Rechecks retained tasks and tasks on down nodes: those of a removed service are deleted.
     fn observe_service_removal(&mut self, service_id: &str) {
         self.service_removed_during_pass = true;
         let retained = std::mem::take(&mut self.retained).into_iter();
