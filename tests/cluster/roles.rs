@@ -111,7 +111,7 @@ async fn managers_join_and_forward_calls() {
     for node in [&first, &second, &third] {
         wait_managers(node, 3);
     }
-    // Tokens and writes through a follower's control socket.
+    // A follower's control socket serves join tokens and accepts writes.
     assert_eq!(third.token("worker"), first.token("worker"));
     let create = ["service", "create", "--name", "web"];
     second.ctl(&[&create[..], &["--replicas", "0", "host", "true"]].concat());
@@ -223,7 +223,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_node_ready(&second, &first_id);
 
     // Promote the first manager again, so that a stopped one can be demoted without losing quorum.
-    promote(&second, &first, &first_id);
+    promote_to_third_manager(&second, &first, &first_id);
     third.kill();
     wait_manager_status(&second, &third_id, "UNREACHABLE");
     // Demoting the other live manager is rejected with a reason.
@@ -242,7 +242,7 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_managers(&second, 2);
 }
 
-fn promote(manager: &Swarmd, node: &Swarmd, id: &str) {
+fn promote_to_third_manager(manager: &Swarmd, node: &Swarmd, id: &str) {
     manager.ctl(&["node", "promote", "--wait", id]);
     wait_managers(node, 3);
 }
@@ -382,7 +382,7 @@ async fn lagging_members_receive_a_snapshot() {
         wait_managers(node, 3);
         wait_configs(node, 60);
     }
-    // A member that was down during compaction.
+    // The second manager is down while the raft log is compacted past its last entry.
     second.kill();
     create_configs(&third, 60, 140).await;
     second.restart();

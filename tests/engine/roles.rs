@@ -50,7 +50,7 @@ fn swarmd_joins_engine_managers_only_if_allowed() {
 
 #[test]
 #[ignore = "slow; run by make test-compat"]
-fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
+fn interrupted_join_under_an_engine_leader_resumes_but_rejoin_is_refused() {
     if !engine_available() {
         return;
     }
@@ -84,7 +84,7 @@ fn interrupted_join_of_an_engine_leader_resumes_but_rejoin_is_refused() {
         let mut node = spawn_held_at("join::responded");
         wait_for("the Engine adds a voter", TIMEOUT, || {
             let text = list_nodes()?.to_lowercase();
-            // This also counts "unreachable". The leader is listed as neither.
+            // Count the followers: each is "reachable" or "unreachable", and the leader is neither.
             (text.matches("reachable").count() == followers)
                 .then_some(())
                 .ok_or(text)

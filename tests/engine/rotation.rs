@@ -12,7 +12,7 @@ use swarm_manager::identity::UnlockKey;
 const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(40 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns a node's certificate and issuer.
+/// Returns a node's certificate and its issuer's public key, both as JSON text.
 fn certificate(manager: &Swarmd, id: &str) -> (String, String) {
     let node = manager.ctl_json(&["node", "inspect", "--raw", id]);
     let issuer = &node["description"]["tlsInfo"]["certIssuerPublicKey"];
@@ -83,7 +83,8 @@ impl Fixture {
     }
 
     /// Runs `operation` on a follower, kills the leader, and restarts it once both Engines have
-    /// registered with the new leader. Asserts that the Engines were not disturbed.
+    /// registered with the new leader. `before_restart` gets the operation's result while the old
+    /// leader is down. Asserts that the Engines kept their containers and were never marked down.
     fn with_leader_crash<R>(
         &mut self,
         step: &str,
@@ -222,7 +223,7 @@ fn an_engine_renews_by_itself() {
     let started = Instant::now();
     wait_renewed(&managers[0], &ids, &first, FIRST_RENEWAL_WITHIN);
     println!("both have renewed after {:?}", started.elapsed());
-    // The nodes must stay up for the rest of the period.
+    // The nodes must stay up until `FIRST_RENEWAL_WITHIN` has passed.
     std::thread::sleep(FIRST_RENEWAL_WITHIN.saturating_sub(started.elapsed()));
     for id in &ids {
         wait_ready(&managers[0], id);

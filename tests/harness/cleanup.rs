@@ -1,5 +1,5 @@
-//! Cleanup of test processes and directories. Tasks outlive their node, and a timed-out test cannot
-//! clean up, so the next test does.
+//! Cleanup of test processes and directories. The processes of swarm tasks outlive their `swarmd`,
+//! so they are killed separately. A test that times out cannot clean up, so the next test does.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;

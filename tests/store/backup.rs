@@ -21,7 +21,8 @@ fn output_text(output: &Output) -> String {
     parts.concat()
 }
 
-/// Creates a stopped manager with services 2 to 6 and an unapplied entry for service 7.
+/// Creates a stopped manager with services 2 to 6 and an unapplied entry for service 7. Each
+/// service is numbered after the raft log entry that creates it.
 fn create_stopped_manager(dir: &Path, kek: Option<&[u8]>) {
     let dir = StateDir::open(dir).expect("open state dir");
     let keyring = create_node_key(&dir, kek);

@@ -1,4 +1,5 @@
-//! `swarm-db` on the swarm directories of Docker Engines.
+//! `swarm-db` on the swarm directories of Docker Engines. The two numbers that `Writer`'s methods
+//! take are a raft index and a raft term.
 
 #[path = "../../src/bin/swarm-db/docker/testutil.rs"]
 mod testutil;
@@ -79,7 +80,8 @@ fn listing(dir: &Path) -> String {
     lines.join("\n")
 }
 
-/// Checks that a command fails with these texts and changes nothing.
+/// Checks that a command fails with these texts and changes nothing. The exit `code` is 2 for
+/// corrupt data and 1 for any other error.
 #[track_caller]
 fn assert_rejected(dir: &TempDir, args: &str, code: i32, texts: &[&str]) {
     let before = listing(dir.path());
@@ -131,10 +133,10 @@ fn recorded_directories_are_read_and_imported() {
             data_encoding::BASE64.encode(b"hunter2")
         );
 
-        let planned = json(dir, &format!("{TAKEOVER} --dry-run"));
+        let dry_run = json(dir, &format!("{TAKEOVER} --dry-run"));
         assert!(!dir.path().join("new").exists());
-        assert_eq!(planned["unknown_fields"], serde_json::json!([]));
-        assert_eq!(json(dir, TAKEOVER)["objects"], planned["objects"]);
+        assert_eq!(dry_run["unknown_fields"], serde_json::json!([]));
+        assert_eq!(json(dir, TAKEOVER)["objects"], dry_run["objects"]);
         run(dir, "diff swarm new");
         assert_eq!(listing(&dir.path().join("swarm")), before);
     }
@@ -214,7 +216,7 @@ fn csi_volumes_are_imported_with_a_warning() {
 }
 
 #[test]
-fn in_place_import_keeps_the_vote_and_does_not_apply_the_tail() {
+fn in_place_import_keeps_the_vote_and_applies_only_committed_entries() {
     let mut writer = sample(Cipher::Secretbox);
     writer.create_config(8, 2, "d");
     writer.commit(7, 4);
@@ -262,6 +264,7 @@ fn torn_write_corrupt_snapshot_and_unknown_field_are_reported() {
     );
     // The import must discard this duplicate create, as a manager would.
     writer.create_config(9, 2, "d");
+    // Tear the write of entry 10 at the first sector boundary within it.
     let sector_boundary = (writer.segment.len() + 1).next_multiple_of(512);
     writer.create_config(10, 2, "e");
     writer.segment.truncate(sector_boundary);

@@ -49,7 +49,7 @@ fn config(number: u64) -> Config {
     }
 }
 
-/// Appends the next entry, which creates a config.
+/// Appends the next raft log entry, which creates a config.
 fn append(member: &mut Member) -> Result<CommittedEntry, String> {
     let log = &mut member.stores.log;
     let index = log.last_index() + 1;
@@ -81,7 +81,7 @@ fn write(member: &mut Member) -> Result<u64, String> {
 fn open_member(path: &Path, ring: &DekRing) -> Member {
     let dir = StateDir::open(path).expect("the directory");
     let mut options = RaftStoreOptions::default();
-    // Small sizes force frequent log file switches, flushes and purges.
+    // Small sizes force frequent raft log file switches, flushes and purges.
     (options.log.file_bytes, options.log.purge_bytes) = (1 << 20, 2 << 20);
     options.db.write_buffer_bytes = 8 << 20;
     Member::open_with(dir, ring, &options)
@@ -152,7 +152,8 @@ fn crash_on_full_disk_loses_no_acknowledged_write() {
     }
 }
 
-/// Fills the disk in each phase. The data must stay readable and a retry must finish.
+/// Fills the disk in each phase of a data key rotation. The data must stay readable and a retry
+/// must finish.
 #[test]
 fn key_rotation_resumes_after_full_disk() {
     let temp = tempfile::tempdir().expect("a directory");
@@ -220,7 +221,7 @@ fn key_rotation_resumes_after_full_disk() {
 /// Number of configs in the test snapshot.
 const CONFIGS: u64 = 1000;
 
-/// Receives and accepts a snapshot in chunks of ten configs.
+/// Receives and accepts a snapshot at index 5000 and term 3, in chunks of ten configs.
 fn receive_snapshot(incoming: &Incoming, config: impl Fn(u64) -> Config) {
     let metadata = SnapshotMetadata {
         conf_state: Some(ConfState {
@@ -274,7 +275,7 @@ fn snapshot_install_preserves_disk_reserve() {
         }
         config
     });
-    // Leave the 96 MiB that a manager keeps free, plus half of what the tables need.
+    // Leave the 96 MiB that a manager keeps free, plus half of what the installation needs.
     disk.fill_leaving((96 + 20) << 20);
     let installed = incoming.install(&|| true);
     assert!(
@@ -288,7 +289,7 @@ fn snapshot_install_preserves_disk_reserve() {
 }
 
 #[test]
-fn startup_install_fails_until_space_is_freed() {
+fn snapshot_install_at_startup_fails_until_space_is_freed() {
     let temp = tempfile::tempdir().expect("a directory");
     let Some(disk) = SmallDisk::mount(temp.path(), "256m") else {
         return;

@@ -222,7 +222,7 @@ pub struct NodeFlags {
     /// Duration of a raft tick
     #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
     pub raft_tick: Duration,
-    /// Heartbeat interval, in ticks
+    /// Raft heartbeat interval, in ticks
     #[arg(long, default_value_t = 1)]
     pub heartbeat_tick: u32,
     /// Election timeout, in ticks

@@ -397,6 +397,7 @@ mod tests {
             }
         }
 
+        /// Returns a connection whose verified certificate has this CN, OU and O.
         fn connection(&self, node_id: &str, unit: &str, organization: &str) -> Connection {
             let subject = Subject {
                 node_id: node_id.into(),
@@ -460,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_revocation_check_fails_the_request() {
+    fn failed_removal_check_fails_the_request() {
         let fixture = Fixture::new();
         let connection = fixture.connection("unreadable", "swarm-worker", &fixture.cluster.id);
         let path = "/docker.swarmkit.v1.Dispatcher/Heartbeat";

@@ -1,6 +1,6 @@
 //! PEM with headers, compatible with Go's `encoding/pem`.
 //!
-//! The node key file stores the raft data keys and their metadata in PEM headers, which most
+//! The node key file stores the data keys (DEKs) and their metadata in PEM headers, which most
 //! parsers reject or drop. Output is canonical: LF line endings, 64 columns and sorted headers.
 //! Like Go's, the parser never fails: it skips leading text and corrupt blocks.
 
@@ -217,6 +217,7 @@ mod tests {
         assert_eq!(lines[3], "kek-version: 0");
         assert!(lines[4].starts_with("raft-dek: xxx"));
         assert_eq!(lines[5], "");
+        // The 60 bytes are 80 characters of base64.
         assert_eq!(lines[6].len(), 64);
         assert_eq!(lines[7].len(), 16);
         assert_eq!(lines[8], "-----END PRIVATE KEY-----");

@@ -1,4 +1,4 @@
-//! Tests of the member on real threads. `sim` runs the same code deterministically.
+//! Tests of raft members on real threads. `sim` runs the same code deterministically.
 
 mod chaos;
 mod faults;
@@ -114,7 +114,7 @@ impl TestMember {
         }
     }
 
-    /// Waits until this member leads; returns the term.
+    /// Waits until this member leads; returns the raft term.
     fn wait_until_leader(&self) -> u64 {
         self.wait_for_role(|leadership| leadership.term())
     }

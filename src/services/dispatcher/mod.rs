@@ -10,7 +10,7 @@
 //! Invariants:
 //!
 //! * No call is answered before the new leader has loaded its full state. Engines delete every
-//!   container that is missing from a complete assignment message.
+//!   container that is missing from a `COMPLETE` assignment message.
 //! * A session exists only after its node is committed as ready. It ends with all its streams when
 //!   the node registers again, expires or is removed, or the term ends.
 //! * A task's observed state never decreases, and its desired state is never changed here.
@@ -73,7 +73,7 @@ struct Shared {
     managers: watch::Receiver<Vec<WeightedPeer>>,
     counters: Arc<Counters>,
     active: ArcSwapOption<ActiveTerm>,
-    /// Held while a term runs.
+    /// Held for the duration of a leadership term.
     running: tokio::sync::Mutex<()>,
 }
 
@@ -137,7 +137,7 @@ impl Dispatcher {
         }
     }
 
-    /// Ends a node's session if it passes through one of `managers`, and gives the agent `grace` to
+    /// Ends a node's session if one of `managers` forwards it, and gives the agent `grace` to
     /// choose a manager again. Returns true once the node has an open session that avoids them all.
     pub(crate) fn move_session_off(
         &self,

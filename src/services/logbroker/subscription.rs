@@ -1,4 +1,4 @@
-//! One client's subscription: the progress of each node and the buffer towards the client.
+//! One client's subscription to task logs: each node's progress and the client's send buffer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ enum Item {
     End(Result<(), Status>),
 }
 
-/// The progress of one node.
+/// Whether a node may still publish logs (`Open`) or has finished.
 #[derive(PartialEq)]
 enum Progress {
     Open,
@@ -119,7 +119,7 @@ impl Subscription {
         }
     }
 
-    /// Returns the failures of all nodes, or `None` while a node is open.
+    /// Returns the failures of all nodes, or `None` until every node has finished.
     pub fn failures(&self) -> Option<Vec<String>> {
         let mut failures = Vec::new();
         for progress in self.nodes.lock().values() {
@@ -151,7 +151,7 @@ impl Subscription {
         loop {
             match tokio::time::timeout(STALL_TIMEOUT, &mut permit).await {
                 Ok(Ok(permit)) => {
-                    // The supervisor notices a client that has left.
+                    // The supervisor notices if the client has disconnected.
                     let _ = self.queue.send(Item::Batch(batch, permit));
                     return;
                 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 const QUIET: Duration = Duration::from_millis(50);
 const BURST_MAX: Duration = Duration::from_secs(1);
 
-/// The shorter values that the leader service uses.
+/// The shorter values that the scheduler uses in production.
 const EAGER_QUIET: Duration = Duration::from_millis(2);
 const EAGER_BURST_MAX: Duration = Duration::from_millis(20);
 

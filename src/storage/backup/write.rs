@@ -22,7 +22,7 @@ use crate::storage::tables::object::Table;
 use crate::storage::tables::rows;
 use crate::storage::{AnyObject, StoreError, files};
 
-/// Limits on the files that are copied through memory.
+/// Limits on the files outside the database, such as certificates, which are read into memory.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 const SMALL_FILES_MAX: usize = 64;
 /// Block cache size for reading a checkpoint once.

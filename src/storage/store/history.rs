@@ -21,8 +21,8 @@ use crate::storage::watch::events::{Change, EventBatch, Interest, RecvError, Sub
 
 /// Entries per read. Even at maximum size they fit the log's 64 MiB read limit.
 const CHUNK_ENTRIES: u64 = 32;
-/// Entries that may be left to replay when the live subscription begins.
-const OVERLAP_ENTRIES: u64 = 1024;
+/// The live subscription starts once at most this many entries remain to be replayed.
+const SUBSCRIBE_LAG_MAX: u64 = 1024;
 
 /// An error starting or continuing a resumed watch.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -116,7 +116,7 @@ impl ResumedWatch {
 
     fn advance_phase(&mut self) {
         if let Phase::Behind = self.phase
-            && self.store.applied().saturating_sub(self.last_read) <= OVERLAP_ENTRIES
+            && self.store.applied().saturating_sub(self.last_read) <= SUBSCRIBE_LAG_MAX
         {
             let interests = &self.interests;
             let (until, mut live) = self.store.view_and_watch(interests, |tx| tx.applied());

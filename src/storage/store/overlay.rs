@@ -17,7 +17,7 @@ use crate::storage::watch::events::Change;
 /// A row in the overlay. `stored` is `None` for a tombstone.
 #[derive(Debug, Clone)]
 pub struct RowState {
-    /// The writing transaction's sequence number or, during apply, the entry index.
+    /// The writing transaction's sequence number or, during apply, the raft index.
     pub sequence: u64,
     pub stored: Option<AnyObject>,
 }
@@ -36,7 +36,7 @@ pub struct TxChange {
     pub row: Key,
     /// The encoded object, exactly as in the request.
     pub payload: Bytes,
-    /// Index entries to put (with their owner) and to remove.
+    /// Index entries to put (`Some`, with the object's ID) or to remove (`None`).
     pub index: Vec<(IndexKey, Option<Id>)>,
 }
 

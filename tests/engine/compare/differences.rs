@@ -44,11 +44,11 @@ const CONSTRAINT: Reason = SwarmKitBug("a malformed constraint is Unknown");
 const DURATION: Reason = SwarmKitBug("a malformed duration is Unknown");
 const UPDATE_CONFIG: Reason =
     SwarmKitBug("the rollback config is not checked, and NaN passes as a ratio");
-const LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
+const TEMPLATE_LABEL: Reason = SwarmKitBug("a template may not use the labels of its own spec");
 const ENUM: Reason = SwarmKitBug("unknown values of enumerations are stored");
 const PORT: Reason = SwarmKitBug("ports above 65535 are stored");
 const TICKS: Reason = SwarmKitBug("raft ticks that allow no election are accepted");
-const NAME: Reason = SwarmKitBug("a network name conflict is Unknown");
+const NAME_CONFLICT: Reason = SwarmKitBug("a network name conflict is Unknown");
 
 const NO_VOLUMES: Reason = OlderEngine("Docker Engine 20.10 has no cluster volumes");
 
@@ -67,13 +67,13 @@ pub const DIFFERENCES: &[Difference] = &[
     differs("unknown availability", Ok, InvalidArgument, ENUM),
     differs("constraint without operator", Unknown, InvalidArgument, CONSTRAINT),
     differs("constraint with blank key", Unknown, InvalidArgument, CONSTRAINT),
-    differs("template with a label of the spec", InvalidArgument, Ok, LABEL),
+    differs("template with a label of the spec", InvalidArgument, Ok, TEMPLATE_LABEL),
     differs("failure ratio NaN", Ok, InvalidArgument, UPDATE_CONFIG),
     differs("negative rollback delay", Ok, InvalidArgument, UPDATE_CONFIG),
     differs("published port 70000", Ok, InvalidArgument, PORT),
     differs("target port 70000", Ok, InvalidArgument, PORT),
     differs("election tick 1, heartbeat tick 10", Ok, InvalidArgument, TICKS),
-    differs("create network again", Unknown, AlreadyExists, NAME),
+    differs("create network again", Unknown, AlreadyExists, NAME_CONFLICT),
 
     differs("list volumes", Unimplemented, Ok, NO_VOLUMES),
 ];

@@ -21,7 +21,8 @@ pub fn setup_cases() -> Vec<Case> {
             ..Default::default()
         }),
         case("list clusters", |_| ListClustersRequest::default()),
-        // Wait until the node is listed as a reachable leader.
+        // Wait until the node is listed as a reachable leader. The summary shows its role, desired
+        // role, membership, availability (0 is active), labels and (is leader, reachability).
         case("list nodes", |_| ListNodesRequest::default())
             .until("Manager desired Manager Accepted 0 {} manager Some((true, Reachable))"),
     ];
@@ -64,6 +65,7 @@ fn secret_creation_cases() -> Vec<Case> {
         create_secret("secret with 511999 bytes", || {
             secret("big", &vec![7; SECRET_BYTES_MAX])
         }),
+        // "key" is the name of the secret that later cases use.
         create_secret("secret key", || secret("key", b"data")),
         create_secret("secret key again", || secret("key", b"other"))
             .expect_error("secret key already exists"),
@@ -93,6 +95,7 @@ fn config_creation_cases() -> Vec<Case> {
         create_config("config larger than a message", || {
             config("huge", &vec![7; TOO_LARGE_BYTES])
         }),
+        // "conf" is the name of the config that later cases use.
         create_config("config conf", || config("conf", b"data")),
         create_config("config conf again", || config("conf", b"other"))
             .expect_error("config conf already exists"),
@@ -129,6 +132,7 @@ fn secret_cases() -> Vec<Case> {
         get("get secret without ID", |_| String::new()),
         get("get secret that is missing", |_| MISSING_ID.to_owned()).expect_error("not found"),
         get("get secret", |objects| objects.secret("key").id),
+        // Each filter matches a different secret.
         case("list secrets as a union", |objects| ListSecretsRequest {
             filters: Some(list_secrets_request::Filters {
                 names: vec!["BIG".to_owned()],
@@ -228,6 +232,7 @@ fn config_cases() -> Vec<Case> {
     ]
 }
 
+/// Returns the cases for `Extension`, `Resource` and `Volume` objects.
 fn other_kind_cases() -> Vec<Case> {
     vec![
         case("get extension without ID", |_| {

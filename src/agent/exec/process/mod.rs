@@ -158,7 +158,7 @@ impl ProcessExecutor {
     }
 }
 
-/// Chooses and creates the root directories. An explicit `task_tmpfs` must be a tmpfs.
+/// Creates the parents of the per-task directories. An explicit `task_tmpfs` must be a tmpfs.
 fn create_root_dirs(config: &ProcessConfig) -> io::Result<RootDirs> {
     let control = config.worker_dir.join("run");
     files::create_directory(&control, 0o700)?;

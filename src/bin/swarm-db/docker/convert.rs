@@ -58,7 +58,7 @@ pub struct Summary {
     /// The number of objects by table.
     pub objects: BTreeMap<&'static str, u64>,
     pub object_bytes: u64,
-    /// Fields of a newer Engine, which `swarmd` drops when it updates their object.
+    /// Protobuf fields from a newer Engine, which `swarmd` drops when it updates their object.
     pub unknown_fields: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -172,8 +172,8 @@ struct Converter {
 }
 
 impl Converter {
-    /// Writes the target. Returns the takeover plan in either mode, because the plan lists the
-    /// members at the end of the source's log.
+    /// Writes the target. Returns a forced recovery plan, which only a takeover executes. Both
+    /// modes need its list of the members at the end of the source's log.
     fn write(
         &mut self,
         source: &mut Source,

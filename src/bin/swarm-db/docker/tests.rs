@@ -1,4 +1,5 @@
-//! Property tests of the log and snapshot readers. Setting `PROPTEST_CASES` randomizes the seed.
+//! Property tests of the readers of an Engine's raft log (etcd WAL) and snapshots. Setting
+//! `PROPTEST_CASES` randomizes the seed.
 
 use std::fs;
 
@@ -75,6 +76,10 @@ fn append_committed(writer: &mut Writer, indexes: std::ops::Range<u64>) {
     }
 }
 
+fn default_cases() -> ProptestConfig {
+    cases_divided_by(1)
+}
+
 /// Returns a configuration with the default number of cases divided by `cost`.
 fn cases_divided_by(cost: u32) -> ProptestConfig {
     let mut config = ProptestConfig::default();
@@ -92,7 +97,8 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     append_committed(&mut writer, 6..20);
     let first_segment = writer.cut(20);
     append_committed(&mut writer, 20..40);
-    // Limit mutations to this length: corruption near the end of the log looks like a torn write.
+    // Start mutations below this offset: corruption near the end of the log looks like a torn
+    // write.
     let synced = writer.segment.len();
     append_committed(&mut writer, 40..60);
     let files = [snapshot, first_segment, writer.flush().to_owned()];
@@ -102,7 +108,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
         anyhow::Ok((log, source.snapshot.map(|snapshot| snapshot.data)))
     };
     let expected = read().unwrap();
-    proptest!(cases_divided_by(1), |(file in 0..files.len(), mutation in Mutation::any())| {
+    proptest!(default_cases(), |(file in 0..files.len(), mutation in Mutation::any())| {
         let intact = fs::read(&files[file])?;
         fs::write(&files[file], mutation.apply(intact.clone(), synced))?;
         let result = read();
@@ -128,7 +134,7 @@ fn torn_write_keeps_all_earlier_entries() {
         fs::read(path).unwrap(),
         entries(&open(&writer).unwrap()).unwrap(),
     );
-    proptest!(cases_divided_by(1), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
+    proptest!(default_cases(), |(lost_sectors in vec(0..intact.len() / 512, 1..6))| {
         let mut torn = intact.clone();
         for sector in lost_sectors {
             torn[synced.max(sector * 512)..(sector + 1) * 512].fill(0);
@@ -166,11 +172,15 @@ proptest! {
         prop_assert_eq!(actual.iter().map(|entry| entry.term).collect::<Vec<_>>(), terms);
     }
 
+    /// `record` is an extra WAL record: its type (1 to 5 are valid, 6 is not) and three integer
+    /// fields. Mutations start within the first 32 bytes of a message.
     #[test]
     fn invalid_data_with_valid_checksums_never_panics(
         snapshot_mutation in prop::option::weighted(0.3, Mutation::any()),
         request_mutation in prop::option::of(Mutation::any()),
-        record in prop::option::of((1..7i64, vec(prop_oneof![4 => 0..9u64, 1 => Just(!0)], 3))),
+        record in prop::option::of(
+            (1..7i64, vec(prop_oneof![4 => 0..9u64, 1 => Just(u64::MAX)], 3))
+        ),
         takeover in any::<bool>(),
     ) {
         let mutate = |mutation: Option<Mutation>, bytes| match mutation {

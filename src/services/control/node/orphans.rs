@@ -1,8 +1,8 @@
 //! Orphaning of the tasks of removed nodes. No agent will report on these tasks again; the ORPHANED
 //! state lets the orchestrators replace them and the reaper delete them.
 //!
-//! Tasks are orphaned in the transaction that removes the node if they fit into one log entry, and
-//! in batches afterwards if not. If the leader fails in between, [`OrphanSweep`] completes the work
+//! If the tasks fit into one raft log entry, the transaction that removes the node orphans them.
+//! Otherwise later batches do. If the leader fails in between, [`OrphanSweep`] completes the work
 //! in the next leadership term.
 
 use std::collections::BTreeSet;

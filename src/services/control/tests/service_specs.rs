@@ -32,6 +32,7 @@ async fn create_modified(env: &Fixture, change: fn(&mut ServiceSpec)) -> String 
 /// A change to a valid spec, and the expected prefix of the status text.
 pub(super) type Case = (fn(&mut ServiceSpec), &'static str);
 
+/// Tries to create a service for each case and asserts the resulting status.
 pub(super) async fn check(env: &Fixture, cases: &[Case]) {
     for (index, (change, expected)) in cases.iter().enumerate() {
         let outcome = create_modified(env, *change).await;
@@ -385,6 +386,7 @@ async fn generic_runtimes() {
             "InvalidArgument: Generic runtime: invalid name",
         ),
         (
+            // The name is too short.
             |s| set_generic_runtime(s, "c", Some(("t", b"v"))),
             "InvalidArgument: Generic runtime: invalid name",
         ),
@@ -434,6 +436,7 @@ async fn templates() {
             invalid,
         ),
         (
+            // Only the values of variables are templates, not their names.
             |s| container_mut(s).env = strings(&["{{.Nothing.here}}=a", "{{.NotExpanded}}"]),
             "OK",
         ),
@@ -499,6 +502,7 @@ async fn endpoints() {
             duplicate,
         ),
         (
+            // Port 0 requests a dynamically assigned port, so it is never a duplicate.
             |s| set_endpoint(s, Vip, &[port(0, Ingress), port(0, Ingress)]),
             "OK",
         ),

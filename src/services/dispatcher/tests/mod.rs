@@ -140,7 +140,7 @@ struct Harness {
 }
 
 impl Harness {
-    /// Creates the cluster and nodes without starting a term.
+    /// Creates the cluster and nodes without starting a leadership term.
     async fn new(settings: Settings, nodes: &[(&str, NodeState)]) -> Harness {
         Harness::with_store(TestStore::new(), settings, nodes).await
     }
@@ -164,13 +164,14 @@ impl Harness {
         harness
     }
 
-    /// Creates the cluster and nodes and starts a term.
+    /// Creates the cluster and nodes and starts a leadership term.
     async fn leading(settings: Settings, nodes: &[(&str, NodeState)]) -> Harness {
         let mut harness = Harness::new(settings, nodes).await;
         harness.lead().await;
         harness
     }
 
+    /// Starts a leadership term. The receiver completes once the dispatcher accepts calls.
     fn start_term(&self) -> (RunningTerm, oneshot::Receiver<()>) {
         let cancel = CancellationToken::new();
         let term = Term {
@@ -185,7 +186,7 @@ impl Harness {
         (RunningTerm { cancel, task }, loaded)
     }
 
-    /// Starts a term and waits until the dispatcher is ready.
+    /// Starts a leadership term and waits until the dispatcher is ready.
     async fn lead(&mut self) {
         let (running_term, loaded) = self.start_term();
         loaded.await.unwrap();
@@ -233,6 +234,7 @@ impl Harness {
         self.get::<Task>(id).status.as_ref().unwrap().state()
     }
 
+    /// Returns the number of raft log entries that the store has written.
     fn log_entry_count(&self) -> usize {
         self.store.proposer().history().len()
     }
@@ -288,6 +290,7 @@ impl Harness {
         Ok(response.into_inner())
     }
 
+    /// Reports task statuses as the agent of `node_id`.
     async fn report(
         &self,
         node_id: &str,

@@ -69,8 +69,8 @@ pub(crate) fn may_roll_back(tx: &Tx, service: &Service) -> Result<bool, StoreErr
             .any(is_outdated))
 }
 
-/// Begins the update if restarting `task` is the first use of a new spec. The survey might
-/// otherwise find no outdated slot, and the new tasks would not be monitored.
+/// Begins the update if restarting `task` is the first use of a new spec. Restarts could otherwise
+/// replace all outdated tasks before the survey, leaving the new ones unmonitored.
 pub(super) fn begin_on_restart(
     tx: &mut Tx,
     service: &Service,
@@ -87,7 +87,7 @@ pub(super) fn begin_on_restart(
 /// All updates in progress.
 #[derive(Debug, Default)]
 pub struct Updates {
-    /// The runs by service ID. `by_time` and `due` index when each one next has work.
+    /// The runs by service ID. `by_time` and `due` both hold the time of each run's next work.
     runs: HashMap<String, Run>,
     by_time: BTreeSet<(Instant, String)>,
     due: HashMap<String, Instant>,
@@ -169,8 +169,8 @@ impl Updates {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes the due steps. Must be followed by [`Updates::settle`] or [`Updates::reload`], even if
-    /// there are none.
+    /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
+    /// [`Updates::reload`], even if there are none.
     pub fn plan(&mut self, now: Now) -> UpdatePass {
         let due = self
             .by_time
@@ -318,7 +318,7 @@ pub struct UpdateResults {
 
 #[derive(Debug)]
 enum Outcome {
-    Written,
+    StatusWritten,
     Slot(Progress),
     /// The service has changed or gone since the run began.
     Superseded,
@@ -328,7 +328,7 @@ impl Outcome {
     fn progress(&self) -> Option<&Progress> {
         match self {
             Outcome::Slot(progress) => Some(progress),
-            Outcome::Written | Outcome::Superseded => None,
+            Outcome::StatusWritten | Outcome::Superseded => None,
         }
     }
 }
@@ -385,7 +385,7 @@ fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Out
         }
         Step::Status(change) => {
             write_status(tx, &service, change, factory)?;
-            Ok(Outcome::Written)
+            Ok(Outcome::StatusWritten)
         }
     }
 }
@@ -431,7 +431,7 @@ fn write_status(
     tx.update(service).map(drop)
 }
 
-/// Describes the paused nodes that keep an outdated task of a global service, if there are any.
+/// Lists the nodes that a global service's update skipped because their availability is `pause`.
 pub(crate) fn describe_skipped_nodes(
     service: &Service,
     find_tasks: impl FnOnce(By) -> Result<Vec<Arc<Task>>, StoreError>,

@@ -82,6 +82,7 @@ fn running(mut task: Task, node_id: &str) -> Task {
     task
 }
 
+/// Returns a scheduler state that has observed these nodes and tasks, and the tasks' services.
 fn state(nodes: Vec<Node>, tasks: Vec<Task>) -> State {
     let mut state = State::default();
     let now = Instant::now();
@@ -95,7 +96,7 @@ fn state(nodes: Vec<Node>, tasks: Vec<Task>) -> State {
     state
 }
 
-/// Splits decisions into (task, node) placements and pending reasons by task.
+/// Splits decisions into (task, node) placements and, by task ID, the reasons for staying pending.
 fn summarize(decisions: &[Decision]) -> (Vec<(String, String)>, BTreeMap<String, String>) {
     let mut placed = Vec::new();
     let mut reasons = BTreeMap::new();

@@ -1,10 +1,11 @@
 //! Corrupt and missing files are either named in a startup error or, with `accept_log_loss`,
-//! discarded with a report.
+//! discarded with a report. "Log" means the raft log. `create_member(dir, n)` writes and applies
+//! entries 1 to `n`.
 
 use super::*;
 use crate::storage::tests::support::scaled;
 
-/// An offset within a log batch that is past the header, in the entry data.
+/// An offset within a raft-engine batch that is past the header, in the entry data.
 const INSIDE_ENTRY: usize = 30;
 
 #[test]
@@ -173,6 +174,7 @@ fn accept_log_loss_requires_single_voter() {
     let location = scan::locate(stores.log.dir(), 21).unwrap();
     let unapplied = scan::locate(stores.log.dir(), 31).unwrap();
     drop(stores);
+    // Truncate the log at an applied entry, and then at the unapplied one.
     for location in [location, unapplied] {
         let copy = TempDir::new().unwrap();
         copy_dir(temp.path(), copy.path());
@@ -216,6 +218,7 @@ fn corrupt_older_file_is_truncated_on_request() {
     let location = scan::locate(stores.log.dir(), 50).unwrap();
     drop(stores);
     assert!(location.file < *log_files(temp.path()).last().unwrap());
+    // Corrupt the batch's header.
     flip_bits(&location.file, location.offset as usize + 2, 0x80);
     let error = open(temp.path(), &options()).err().unwrap().to_string();
     assert!(error.contains(location.file.to_str().unwrap()), "{error}");
@@ -334,6 +337,7 @@ fn missing_truncated_or_foreign_file_never_loses_data_silently() {
     stores.db.flush().unwrap();
     stores.log.update_watermark().unwrap();
     drop(stores);
+    // Corrupts a copy. Returns true if it opens with all its data, and false if it is refused.
     let opens_after = |case: &str, corruption: &dyn Fn(&Path)| {
         let copy = TempDir::new().unwrap();
         copy_dir(template.path(), copy.path());

@@ -26,7 +26,7 @@ pub struct PolicyFlags {
     /// Tasks updated at the same time, 0 for all (default 1)
     #[arg(long)]
     update_parallelism: Option<u64>,
-    /// Pause after each updated task
+    /// Delay after each updated task
     #[arg(long, value_parser = parse_duration)]
     update_delay: Option<prost_types::Duration>,
     /// Time for which each new task is monitored for failure (default 5s)
@@ -38,7 +38,7 @@ pub struct PolicyFlags {
     /// Action when too many new tasks fail (default pause)
     #[arg(long, value_enum)]
     update_failure_action: Option<OnFailure>,
-    /// Whether the old task stops before the new one starts, or the new one runs first
+    /// Whether the old task stops before or after the new one starts
     #[arg(long, value_enum)]
     update_order: Option<Order>,
     /// As --update-parallelism, for a rollback
