@@ -110,6 +110,7 @@ mod tests {
         let before = clone.unix_secs();
         clock.set_offset(86_400);
         let shift_secs = clone.unix_secs() - before;
+        // Allow ten seconds of real time between the two readings.
         assert!((86_400..86_410).contains(&shift_secs), "{shift_secs}");
         clock.set_offset(i64::MIN);
         assert_eq!(clone.unix_secs(), 0);

@@ -31,7 +31,7 @@ use crate::storage::safety::{EpochHistory, OneShotFlag};
 use crate::storage::snapshot::Incoming;
 use crate::storage::{RaftStoreOptions, RaftStores, Store};
 
-/// The probe timeout of an ordinary start, which unresponsive peers delay by this much.
+/// The probe timeout of an ordinary start. An unresponsive peer delays the start by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The probe timeout with a recovery flag or at a new address, where overlooking a slow peer causes
 /// a split brain or lets a copied state directory run beside its original.
@@ -191,7 +191,7 @@ fn requested_recovery(
 ) -> Result<Request, ManagerError> {
     let mut restored = false;
     if let Some(data) = data {
-        record_used_flags(config, &mut data.log)?;
+        move_used_flag_markers(config, &mut data.log)?;
         restored = data.log.marker(RESTORED_MARKER)?.is_some();
     }
     let (request, flag) = if config.force_new_cluster {
@@ -208,7 +208,7 @@ fn requested_recovery(
 
 /// Moves records of used flags from the log, where they are written atomically with their effect,
 /// to the `safety/` directory, which outlives the log.
-fn record_used_flags(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
+fn move_used_flag_markers(config: &ManagerConfig, log: &mut RaftLog) -> Result<(), ManagerError> {
     for (marker, flag, is_given) in [
         (
             FORCED_MARKER,
@@ -286,10 +286,10 @@ async fn choose_mode(
     } else {
         RECOVERY_PROBE_TIMEOUT
     };
-    let mut engine_addrs = BTreeSet::new();
+    let mut possible_engine_addrs = BTreeSet::new();
     if request == Request::ForceNewCluster {
         let listed = members.iter().map(|member| member.addr.clone());
-        engine_addrs.extend(listed.filter(|addr| addrs.contains(addr)));
+        possible_engine_addrs.extend(listed.filter(|addr| addrs.contains(addr)));
     }
     let hello = Hello::default();
     // Peers need up to two election timeouts to notice that they have lost the quorum.
@@ -299,7 +299,7 @@ async fn choose_mode(
         let elapsed = start.elapsed();
         let (peers, engines) = tokio::join!(
             probe_all(&config.security, &hello, &addrs, timeout),
-            find_engines(&config.security, &engine_addrs, timeout),
+            find_engines(&config.security, &possible_engine_addrs, timeout),
         );
         let facts = StartFacts {
             request,
@@ -400,8 +400,8 @@ async fn rejoin(
         previous: history.last_raft_id(),
     };
     let is_requested = request == Request::Rejoin;
-    // The epoch and last term of a log that is not known to conflict with its group's.
-    let consistent_log = old.as_ref().ok().and_then(|OpenData { log, .. }| {
+    // The old log's epoch and last term, unless it is corrupt or a disk rollback was detected.
+    let old_epoch_and_term = old.as_ref().ok().and_then(|OpenData { log, .. }| {
         let is_consistent = log.marker(ROLLBACK_MARKER).ok()?.is_none();
         is_consistent.then_some((log.epoch().ok()?.id, log.last().term))
     });
@@ -432,7 +432,7 @@ async fn rejoin(
         .map_err(ManagerError::Rejoin)?;
     EpochHistory::record_epoch(&config.state_dir, admission.epoch.id, Some(&admission.via))?;
     let group_holds_all_entries =
-        consistent_log.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
+        old_epoch_and_term.is_some_and(|(epoch, term)| admission.epoch.was_forked_in(epoch, term));
     let kind = if group_holds_all_entries && !is_requested {
         Kind::Superseded
     } else {
@@ -544,7 +544,8 @@ fn store_raft_id(
     Ok(())
 }
 
-/// Makes this manager the only member of a new epoch.
+/// Makes this manager the only member of a new epoch. `detached` means that it runs a backup as a
+/// separate copy of a live cluster.
 async fn force_new_cluster(
     config: &ManagerConfig,
     mut data: OpenData,
@@ -572,12 +573,11 @@ async fn force_new_cluster(
         Ok(data)
     })
     .await?;
-    record_used_flags(config, &mut data.log)?;
+    move_used_flag_markers(config, &mut data.log)?;
     data.members.clear();
     Ok(data)
 }
 
-/// Starts the transport and the raft member.
 async fn launch(
     config: &ManagerConfig,
     data: OpenData,

@@ -1,6 +1,6 @@
 //! Leaving the cluster.
 //!
-//! `swarmd leave` connects to a socket in the state directory, which workers serve too. A manager
+//! `swarmd leave` connects to a socket that every node serves in its state directory. A manager
 //! first demotes itself, which fails if the cluster would lose its quorum. The node then removes
 //! its tasks, which may take a minute, and finally erases its state. If it crashes before erasing,
 //! it can be restarted and leave again.
@@ -159,7 +159,7 @@ fn is_version_conflict(status: &Status) -> bool {
     status.metadata().contains_key(METADATA_VERSION_STORED)
 }
 
-/// Erases the state of a node that has left; see [`quarantine::erase_node`]. Blocks.
+/// Erases the state of a node that has left its cluster; see [`quarantine::erase_node`]. Blocks.
 pub(crate) fn erase_state(state_dir: &StateDir) -> Result<(), LeaveError> {
     quarantine::erase_node(state_dir).map_err(LeaveError::StateDir)
 }

@@ -1,5 +1,5 @@
-//! The initial objects of a cluster: the cluster object with its network keys, the first manager's
-//! node, and the `ingress`, `bridge` and `host` networks.
+//! The initial objects of a cluster: the cluster object with its overlay network keys, the first
+//! manager's node, and the `ingress`, `bridge` and `host` networks.
 //!
 //! Every leader runs [`ensure_initial_objects`] at the start of its leadership term. It creates the
 //! missing objects in one transaction, and a failure ends the term.
@@ -28,7 +28,7 @@ const TASK_HISTORY_LIMIT: i64 = 5;
 const HEARTBEAT_PERIOD_SECONDS: i64 = 5;
 /// Lifetime of node certificates: 90 days.
 const CERTIFICATE_EXPIRY_SECONDS: i64 = 90 * 24 * 3600;
-/// Log entries between compactions.
+/// Raft log entries between compactions.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 
@@ -293,6 +293,7 @@ mod tests {
             read.unwrap()
         };
         let (clusters, networks, nodes) = objects();
+        // The networks are `ingress`, `bridge` and `host`.
         assert_eq!((clusters.len(), networks.len(), nodes.len()), (1, 3, 1));
         assert_eq!(nodes[0].role, NodeRole::Manager as i32);
         let [entry] = clusters[0].unlock_keys.as_slice() else {
@@ -305,7 +306,7 @@ mod tests {
             Some(key.clone())
         );
 
-        // A later term changes nothing, except that another leader adds its own node.
+        // A later leadership term changes nothing, except that another leader adds its own node.
         assert!(
             !ensure_initial_objects(&store.store(), &config("first"))
                 .await

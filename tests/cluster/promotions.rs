@@ -53,7 +53,7 @@ async fn unreachable_nodes_do_not_become_voters() {
     // The node list shows the two pending promotions as "Unknown".
     let listed = voters[0].ctl(&["node", "ls"]);
     assert_eq!(listed.matches("Unknown").count(), 2, "{listed}");
-    // A single manager with a pending unreachable node still accepts writes.
+    // A single manager still accepts writes while the promotions of unreachable nodes are pending.
     for node in &voters[1..] {
         let id = id_of(node);
         voters[0].ctl(&["node", "demote", "--wait", &id]);
@@ -90,7 +90,7 @@ async fn metrics_port_conflict_does_not_lose_quorum() {
     wait_converged(&[first, second]);
 }
 
-// The returning member's log lacks the entry that added the current leader.
+// The returning member's raft log lacks the entry that added the current leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn returning_member_finds_leader_that_joined_meanwhile() {
     let mut nodes = start_managers(3);
@@ -103,7 +103,7 @@ async fn returning_member_finds_leader_that_joined_meanwhile() {
         Swarmd::start(&flags)
     };
     nodes.push(joiner);
-    // Stop each leader gracefully until the new member leads.
+    // Stop each leader gracefully until the new member, `nodes[2]`, leads.
     for _ in 0..50 {
         let leader = leader_of(&nodes);
         if leader == 2 {

@@ -30,6 +30,7 @@ fn container_logs_reach_the_client() {
     (1..=1000).for_each(|n| assert_eq!(lines.next(), n.to_string()));
     // This changes nothing, but waits until the task is reported as running.
     manager.ctl(&["service", "scale", "web=1"]);
+    // Repeat, to catch a stream that only sometimes ends before its last lines.
     for _ in 0..scaled(200) {
         assert_eq!(
             manager.ctl(&["service", "logs", "--tail=2", "--raw", "web"]),

@@ -120,7 +120,7 @@ impl Group {
         eventually("get a manager's status", probe).await
     }
 
-    /// Returns the ready leader with the highest term.
+    /// Returns the ready leader with the highest raft term.
     pub async fn leader(&self) -> Option<usize> {
         let mut newest = None;
         for index in 0..self.nodes.len() {
@@ -155,8 +155,8 @@ impl Group {
         }
     }
 
-    /// Waits until all members are reachable voters and have caught up with the leader's commit
-    /// index as first polled. Returns the leader's position in `nodes`.
+    /// Waits until all members are reachable voters and have reached the first commit index that a
+    /// leader reports during this call. Returns the leader's position in `nodes`.
     pub async fn wait_converged(&self) -> usize {
         let started = Instant::now();
         let mut target_index = None;

@@ -1,7 +1,7 @@
 //! A fault-injecting network between local managers that needs no privileges.
 //!
 //! Each manager advertises a proxy in the test process, which identifies the dialling manager by
-//! the owner of its socket. A lost link behaves like packet loss: connections stay open and
+//! the owner of its socket. A `Lost` link behaves like packet loss: connections stay open and
 //! buffered data arrives if the link recovers in time.
 
 use std::collections::HashMap;
@@ -55,16 +55,18 @@ impl Network {
             links: watch::Sender::new([[Link::Open; MEMBERS_MAX]; MEMBERS_MAX]),
             members: Members::default(),
             owners: Arc::default(),
-            runtime: Some(runtime.expect("a runtime")),
+            runtime: Some(runtime.expect("build the runtime")),
         }
     }
 
     /// Adds a proxy for the member listening at `target` and returns the address to advertise.
     pub fn add(&self, state_dir: &Path, target: SocketAddr) -> SocketAddr {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address");
-        listener.set_nonblocking(true).expect("a listener");
-        let mut members = self.members.lock().expect("members");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind the proxy");
+        let address = listener.local_addr().expect("socket is bound");
+        listener
+            .set_nonblocking(true)
+            .expect("set non-blocking mode");
+        let mut members = self.members.lock().expect("lock is not poisoned");
         let member_index = members.len();
         assert!(member_index < MEMBERS_MAX, "too many members");
         members.push(state_dir.to_owned());
@@ -75,9 +77,9 @@ impl Network {
             members: self.members.clone(),
             owners: self.owners.clone(),
         };
-        let runtime = self.runtime.as_ref().expect("a runtime");
+        let runtime = self.runtime.as_ref().expect("runtime exists until drop");
         runtime.spawn(async move {
-            let listener = TcpListener::from_std(listener).expect("a listener");
+            let listener = TcpListener::from_std(listener).expect("register the listener");
             while let Ok((stream, from)) = listener.accept().await {
                 tokio::spawn(proxy.clone().serve(stream, from));
             }
@@ -85,6 +87,7 @@ impl Network {
         address
     }
 
+    /// Sets one direction. Members are numbered from 0, in the order in which they were added.
     pub fn set(&self, from: usize, to: usize, link: Link) {
         self.links.send_modify(|links| links[from][to] = link);
     }
@@ -130,7 +133,7 @@ struct Proxy {
 
 impl Proxy {
     async fn serve(self, client: TcpStream, source: SocketAddr) {
-        let to = client.local_addr().expect("an address");
+        let to = client.local_addr().expect("socket is bound");
         let owner = self
             .owners
             .find(&self.members, (source.port(), to.port()))
@@ -255,7 +258,7 @@ impl SocketOwners {
             let mut last = self.0.lock().await;
             if last.started < requested_at {
                 last.started = Some(Instant::now());
-                let members = members.lock().expect("members").clone();
+                let members = members.lock().expect("lock is not poisoned").clone();
                 last.owners = tokio::task::spawn_blocking(move || scan(&members))
                     .await
                     .ok()?;
@@ -285,7 +288,7 @@ fn scan(members: &[PathBuf]) -> HashMap<Ports, usize> {
         let owner = *by_inode.get(inode)?;
         Some(((port(local)?, port(remote)?), owner))
     };
-    let table = std::fs::read_to_string("/proc/net/tcp").expect("the TCP table");
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("read the TCP table");
     // Skip sockets in state 06 (TIME_WAIT), which make up most of the table.
     let open = table.lines().filter(|line| !line.contains(" 06 "));
     open.filter_map(parse).collect()

@@ -75,6 +75,7 @@ fn fields_are_written_in_field_number_order() {
         vote: Some(0),
         ..append_message()
     };
+    // The tags of fields 10, 11 and 13, each followed by a zero.
     let expected = [&APPEND_BYTES[..], &[0x50, 0x00, 0x58, 0x00, 0x68, 0x00]].concat();
     assert_eq!(message.encode_to_vec(), expected);
 }
@@ -108,6 +109,7 @@ fn nested(depth: usize) -> Vec<u8> {
 
 #[test]
 fn deeply_nested_messages_are_rejected() {
+    // prost's recursion limit is 100.
     assert!(raftpb::Message::decode(&nested(50)[..]).is_ok());
     let error = raftpb::Message::decode(&nested(200)[..]).unwrap_err();
     assert!(error.to_string().contains("recursion limit"), "{error}");
@@ -120,6 +122,7 @@ fn raft_id_lists_are_packed_only_where_swarmkit_packs_them() {
         removed: vec![1, 2],
         ..Default::default()
     };
+    // An unpacked list repeats its tag (0x10). A packed one has a single tag and a length.
     assert_eq!(snapshot.encode_to_vec(), [0x10, 1, 0x10, 2]);
     let packed = [0x12, 2, 1, 2];
     assert_eq!(ClusterSnapshot::decode(&packed[..]).unwrap(), snapshot);

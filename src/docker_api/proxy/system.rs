@@ -49,10 +49,10 @@ pub async fn version(backends: &Backends, uri: &str) -> Result<Response> {
 }
 
 pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
-    let (ours, engine) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
+    let (ours, engine_info) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
     let ours = ours?;
     let swarm = ours["Swarm"].clone();
-    let (mut info, extra_warnings) = match engine {
+    let (mut info, extra_warnings) = match engine_info {
         Ok(info) => (info, elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             (ours, vec![Value::from(format!("WARNING: {error}"))])

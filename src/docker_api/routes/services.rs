@@ -68,7 +68,7 @@ pub async fn inspect(client: Client, call: &Call, reference: &str) -> Result<Res
 
 pub async fn create(client: Client, call: &Call) -> Result<Response> {
     let mut spec = read_spec(&client, call).await?;
-    set_default_name(&mut spec, format!("service_{:.8}", ids::new_id()));
+    set_name_if_empty(&mut spec, format!("service_{:.8}", ids::new_id()));
     let warning = prepare_image(&mut spec, call, call.header("x-registry-auth")).await;
     let request = CreateServiceRequest { spec: Some(spec) };
     let response = client.control().create_service(request).await?;
@@ -94,7 +94,7 @@ pub async fn update(client: Client, call: &Call, reference: &str) -> Result<Resp
     let auth = registry_auth(call, &service)?;
     let current = service.spec.unwrap_or_default();
     keep_grpc_only_fields(&mut spec, &current);
-    set_default_name(&mut spec, current.annotations.unwrap_or_default().name);
+    set_name_if_empty(&mut spec, current.annotations.unwrap_or_default().name);
     // Task templates that differ in protobuf can have the same JSON, for example when swarmctl or
     // an Engine created the service. Keep the stored template, or scaling would restart every task.
     if spec.task.to_json() == current.task.to_json() {
@@ -156,7 +156,7 @@ fn keep_grpc_only_fields(spec: &mut ServiceSpec, stored: &ServiceSpec) {
     }
 }
 
-fn set_default_name(spec: &mut ServiceSpec, name: String) {
+fn set_name_if_empty(spec: &mut ServiceSpec, name: String) {
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = name;

@@ -68,7 +68,7 @@ async fn probe(security: &SecurityConfig, hello: &Hello, addr: &str) -> Option<P
         .await
     {
         Ok(response) => response.into_inner(),
-        // The only error that yields a report is the denial of a removed node.
+        // An error yields a report only if it says that this node was removed from the cluster.
         Err(status) => {
             return Some(PeerReport {
                 addr: addr.to_owned(),

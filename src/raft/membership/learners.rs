@@ -9,11 +9,11 @@ use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Append messages in flight to a learner. The raft thread reads a whole window from disk at once,
-/// so a large one would delay writes.
+/// Maximum append messages in flight to a learner. The raft thread reads the entries for all of
+/// them from disk at once, so a high limit would delay writes.
 pub const LEARNER_INFLIGHT_MAX: usize = 8;
-/// The multiple of the stall timeout granted to a connected learner that is installing a snapshot,
-/// during which it sends no reports.
+/// A connected learner gets this many stall timeouts to install a snapshot, because it sends no
+/// reports meanwhile.
 const INSTALL_TIMEOUT_FACTOR: u32 = 10;
 
 /// Adds a learner's report to a heartbeat response, in two fields that raft leaves unused there.
@@ -45,9 +45,9 @@ struct Learner {
     target_set_at: Instant,
 }
 
-/// The learners of the current term.
+/// The learners of the current raft term.
 pub struct Learners {
-    /// The longest time by which a learner may trail the commit index when it is promoted.
+    /// To be promoted, a learner must have applied all that was committed this long ago.
     lag_max: Duration,
     stall_timeout: Duration,
     learners: BTreeMap<u64, Learner>,

@@ -3,8 +3,8 @@
 //! The loop takes a batch per iteration. Whatever queues up during an fsync forms the next batch,
 //! which gives group commit without a timer. Every queue is bounded and pushing never blocks.
 //!
-//! A proposal's term is checked under the queue's lock, so no proposal of an old term can be queued
-//! after that term's transactions have been failed.
+//! A proposal's raft term is checked under the queue's lock, so no proposal of an old term can be
+//! queued after that term's transactions have been failed.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -30,7 +30,7 @@ const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
 const BATCH_PROPOSALS_MAX: usize = 1024;
 /// Proposal bytes per batch. A larger proposal is taken alone.
 const BATCH_PROPOSAL_BYTES_MAX: usize = 1024 * 1024;
-/// Queued peer messages. Raft retransmits what is dropped.
+/// Peer messages beyond this limit are dropped; raft retransmits them.
 const MESSAGES_MAX: usize = 4096;
 const BATCH_MESSAGES_MAX: usize = 1024;
 const REQUESTS_MAX: usize = 4096;
@@ -50,7 +50,8 @@ pub enum Request {
         to: u64,
         reply: crossbeam_channel::Sender<Result<HistoryPart, HistoryError>>,
     },
-    /// Re-encrypt the log with a new data key. Entries up to `durable` may be dropped.
+    /// Re-encrypt the log with a new data key. May compact up to `durable`, the store's synced
+    /// index. Replies with the entry count, or `None` if the log is too long to rewrite.
     Reseal {
         ring: DekRing,
         durable: u64,
@@ -60,7 +61,7 @@ pub enum Request {
     ReadIndex {
         reply: tokio::sync::oneshot::Sender<Result<u64, ProposeError>>,
     },
-    /// Change the configuration.
+    /// Change the raft membership.
     Change(Change),
     /// Transfer leadership. The reply is sent when the transfer starts.
     Transfer {
@@ -79,7 +80,8 @@ pub enum Request {
     },
     /// A peer has stored this many bytes of a snapshot.
     SnapshotProgress { raft_id: u64, bytes: u64 },
-    /// A peer lists this member as removed. Its term starts reveal whether the two logs diverged.
+    /// A peer lists this member as removed. Holds the first index of each term in the peer's log,
+    /// which reveals whether the two logs diverged.
     Removed(TermStarts),
 }
 
@@ -90,9 +92,9 @@ pub struct ApplyProgress {
     pub applied: u64,
     /// The cumulative in-memory size of all entries applied so far.
     pub applied_bytes: u64,
-    /// The number of terms that the state machine has begun.
+    /// The number of times the state machine has started to accept writes as the leader.
     pub terms_started: u64,
-    /// The applied index at the last sync.
+    /// The applied index at the state machine's last sync to disk.
     pub synced: u64,
     /// The write error, while the disk is full.
     pub disk_full_error: Option<String>,
@@ -136,8 +138,7 @@ struct State {
     messages: VecDeque<Message>,
     requests: VecDeque<Request>,
     progress: ApplyProgress,
-    /// The applier has reported since the last batch.
-    reported: bool,
+    has_new_report: bool,
     /// A stop was requested since the last batch.
     stop: bool,
     /// A stop was requested at any time.
@@ -228,7 +229,7 @@ impl Inbox {
     pub fn report(&self, change: impl FnOnce(&mut ApplyProgress)) {
         let mut state = self.state.lock();
         change(&mut state.progress);
-        state.reported = true;
+        state.has_new_report = true;
         self.wake_up(state);
     }
 
@@ -247,12 +248,10 @@ impl Inbox {
         self.state.lock().restriction = restriction;
     }
 
-    /// Returns whether a stop was requested.
     pub fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
 
-    /// Returns the last reported log retention.
     pub fn retention(&self) -> Retention {
         self.state.lock().progress.retention
     }
@@ -324,7 +323,7 @@ impl State {
         }
         (wake_on.messages && !self.messages.is_empty())
             || (wake_on.proposals && !self.proposals.is_empty())
-            || (wake_on.progress && self.reported)
+            || (wake_on.progress && self.has_new_report)
     }
 
     fn take(&mut self, wake_on: WakeOn) -> InboxBatch {
@@ -335,7 +334,7 @@ impl State {
         };
 
         batch.stop = std::mem::take(&mut self.stop);
-        self.reported = false;
+        self.has_new_report = false;
         if wake_on.messages {
             let count = self.messages.len().min(BATCH_MESSAGES_MAX);
             batch.messages = self.messages.drain(..count).collect();

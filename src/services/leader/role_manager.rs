@@ -340,7 +340,8 @@ mod tests {
     }
 
     impl FakeGroup {
-        /// Nodes `n1`, `n2`, … with raft IDs 1, 2, …; `n1` leads.
+        /// Creates one member per `reachable` flag: nodes `n1`, `n2`, … with raft IDs 1, 2, …; `n1`
+        /// leads.
         fn new(reachable: &[bool]) -> FakeGroup {
             let members = reachable.iter().zip(1..).map(|(reachable, id)| Member {
                 raft_id: id,
@@ -516,6 +517,7 @@ mod tests {
             ("n2", WORKER, MANAGER),
             ("n3", MANAGER, MANAGER),
         ];
+        // `n3` is unreachable, so removing `n2` would leave only one of two members reachable.
         let fixture = Fixture::new(FakeGroup::new(&[true, true, false]), &nodes).await;
         tokio::time::sleep(RETRY_DELAY_MAX * 3).await;
         assert_eq!(fixture.role("n2"), MANAGER);

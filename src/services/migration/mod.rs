@@ -43,7 +43,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for agents to reconnect. An Engine takes up to 8 s to stop its manager, and then waits
 /// up to 8 s for each address that it tries, which can exceed the heartbeat timeout.
 const RECONNECT_GRACE: Duration = Duration::from_secs(90);
-/// The most nodes that an error names.
+/// Maximum number of node names in an error message.
 const NAMES_MAX: usize = 10;
 
 /// The `Migration` gRPC service. As a leader service, it logs the stored protobuf fields that this
@@ -92,9 +92,9 @@ impl MigrationService {
         })
     }
 
-    /// Moves the workers' sessions off the Engine managers, and fails until all have moved. A worker
-    /// that cannot reach any `swarmd` returns to an Engine, and would be cut off by the demotion.
-    fn move_workers(&self, engine_ids: &[String]) -> Result<(), Status> {
+    /// Moves workers' sessions off the Engine managers. Fails if any has yet to reach a `swarmd`,
+    /// because the demotion could cut that worker off.
+    fn move_worker_sessions(&self, engine_ids: &[String]) -> Result<(), Status> {
         let workers = self
             .store
             .view(|tx| tx.find::<Node>(By::Role(NodeRole::Worker)));
@@ -129,7 +129,7 @@ impl MigrationService {
             .map_err(store_status)?;
         let engines = managers.iter().filter(|node| is_docker_engine(node));
         let engine_ids: Vec<String> = engines.map(|node| node.id.clone()).collect();
-        self.move_workers(&engine_ids)?;
+        self.move_worker_sessions(&engine_ids)?;
 
         let next_engine_member = || {
             let members = self.member.configuration();
@@ -152,7 +152,7 @@ impl MigrationService {
                         member.node_id
                     ))
                 })?;
-            // An Engine erases its raft data only if it learns of the removal before the demotion.
+            // Wait for its manager to stop: if demoted before that, an Engine keeps its raft data.
             let stopped = async {
                 while connect_manager(&self.security, &member.addr).await.is_ok() {
                     tokio::time::sleep(STOP_POLL_INTERVAL).await;

@@ -116,10 +116,10 @@ pub struct ListedBackup {
     pub status: BackupStatus,
 }
 
-/// A backup's status, judging by its name and `BACKUP` file.
+/// A backup's status, judging by its directory name and its manifest file (`BACKUP`).
 #[derive(Debug, Clone)]
 pub enum BackupStatus {
-    /// Finished. `manifest` is `None` for a sealed backup.
+    /// Finished. `manifest` is `None` if the backup is encrypted.
     Complete {
         label: Box<Label>,
         manifest: Option<Box<Manifest>>,
@@ -136,7 +136,7 @@ impl ListedBackup {
     }
 }
 
-/// Lists the backups in a directory, oldest first. Ignores other names and a missing directory.
+/// Lists the backups in a directory, oldest first. A missing directory counts as empty.
 pub fn list(directory: &Path) -> Result<Vec<ListedBackup>, BackupError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -11,6 +11,7 @@ fn ring() -> DekRing {
     DekRing::single(Dek::from_bytes(&[7; 32]).unwrap())
 }
 
+/// Returns the log's owner. Its raft ID, 11, is also the vote in most hard states below.
 fn identity() -> Identity {
     Identity {
         raft_id: 11,
@@ -69,7 +70,8 @@ impl Fixture {
             .log
     }
 
-    /// Sets the applied index in the closed database.
+    /// Sets the applied index in RocksDB, which must be closed. A compacted log reopens only if the
+    /// compacted entries count as applied.
     fn set_applied(&self, index: u64, term: u64) {
         let path = self.temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &self.options.db).unwrap();
@@ -279,6 +281,7 @@ fn fully_compacted_log_accepts_appends() {
 
 #[test]
 fn reset_restarts_log_after_snapshot() {
+    // The log is empty, ends before the snapshot's index (50), or ends after it.
     for last in [0, 9, 60] {
         let fixture = Fixture::new();
         let mut log = fixture.log_with_entries(last);
@@ -369,6 +372,7 @@ fn purging_bounds_the_directory() {
     while next < total {
         log.append(&entries(next..next + 500, 1), None).unwrap();
         next += 500;
+        // Every 10,000 entries; `next` starts at 2.
         if next % 10_000 == 2 {
             log.compact(next - 500).unwrap();
             log.purge().unwrap();
@@ -424,7 +428,7 @@ fn resident_bytes() -> u64 {
 #[test]
 fn tiny_entries_need_little_memory() {
     let total = scaled(2_000_000);
-    let allowed = scaled(300) * (1 << 20);
+    let allowed_bytes = scaled(300) * (1 << 20);
     let fixture = Fixture::new();
     let mut log = fixture.log_with_entries(1);
     let before = resident_bytes();
@@ -440,7 +444,10 @@ fn tiny_entries_need_little_memory() {
     }
     let growth = resident_bytes().saturating_sub(before);
     println!("{total} entries take {} KiB of memory", growth >> 10);
-    assert!(growth < allowed, "{growth} bytes, {allowed} allowed");
+    assert!(
+        growth < allowed_bytes,
+        "{growth} bytes, {allowed_bytes} allowed"
+    );
     // The entries that a compaction keeps are still readable.
     let last = log.last_index();
     log.compact(last - 500).unwrap();
@@ -459,8 +466,8 @@ mod failpoints {
         let scenario = fail::FailScenario::setup();
         let fixture = Fixture::new();
         let mut log = fixture.log_with_entries(9);
-        for point in ["log::write::no_space", "log::write::short"] {
-            fail::cfg(point, "return").unwrap();
+        for failpoint in ["log::write::no_space", "log::write::short"] {
+            fail::cfg(failpoint, "return").unwrap();
             let last = log.last_index();
             for _ in 0..3 {
                 let error = log
@@ -470,7 +477,7 @@ mod failpoints {
                 assert_eq!(log.last_index(), last);
                 assert_entries(&log, &entries(1..=last, 1));
             }
-            fail::remove(point);
+            fail::remove(failpoint);
             log.append(&entries(last + 1..=last + 2, 1), None).unwrap();
         }
         drop(log);

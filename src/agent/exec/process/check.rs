@@ -27,7 +27,7 @@ async fn try_run(spawn: Spawn, timeout: Duration) -> io::Result<bool> {
     Ok(process.0.wait()?.success())
 }
 
-/// A check process that is killed on drop.
+/// A health check's process. If it is still running on drop, its process group is killed.
 struct CheckProcess(Child);
 
 impl Drop for CheckProcess {

@@ -37,7 +37,7 @@ enum Program {
 
 /// A manager that runs no tasks itself. It is killed when dropped.
 pub struct Manager {
-    /// The address of the remote port.
+    /// The TCP address at which other nodes reach this manager.
     pub addr: SocketAddr,
     pub control_socket: PathBuf,
     metrics_addr: SocketAddr,
@@ -171,7 +171,7 @@ impl Manager {
         self.state_dir.with_extension("log")
     }
 
-    /// Fails with the end of the log if the process has exited without [`Self::kill`].
+    /// Fails, quoting the end of its stderr, if the process has exited without [`Self::kill`].
     pub(super) fn ensure_not_crashed(&self) -> anyhow::Result<()> {
         // `/proc` reports no memory use for a process that has exited.
         if self.process.is_none() || self.usage().is_ok() {

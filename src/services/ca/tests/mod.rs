@@ -38,7 +38,7 @@ struct CaFixture {
     cluster: TestCluster,
     store: TestStore,
     manager: TestNode,
-    run: Option<SigningTaskHandle>,
+    signing_task: Option<SigningTaskHandle>,
 }
 
 struct SigningTaskHandle {
@@ -57,7 +57,7 @@ impl CaFixture {
             service,
             store,
             manager: node,
-            run: None,
+            signing_task: None,
             cluster,
         };
         let object = authority.cluster_object();
@@ -87,13 +87,13 @@ impl CaFixture {
         };
         let task = tokio::spawn(self.service.run(term, Ready(loaded)));
         ready.await.unwrap();
-        self.run = Some(SigningTaskHandle { cancel, task });
+        self.signing_task = Some(SigningTaskHandle { cancel, task });
     }
 
     async fn stop(&mut self) {
-        let run = self.run.take().unwrap();
-        run.cancel.cancel();
-        run.task.await.unwrap().unwrap();
+        let handle = self.signing_task.take().unwrap();
+        handle.cancel.cancel();
+        handle.task.await.unwrap().unwrap();
     }
 
     fn cluster_object(&self) -> Cluster {
@@ -142,6 +142,7 @@ impl CaFixture {
         update.await.unwrap();
     }
 
+    /// Requests a certificate, with availability `Drain`. Does not wait for it to be signed.
     async fn issue(
         &self,
         caller: Caller,
@@ -160,6 +161,7 @@ impl CaFixture {
         Ok(response.into_inner())
     }
 
+    /// Calls `NodeCertificateStatus`, which blocks while the certificate is pending.
     async fn status(&self, node_id: &str) -> Result<NodeCertificateStatusResponse, Status> {
         let request = Request::new(NodeCertificateStatusRequest {
             node_id: node_id.to_owned(),
@@ -167,7 +169,7 @@ impl CaFixture {
         let response = self.service.node_certificate_status(request);
         let response = tokio::time::timeout(TIMEOUT, response)
             .await
-            .expect("a response");
+            .expect("status call returns in time");
         Ok(response?.into_inner())
     }
 
@@ -223,7 +225,7 @@ fn anonymous_at(address: &str) -> Caller {
 }
 
 /// Returns a caller that is authenticated as this node.
-fn member(node_id: &str, role: NodeRole) -> Caller {
+fn node_caller(node_id: &str, role: NodeRole) -> Caller {
     Caller {
         node_id: node_id.into(),
         role: Some(role),
@@ -241,13 +243,13 @@ fn issuance_status(state: State) -> Option<IssuanceStatus> {
 #[tokio::test]
 async fn token_determines_role() {
     let authority = CaFixture::running().await;
-    for (token, role, unit) in [
+    for (token, role, org_unit) in [
         (WORKER_TOKEN, NodeRole::Worker, "swarm-worker"),
         (MANAGER_TOKEN, NodeRole::Manager, "swarm-manager"),
     ] {
         let (node_id, certificate) = authority.join(token).await;
         assert_eq!(certificate.common_name, node_id);
-        assert_eq!(certificate.units, [unit]);
+        assert_eq!(certificate.units, [org_unit]);
         assert_eq!(certificate.organizations.join(","), authority.cluster.id);
         let node = authority.node(&node_id);
         assert_eq!(node.role(), role);
@@ -290,7 +292,7 @@ async fn renewal_uses_stored_role() {
     let authority = CaFixture::running().await;
     let (node_id, _) = authority.join(WORKER_TOKEN).await;
     let csr = new_csr();
-    let caller = member(&node_id, NodeRole::Worker);
+    let caller = node_caller(&node_id, NodeRole::Worker);
     let response = authority.issue(caller.clone(), &csr, "").await.unwrap();
     assert_eq!(response.node_id, node_id);
     assert_eq!(response.node_membership, Membership::Accepted as i32);
@@ -346,7 +348,7 @@ async fn malformed_csr_fails_asynchronously() {
     assert!(response.certificate.unwrap().certificate.is_empty());
     // The node may retry after a failure.
     let csr = new_csr();
-    let caller = member(&accepted.node_id, NodeRole::Worker);
+    let caller = node_caller(&accepted.node_id, NodeRole::Worker);
     authority.issue(caller, &csr, "").await.unwrap();
     authority
         .wait_for_certificate(&accepted.node_id, &csr)

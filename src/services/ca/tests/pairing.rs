@@ -41,7 +41,7 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     authority.change_cluster(set_token).await;
     let (worker_id, _) = authority.join(&token).await;
     let (manager_id, _) = authority.join(MANAGER_TOKEN).await;
-    let worker = member(&worker_id, NodeRole::Worker);
+    let worker = node_caller(&worker_id, NodeRole::Worker);
     // Joins as an Engine would. Returns the ID of the `swarmd` node that the new node is paired
     // with, "unpaired" if there is none, or `None` if the join is rejected.
     let partner_after_join = async |token: &str| {
@@ -67,7 +67,7 @@ async fn alias_pairs_one_new_worker_and_needs_a_valid_token() {
     assert_eq!(partner_after_join(&alias).await, None);
 
     // Neither a worker that is already paired nor a manager gets a partner.
-    for ineligible in [worker, member(&manager_id, NodeRole::Manager)] {
+    for ineligible in [worker, node_caller(&manager_id, NodeRole::Manager)] {
         let alias = exchange(&authority, ineligible, &token).await.unwrap();
         assert_eq!(partner_after_join(&alias).await.unwrap(), "unpaired");
     }

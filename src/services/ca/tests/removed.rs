@@ -26,7 +26,7 @@ async fn remove(control: &ControlService, node_id: &str) {
     });
     request
         .extensions_mut()
-        .insert(member("operator", NodeRole::Manager));
+        .insert(node_caller("operator", NodeRole::Manager));
     control.remove_node(request).await.unwrap();
 }
 

@@ -429,7 +429,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     let signer_reloaded = async {
         let csr = new_csr();
         loop {
-            let caller = member(manager.security.current().node_id(), NodeRole::Manager);
+            let caller = node_caller(manager.security.current().node_id(), NodeRole::Manager);
             let id = authority.issue(caller, &csr, "").await.unwrap().node_id;
             let response = authority.status(&id).await.unwrap();
             let bundle = response.certificate.unwrap().certificate;

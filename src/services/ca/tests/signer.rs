@@ -37,7 +37,7 @@ async fn status_call_ends_on_deadline_or_stop() {
     tokio::task::yield_now().await;
     authority.stop().await;
     let error = waiting.await.unwrap().unwrap_err();
-    // The code depends on whether the call started before the stop.
+    // The status code depends on whether the call started before the stop.
     assert!(
         matches!(error.code(), Code::Cancelled | Code::Aborted),
         "{error:?}"
@@ -60,7 +60,7 @@ async fn signer_starts_and_stops() {
         authority.status("any").await.unwrap_err().code(),
         Code::Aborted
     );
-    // The root is served even while the signer is stopped.
+    // The root certificate is served even while the signer is stopped.
     let root = authority
         .service
         .get_root_ca_certificate(Request::new(Default::default()))
@@ -151,10 +151,10 @@ async fn unusable_root_makes_ca_unavailable() {
     authority
         .change_cluster(|cluster| root_mut(cluster).ca_key = key)
         .await;
-    let mut accepted = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
-    while accepted.is_err() {
+    let mut result = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
+    while result.is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        accepted = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
+        result = authority.issue(anonymous(), &new_csr(), WORKER_TOKEN).await;
     }
     // A later bad key leaves the loaded signer in place.
     authority
@@ -168,8 +168,8 @@ async fn unusable_root_makes_ca_unavailable() {
 async fn failed_signer_load_is_retried() {
     let authority = CaFixture::stopped().await;
     let shared = authority.service.shared.clone();
-    let run = SigningGuard::start(shared.clone()).unwrap();
-    let mut signing = SigningLoop::new(shared, run.term.clone());
+    let guard = SigningGuard::start(shared.clone()).unwrap();
+    let mut signing = SigningLoop::new(shared, guard.term.clone());
     let clock = authority.manager.security.clock();
     clock.set_offset(-24 * 3600);
     let start = Now::system();
@@ -196,11 +196,11 @@ async fn failed_signer_load_is_retried() {
 #[tokio::test]
 async fn lifetime_change_applies_without_a_restart() {
     let authority = CaFixture::running().await;
-    let hours = |certificate: X509| {
+    let lifetime_hours = |certificate: X509| {
         // Subtract the hour of backdating.
         (certificate.not_after - certificate.not_before) / 3600 - 1
     };
-    assert_eq!(hours(authority.join(WORKER_TOKEN).await.1), 2160);
+    assert_eq!(lifetime_hours(authority.join(WORKER_TOKEN).await.1), 2160);
     // A lifetime below the minimum of one hour falls back to the default of 2160 hours.
     for (seconds, expected) in [(7200, 2), (60, 2160)] {
         let change = move |cluster: &mut Cluster| {
@@ -213,7 +213,7 @@ async fn lifetime_change_applies_without_a_restart() {
         authority.change_cluster(change).await;
         // The signer reloads asynchronously.
         let reloaded = async {
-            while hours(authority.join(WORKER_TOKEN).await.1) != expected {
+            while lifetime_hours(authority.join(WORKER_TOKEN).await.1) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };

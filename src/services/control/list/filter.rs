@@ -2,8 +2,8 @@
 //!
 //! The values of one filter are ORed. For nodes, tasks, services, networks, clusters and volumes,
 //! different filters are ANDed; the first non-empty one selects the index and thus the result
-//! order. For secrets, configs and resources, the name, name prefix and ID prefix filters are ORed,
-//! and names are case-insensitive.
+//! order. For secrets, configs and `Resource` objects, the name, name prefix and ID prefix filters
+//! are ORed, and names are case-insensitive.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -43,7 +43,7 @@ impl<'a> Values<'a> {
         self.is_empty() || self.values.iter().any(|prefix| value.starts_with(prefix))
     }
 
-    /// Returns a selector for objects that match any of the values, or `None` if there are none.
+    /// Returns a selector for objects that match any of the values, or `None` without values.
     pub fn selector(&self, by: impl Fn(String) -> By) -> Option<By> {
         any_of(self.values.iter().cloned().map(by))
     }

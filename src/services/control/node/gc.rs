@@ -5,7 +5,7 @@
 //! therefore removes nodes that have not registered within [`REGISTRATION_TIMEOUT`] and revokes
 //! their certificates. Raft members are never removed.
 //!
-//! A machine that leaves and rejoins also gets a new ID. If the cluster sets
+//! A machine that leaves and joins again also gets a new ID. If the cluster sets
 //! [`DOWN_NODE_RETENTION_LABEL`], workers without runnable tasks are removed after being down for
 //! that long. Otherwise they remain until `swarmctl node prune`.
 
@@ -62,7 +62,7 @@ impl LeaderService for NodeGc {
 }
 
 /// Removes nodes whose registration timeout or down-node retention has expired at `now`. Also
-/// purges expired revocations among those that overflowed from the cluster object.
+/// purges expired certificate revocations that are stored outside the cluster object.
 pub(crate) async fn sweep(
     store: &Store,
     membership: &dyn MembershipView,

@@ -82,6 +82,7 @@ async fn new_period_applies_from_next_heartbeat() {
         .await;
     tokio::time::sleep(millis(1)).await;
     let period = harness.heartbeat("n1", &session_id).await.unwrap();
+    // 100 ms plus up to 10% of jitter.
     assert!(period < millis(110), "{period:?}");
 }
 
@@ -171,6 +172,7 @@ async fn new_leader_marks_nodes_unknown_unless_down() {
     harness.heartbeat("ready", &session_id).await.unwrap();
     tokio::time::sleep(seconds(13)).await;
     harness.heartbeat("ready", &session_id).await.unwrap();
+    // 26 s have passed, which is less than six periods. 34 s is more.
     assert_eq!(harness.node_status("silent"), unknown);
     tokio::time::sleep(seconds(8)).await;
     let down = (NodeState::Down, UNKNOWN_TIMEOUT_MESSAGE.to_owned());
@@ -223,6 +225,7 @@ async fn node_behind_a_hung_follower_has_time_to_reconnect() {
 #[tokio::test(start_paused = true)]
 async fn calls_fail_until_nodes_are_marked_unknown() {
     let mut harness = Harness::new(Settings::default(), &[("n1", NodeState::Ready)]).await;
+    // Keep the write that marks the nodes as unknown from committing.
     harness.store.hold();
     let (running_term, mut loaded) = harness.start_term();
     tokio::time::sleep(seconds(10)).await;
@@ -240,7 +243,7 @@ async fn calls_fail_until_nodes_are_marked_unknown() {
 async fn manager_stall_does_not_expire_nodes() {
     let harness = Harness::leading(Settings::default(), &[("n1", NodeState::Unknown)]).await;
     let (session_id, _feed) = harness.register("n1").await;
-    // Simulate a one-minute stall.
+    // Simulate a one-minute stall: unlike `sleep`, `advance` moves the clock in one jump.
     tokio::time::advance(seconds(60)).await;
     tokio::time::sleep(seconds(5)).await;
     harness.heartbeat("n1", &session_id).await.unwrap();
@@ -345,13 +348,16 @@ async fn leader_change_does_not_restart_the_orphaning_delay() {
     harness.create(down).await;
     harness.create(task("t1", "n1", TaskState::Running)).await;
     harness.lead().await;
-    let left = harness
+    let remaining = harness
         .dispatcher
         .node_report("n1")
         .unwrap()
         .deadline_in
         .unwrap();
-    assert!(left <= seconds(60) && left > seconds(30), "{left:?}");
+    assert!(
+        remaining <= seconds(60) && remaining > seconds(30),
+        "{remaining:?}"
+    );
     tokio::time::sleep(seconds(62)).await;
     assert_eq!(harness.task_state("t1"), TaskState::Orphaned);
 }
@@ -409,7 +415,7 @@ async fn local_agent_uses_manager_address() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changing_address_is_not_a_duplicate() {
+async fn address_change_is_not_reported_as_duplicate_node() {
     let harness = Harness::leading(without_rate_limit(), &[("n1", NodeState::Unknown)]).await;
     let register_from = async |address: &str| {
         let mut request = request_from("n1", SessionRequest::default());
@@ -424,7 +430,7 @@ async fn changing_address_is_not_a_duplicate() {
         tokio::time::sleep(millis(1)).await;
         assert_eq!(harness.node_status("n1"), (NodeState::Ready, String::new()));
     }
-    // Replacing a session that is still open indicates a duplicate.
+    // Replacing a session that is still open indicates two machines with the same node ID.
     let mut feeds = Vec::new();
     for address in addresses {
         feeds.push(register_from(address).await);

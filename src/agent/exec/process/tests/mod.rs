@@ -117,6 +117,7 @@ fn shell(script: &str) -> ContainerSpec {
     }
 }
 
+/// Builds the task with ID `t`, in slot 3 of the service `web`.
 fn task(spec: ContainerSpec) -> Task {
     Task {
         id: "t".to_owned(),
@@ -134,6 +135,7 @@ fn task(spec: ContainerSpec) -> Task {
     }
 }
 
+/// Builds an exit error. After a signal, `code` is 128 plus its number: 137 for SIGKILL (9).
 fn exit_error(code: i32, signal: Option<i32>) -> TaskError {
     TaskError::Exit {
         code,
@@ -244,14 +246,14 @@ async fn shutdown_is_graceful_then_forced() {
 #[tokio::test]
 async fn descendants_are_killed_on_exit() {
     let host = Host::new();
-    let script = "setsid sh -c 'echo $$ > left; exec sleep 300' & \
-                  while ! [ -s left ]; do sleep 0.01; done; exit 0";
+    let script = "setsid sh -c 'echo $$ > pid; exec sleep 300' & \
+                  while ! [ -s pid ]; do sleep 0.01; done; exit 0";
     let controller = host.controller(task(shell(script))).await;
     assert_eq!(run(&*controller).await, Ok(()));
-    let pid = std::fs::read_to_string(host.task_dir().join("left")).unwrap();
+    let pid = std::fs::read_to_string(host.task_dir().join("pid")).unwrap();
     assert!(
         record::ProcessId::of(pid.trim().parse().unwrap()).is_err(),
-        "the daemon is gone"
+        "the descendant is gone"
     );
 }
 
@@ -334,14 +336,15 @@ async fn cancelled_start_is_stopped_reliably() {
         let controller = host.controller(task(shell("exec sleep 300"))).await;
         controller.prepare().await.unwrap();
         let start = controller.start();
-        let interrupted = tokio::time::timeout(Duration::from_micros(timeout_us), start).await;
+        let start_result = tokio::time::timeout(Duration::from_micros(timeout_us), start).await;
         controller.shutdown().await.unwrap();
         let workspace = host.executor().shared.roots.workspace("t").unwrap();
         // The task is cancelled or has exited, and can never run again.
         match workspace.phase().unwrap() {
             workspace::Phase::NotStarted => {
-                assert!(workspace.control.is_cancelled(), "{interrupted:?}")
+                assert!(workspace.control.is_cancelled(), "{start_result:?}")
             }
+            // Signal 15 is SIGTERM.
             workspace::Phase::Exited(exit) => assert_eq!(exit.signal, Some(15)),
             other => panic!("{other:?}"),
         }
@@ -421,6 +424,7 @@ async fn environment_matches_spec() {
     ];
     let mut task = task(spec);
     task.endpoint = Some(Endpoint {
+        // For published port 0, the executor picks a free port.
         ports: [(80, 8080), (81, 0)]
             .map(|(target_port, published_port)| PortConfig {
                 target_port,
