@@ -15,8 +15,8 @@ const VERSIONS: [&str; 2] = ["rocksdb >= 7.8", "rocksdb < 8"];
 /// Libraries that distributions build RocksDB against. LZ4 comes from `lz4-sys`.
 const COMPRESSION_LIBRARIES: [&str; 4] = ["snappy", "z", "bz2", "zstd"];
 
-/// Number of translation units. Parsing headers dominates the build, so merging the 300 source
-/// files, as RocksDB's own unity build does, is several times faster.
+/// Number of translation units. Header parsing dominates, so the build is several times faster with
+/// the 300 source files merged, as in RocksDB's own unity build.
 const TRANSLATION_UNITS: usize = 6;
 
 /// Tells Cargo which library to link, after compiling it if necessary.

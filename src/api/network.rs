@@ -199,6 +199,7 @@ mod tests {
 
     #[test]
     fn validate_enforces_subnet_and_port_limits() {
+        // An empty string or 0 selects the default.
         for (pool, subnet_size, data_path_port, ingress, valid) in [
             ("", 0, 0, "", true),
             ("10.1.0.0/16", 16, 1024, "10.2.0.0/29", true),

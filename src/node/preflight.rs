@@ -22,7 +22,7 @@ use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::safety::{FlagState, OneShotFlag};
 use crate::storage::state_dir::{StateDir, StateDirError};
 
-/// The timeout for probing `--join-addr` when a node that has already joined starts.
+/// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same limit with `--rejoin`, which cannot proceed without that manager anyway.
@@ -106,7 +106,7 @@ pub async fn check_join_flags(
     } else {
         PROBE_TIMEOUT
     };
-    // The other side of a split brain cannot remove a manager from this side.
+    // Ignore a removal in another epoch: it was made by the other side of a split brain.
     let is_removed_in_own_epoch = |conflict: &Conflict| match conflict {
         Conflict::Removed { epoch } => {
             local_epoch(dir, security).map(|local| local.is_none_or(|local| local == *epoch))
@@ -125,8 +125,8 @@ pub async fn check_join_flags(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
-            // A locked node's task records move too (`Kind::Node`): the new identity lacks the
-            // unlock key that opens them.
+            // A locked node's task records are quarantined too (`Kind::Node`): the new identity
+            // lacks the unlock key that opens them.
             let locked = security.key_file().kek().key().is_some();
             quarantine::create(dir, if locked { Kind::Node } else { Kind::Removed })?;
             if is_rejoin {
@@ -206,7 +206,7 @@ fn local_epoch(dir: &StateDir, security: &SecurityConfig) -> Result<Option<u64>,
     .map_err(|error| PreflightError::UnreadableLog(error.into()))
 }
 
-/// Calls `read` with the raft log of a stopped manager. Blocks.
+/// Calls `read` with the raft log of a stopped manager. Does blocking I/O.
 pub(super) fn read_log<T>(
     dir: &StateDir,
     security: &SecurityConfig,

@@ -1,5 +1,5 @@
 //! Manager failover with a Docker Engine worker. The node is never marked down, its containers keep
-//! running, and it can join through any manager.
+//! running, and the Engine can join through any manager.
 
 use crate::harness::engine::{Engine, IMAGE};
 use crate::harness::members::{leader_of, start_managers, wait_converged};
@@ -137,8 +137,8 @@ pub fn node_version(manager: &Swarmd, id: &str) -> Result<u64, String> {
     text.parse().map_err(|_| node.to_string())
 }
 
-/// Waits until a new leader has marked the node unknown, which raises its version above `before`,
-/// and then ready.
+/// Waits until a new leader has marked the node unknown and then ready. `before` is the node's
+/// version under the old leader.
 pub fn wait_reregistered(manager: &Swarmd, id: &str, before: u64) {
     wait_for(
         "the Engine has registered again",
@@ -224,6 +224,6 @@ fn engine_survives_manager_failover() {
     for manager in &managers {
         engine.docker(&["swarm", "leave"]);
         let new_id = join(&engine, &token, manager);
-        assert_ne!(new_id, id, "a node that rejoins gets a new ID");
+        assert_ne!(new_id, id, "a node that left gets a new ID");
     }
 }

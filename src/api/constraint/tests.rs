@@ -119,12 +119,14 @@ fn attributes_and_labels_match() {
         ("node.platform.arch==x86_64", true),
         ("node.platform.arch==amd64", false),
         ("node.labels.region==eu", true),
+        // Label names are case-sensitive, unlike their prefixes and values.
         ("node.labels.Region==eu", false),
         ("node.labels.Region!=eu", true),
         ("Node.Labels.region==eu", true),
         ("engine.labels.disk==SSD", true),
         ("engine.labels.region==eu", false),
         ("node.labels.disk==ssd", false),
+        // An empty label name or an unknown key satisfies neither operator.
         ("node.labels.==x", false),
         ("node.labels.!=x", false),
         ("engine.labels.!=x", false),
@@ -200,6 +202,7 @@ fn ip_matches_addresses_and_networks() {
 
 #[test]
 fn case_folding_is_unicode() {
+    // U+017F is the long s, and U+212A is the Kelvin sign.
     assert!(equals_ignoring_case("masse", "Ma\u{17f}\u{17f}e"));
     assert!(equals_ignoring_case("kelvin", "\u{212a}elvin"));
     assert!(equals_ignoring_case("ΣΑΣ", "σας"));

@@ -124,7 +124,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
                 let daemon = daemon_config(&cli.node)?;
                 build_runtime()?.block_on(run_node(daemon, cli.node, backups, cli.keys))
             });
-            // The daemon does this too, but the start may have failed before it ran.
+            // A failed start uses up `--force-new-cluster`, even if the daemon never ran.
             if result.as_ref().ok() != Some(&ExitCode::SUCCESS)
                 && let Some(dir) = forced_dir.filter(|dir| dir.exists())
                 && let Ok(dir) = StateDir::open(dir)

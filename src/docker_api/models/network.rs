@@ -144,11 +144,11 @@ impl FromJson for NetworkSpec {
     }
 }
 
-fn read_driver(input: Input, default: &str) -> Result<Driver> {
+fn read_driver(input: Input, fallback_name: &str) -> Result<Driver> {
     let name: String = input.object()?.field("Driver").decode()?;
     Ok(Driver {
         name: if name.is_empty() {
-            default.into()
+            fallback_name.into()
         } else {
             name
         },

@@ -73,8 +73,8 @@ pub async fn list(client: Option<Client>, call: &Call) -> Result<Response> {
             && wants_dangling != Some(is_ingress(network) || used.contains(&network.id))
     });
     let version = call.version;
-    let resource = move |network| NetworkResource(network, version);
-    array(pages.map_ok(move |page| page.into_iter().map(resource).collect())).await
+    let to_model = move |network| NetworkResource(network, version);
+    array(pages.map_ok(move |page| page.into_iter().map(to_model).collect())).await
 }
 
 /// Returns a predicate that accepts text equal to a pattern, or matching it as an unanchored

@@ -99,8 +99,9 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut watchdog = ApplyWatchdog::new(Duration::from_secs(30), 5, start);
+        // The arguments are the dispatched index, the applied index, `can_transfer` and the time.
         assert!(!watchdog.observe(5, 5, true, at(100)), "idle");
-        assert!(!watchdog.observe(9, 6, true, at(129)), "slow");
+        assert!(!watchdog.observe(9, 6, true, at(129)), "made progress");
         assert!(!watchdog.observe(9, 6, true, at(158)));
         assert!(!watchdog.is_wedged());
         assert!(!watchdog.observe(9, 6, false, at(159)), "follower");

@@ -25,7 +25,7 @@ fn wait_for_voters(group: &FaultyGroup, expected: &[u64]) {
 
 #[test]
 fn without_a_quorum_nothing_is_acknowledged() {
-    let mut group = FaultyGroup::new(5, 3);
+    let mut group = FaultyGroup::new(5, /* seed */ 3);
     let (leader, term, machine) = group.leader(|_| true);
     let old_leader_id = leader.raft_id();
     let mut crashed = Vec::new();
@@ -56,7 +56,7 @@ fn without_a_quorum_nothing_is_acknowledged() {
 
 #[test]
 fn removal_requires_a_remaining_quorum() {
-    let mut group = FaultyGroup::new(3, 4);
+    let mut group = FaultyGroup::new(3, /* seed */ 4);
     let (data, _) = group.write("a");
     let (leader, _, _) = group.leader(|_| true);
     let leader_id = leader.raft_id();
@@ -100,7 +100,7 @@ fn removal_requires_a_remaining_quorum() {
 
 #[test]
 fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
-    let mut group = FaultyGroup::new(3, 6);
+    let mut group = FaultyGroup::new(3, /* seed */ 6);
     group.write("a");
     let (leader, _, _) = group.leader(|_| true);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader.raft_id()).collect();
@@ -117,7 +117,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
     group.write("b");
     group.stop();
 
-    let group = FaultyGroup::new(1, 7);
+    let group = FaultyGroup::new(1, /* seed */ 7);
     let (leader, _, _) = group.leader(|_| true);
     leader.set_force_removal(leader.raft_id(), true);
     let result = block_on(leader.remove_member(leader.raft_id()));
@@ -127,7 +127,7 @@ fn forced_removal_skips_the_quorum_check_but_keeps_the_last_voter() {
 
 #[test]
 fn learner_is_promoted_after_catching_up() {
-    let mut group = FaultyGroup::new(3, 5);
+    let mut group = FaultyGroup::new(3, /* seed */ 5);
     let acknowledged: Vec<Vec<u8>> = (0..300).map(|at| group.write(&format!("{at}")).0).collect();
     let (leader, _, _) = group.leader(|_| true);
     let empty = MemLog::new(Default::default(), Vec::new());
@@ -160,7 +160,7 @@ fn learner_is_promoted_after_catching_up() {
 
 #[test]
 fn repeated_transfers_lose_no_write() {
-    let group = FaultyGroup::new(3, 6);
+    let group = FaultyGroup::new(3, /* seed */ 6);
     let mut acknowledged = Vec::new();
     let changes = || LEADER_CHANGES.as_ref().unwrap().get();
     let (before, rounds) = (changes(), scaled(500));
@@ -180,10 +180,10 @@ fn repeated_transfers_lose_no_write() {
     group.stop();
 }
 
-// A leader that is demoted while it stops gets two transfer requests.
+// A leader that is demoted during its shutdown gets two transfer requests.
 #[test]
 fn concurrent_transfer_requests_all_succeed() {
-    let group = FaultyGroup::new(3, 8);
+    let group = FaultyGroup::new(3, /* seed */ 8);
     let (before, _) = group.write("before");
     let (leader, term, machine) = group.leader(|_| true);
     // A write in flight keeps the first request pending until the second arrives.
@@ -203,7 +203,7 @@ fn concurrent_transfer_requests_all_succeed() {
 
 #[test]
 fn wedged_leader_transfers_leadership() {
-    let group = FaultyGroup::new(3, 7);
+    let group = FaultyGroup::new(3, /* seed */ 7);
     group.write("before");
     let (leader, term, machine) = group.leader(|_| true);
     let old_leader_id = leader.raft_id();

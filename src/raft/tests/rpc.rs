@@ -60,7 +60,8 @@ impl DialBack for FakeDialBack {
     }
 }
 
-/// An interceptor that authenticates requests as the given node, unless `by-node` names another.
+/// An interceptor that authenticates requests as the given node, unless the request metadata
+/// `by-node` names another.
 #[derive(Clone)]
 struct AuthenticateAs(&'static str);
 
@@ -177,6 +178,7 @@ fn message(kind: MessageType, from: u64) -> Message {
     }
 }
 
+/// Returns a snapshot chunk with `bytes` bytes of data, in a message with the log index `index`.
 fn chunk(index: u64, bytes: usize) -> Option<Message> {
     Some(Message {
         index: Some(index),
@@ -190,10 +192,10 @@ fn chunk(index: u64, bytes: usize) -> Option<Message> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn messages_are_checked_before_they_are_stepped() {
-    let services = serve().await;
-    let term = services.term();
-    services.process(None).await.unwrap();
-    let removed = services
+    let server = serve().await;
+    let term = server.term();
+    server.process(None).await.unwrap();
+    let removed = server
         .process(Some(message(MessageType::MsgHeartbeat, REMOVED_ID)))
         .await;
     let removed = removed.unwrap_err();
@@ -204,35 +206,36 @@ async fn messages_are_checked_before_they_are_stepped() {
     );
     // Dropped: an unknown candidate, a proposal, a wrong recipient, and this member's own ID.
     let vote = message(MessageType::MsgVote, 9);
-    services.process(Some(vote)).await.unwrap();
+    server.process(Some(vote)).await.unwrap();
     let proposal = message(MessageType::MsgProp, 9);
-    services.process(Some(proposal)).await.unwrap();
+    server.process(Some(proposal)).await.unwrap();
     let mut foreign = message(MessageType::MsgHeartbeat, 9);
     foreign.to = Some(2);
-    services.process(Some(foreign)).await.unwrap();
+    server.process(Some(foreign)).await.unwrap();
     let own = message(MessageType::MsgHeartbeat, 1);
-    services.process(Some(own)).await.unwrap();
+    server.process(Some(own)).await.unwrap();
     let mut unknown = message(MessageType::MsgHeartbeat, 9);
+    // etcd's `MsgStorageAppend`, which raft-rs does not have.
     unknown.r#type = Some(19);
-    let error = services.process(Some(unknown)).await.unwrap_err();
+    let error = server.process(Some(unknown)).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     // A heartbeat from an unknown member has no effect either.
     let heartbeat = message(MessageType::MsgHeartbeat, 9);
-    services.process(Some(heartbeat)).await.unwrap();
+    server.process(Some(heartbeat)).await.unwrap();
     assert_eq!(
-        services.term(),
+        server.term(),
         term,
         "none of these messages may depose the leader"
     );
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
     let late = message(MessageType::MsgHeartbeat, 9);
-    services.process(Some(late)).await.unwrap();
+    server.process(Some(late)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn message_stream_acknowledges_and_reports_removal() {
-    let services = serve().await;
-    let mut peer = PeerClient::new(services.channel.clone());
+    let server = serve().await;
+    let mut peer = PeerClient::new(server.channel.clone());
     let (messages, outgoing) = tokio::sync::mpsc::channel(10);
     let stream = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut acks = peer.messages(stream).await.unwrap().into_inner();
@@ -254,7 +257,7 @@ async fn message_stream_acknowledges_and_reports_removal() {
         (removed.code(), removed.message()),
         (Code::NotFound, "raft: member was removed from the cluster")
     );
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
     let stream = tokio_stream::once(PeerMessage::default());
     let mut acks = peer.messages(stream).await.unwrap().into_inner();
     let error = acks.message().await.unwrap_err();
@@ -277,6 +280,7 @@ impl Outbox for RecordingOutbox {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreachable_candidate_gets_no_vote() {
+    // `FakeDialBack` refuses connections to port 1.
     let unreachable = RaftMember {
         addr: "10.0.0.2:1".into(),
         ..raft_member(2)
@@ -286,10 +290,10 @@ async fn unreachable_candidate_gets_no_vote() {
     let outbox = RecordingOutbox(Watched::new(Vec::new()));
     let machine = RecordingMachine::default();
     let node = TestMember::start_as(1, log, machine, Box::new(outbox.clone()));
-    let services = serve_member(node).await;
+    let server = serve_member(node).await;
     // The first three entries add the members.
     let has_applied = |found: &mut Recording| (found.applied >= 3).then_some(());
-    services
+    server
         .node
         .machine
         .0
@@ -299,10 +303,10 @@ async fn unreachable_candidate_gets_no_vote() {
         log_term: Some(99),
         ..message(MessageType::MsgVote, from)
     };
-    services.process(Some(vote(2))).await.unwrap();
+    server.process(Some(vote(2))).await.unwrap();
     // A request under another node's raft ID gets no vote either.
-    services.process(Some(vote(3))).await.unwrap();
-    services.process_as("node3", Some(vote(3))).await.unwrap();
+    server.process(Some(vote(3))).await.unwrap();
+    server.process_as("node3", Some(vote(3))).await.unwrap();
     let kind = Some(MessageType::MsgVoteResp as i32);
     let responses = |sent: &mut Vec<Message>| {
         let responses = sent.iter().filter(|message| message.r#type == kind);
@@ -310,7 +314,7 @@ async fn unreachable_candidate_gets_no_vote() {
         (!responses.is_empty()).then_some(responses)
     };
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
 }
 
@@ -378,13 +382,13 @@ fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn streams_are_assembled_or_rejected() {
-    let services = serve().await;
-    services.stream(vec![chunk(0, 2 << 20)]).await.unwrap();
-    services
+    let server = serve().await;
+    server.stream(vec![chunk(0, 2 << 20)]).await.unwrap();
+    server
         .stream(vec![chunk(0, 1000), chunk(0, 1000)])
         .await
         .unwrap();
-    let large = services
+    let large = server
         .stream(vec![chunk(0, MESSAGE_BYTES_MAX)])
         .await
         .unwrap_err();
@@ -395,7 +399,7 @@ async fn streams_are_assembled_or_rejected() {
         "{text}"
     );
     assert!(text.ends_with(" vs. 4194304)"), "{text}");
-    let mixed = services
+    let mixed = server
         .stream(vec![chunk(0, 1), chunk(1, 1)])
         .await
         .unwrap_err();
@@ -405,19 +409,20 @@ async fn streams_are_assembled_or_rejected() {
         "Raft message chunk with index 1 is different from the previously received raft message index 0"
     );
     let append = || Some(message(MessageType::MsgApp, 5));
-    let appends = services.stream(vec![append(), append()]).await.unwrap_err();
+    let appends = server.stream(vec![append(), append()]).await.unwrap_err();
     assert_eq!(appends.message(), "Raft message chunk is not of type 7");
-    let empty = services.stream(Vec::new()).await.unwrap_err();
+    let empty = server.stream(Vec::new()).await.unwrap_err();
     assert_eq!(empty.code(), Code::InvalidArgument);
-    let no_message = services.stream(vec![None]).await.unwrap_err();
+    let no_message = server.stream(vec![None]).await.unwrap_err();
     assert_eq!(no_message.code(), Code::InvalidArgument);
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn allowed_engine_joins_as_a_voter() {
-    let services = serve_with(leader().await, true).await;
-    let mut membership = RaftMembershipClient::new(services.channel.clone());
+    let server = serve_with(leader().await, true).await;
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
+    // `FakeDialBack` finds a Docker Engine on port 2.
     let addr = "10.0.0.2:2".to_owned();
     let admitted = membership
         .join(JoinRequest { addr })
@@ -426,13 +431,13 @@ async fn allowed_engine_joins_as_a_voter() {
         .into_inner();
     assert_eq!(admitted.members.len(), 2);
     assert!(
-        services
+        server
             .node
             .member
             .configuration()
             .is_voter(admitted.raft_id)
     );
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -440,8 +445,8 @@ async fn only_the_leader_changes_the_group() {
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
     let log = MemLog::new(hard_state, entries);
     // Without peers it never becomes leader.
-    let services = serve_member(TestMember::start(log, RecordingMachine::default())).await;
-    let mut membership = RaftMembershipClient::new(services.channel.clone());
+    let server = serve_member(TestMember::start(log, RecordingMachine::default())).await;
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
     let text = "raft: failed to process the request: node lost leader status";
     let addr = "10.0.0.2:2377".to_owned();
     let join = membership.join(JoinRequest { addr }).await.unwrap_err();
@@ -455,13 +460,13 @@ async fn only_the_leader_changes_the_group() {
         .await
         .unwrap_err();
     assert_eq!((leave.code(), leave.message()), (Code::Unknown, text));
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn invalid_membership_requests_are_rejected() {
-    let services = serve().await;
-    let mut raft = RaftClient::new(services.channel.clone());
+    let server = serve().await;
+    let mut raft = RaftClient::new(server.channel.clone());
     let response = raft
         .resolve_address(ResolveAddressRequest { raft_id: 1 })
         .await;
@@ -475,7 +480,8 @@ async fn invalid_membership_requests_are_rejected() {
         (Code::NotFound, "member ab not found")
     );
 
-    let mut membership = RaftMembershipClient::new(services.channel.clone());
+    let mut membership = RaftMembershipClient::new(server.channel.clone());
+    // The port selects the outcome of `FakeDialBack`.
     for (addr, is_permanent, code, text) in [
         (
             "bad",
@@ -520,7 +526,7 @@ async fn invalid_membership_requests_are_rejected() {
             is_permanent
         );
     }
-    // A copy of a member that is alive.
+    // A second process with the identity of a running member.
     let addr = "10.0.0.1:5".to_owned();
     let mut copy = tonic::Request::new(JoinRequest { addr });
     let node_id = tonic::metadata::MetadataValue::from_static("node1");
@@ -540,7 +546,7 @@ async fn invalid_membership_requests_are_rejected() {
     let error = membership.join(removed).await.unwrap_err();
     assert!(error.metadata().contains_key(METADATA_NO_RETRY));
     assert!(error.message().contains("it was removed"), "{error}");
-    assert_eq!(services.node.member.configuration().len(), 1);
+    assert_eq!(server.node.member.configuration().len(), 1);
 
     let missing = membership
         .leave(LeaveRequest { node: None })
@@ -567,7 +573,7 @@ async fn invalid_membership_requests_are_rejected() {
         assert_eq!((error.code(), error.message()), (Code::Unknown, text));
     }
 
-    services.node.member.stop().await.unwrap();
+    server.node.member.stop().await.unwrap();
     let message = "raft: node is not yet part of a raft cluster";
     let addr = "10.0.0.2:2377".to_owned();
     let join = membership.join(JoinRequest { addr }).await.unwrap_err();

@@ -26,7 +26,7 @@ use crate::storage::Store;
 /// indicates a hang. The limit lets another manager take over within 30 seconds.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time allowed for a cancelled service to return, within the manager's ten-second shutdown.
+/// Time allowed for a cancelled service to return, out of the manager's ten seconds to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The context of one run of the leader services.
@@ -38,7 +38,7 @@ pub struct Term {
     pub cluster_id: String,
     /// This node's ID.
     pub node_id: String,
-    /// Cancelled when the term ends, for any reason. Services must then return promptly.
+    /// Cancelled when this run ends, for any reason. Services must then return promptly.
     pub cancel: CancellationToken,
 }
 

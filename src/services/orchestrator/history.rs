@@ -267,6 +267,7 @@ mod tests {
     fn window_excludes_both_ends() {
         let windowed = || policy(RestartCondition::Any, 1, 10);
         let mut history = RestartHistory::default();
+        // One restart at 100 s. It counts against exits after 100 s and before 110 s.
         history.record(&task(1, 100, 0, windowed()), key(), at(100));
         assert!(history.should_restart(&task(1, 0, 100, windowed()), &key(), false));
         assert!(!history.should_restart(&task(1, 0, 101, windowed()), &key(), false));
@@ -281,6 +282,7 @@ mod tests {
     fn restarts_dated_in_the_future_do_not_count() {
         let windowed = || policy(RestartCondition::Any, 2, 10);
         let mut history = RestartHistory::default();
+        // The clock is set back by about two hours before the third restart.
         for created_s in [7_200, 7_205, 100] {
             let restarted = task(1, created_s, 0, windowed());
             history.record(&restarted, key(), at(created_s));

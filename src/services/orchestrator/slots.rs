@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::task::{self, REMOVE, RUNNING};
 use crate::api::types::Task;
 
-/// The tasks of a service by slot, in two groups.
+/// The tasks of a service by slot number.
 #[derive(Debug, Default)]
 pub struct Slots {
     /// Slots that count as a replica, with their [`occupants`].
@@ -47,7 +47,7 @@ pub fn occupants(
     if !live.is_empty() {
         return Ok(live);
     }
-    // A task marked for removal does not count: its deletion would leave the service short.
+    // A task marked for removal does not count: its deletion would leave a replica missing.
     let last = history
         .iter()
         .filter(|task| task.desired_state < REMOVE)
@@ -201,6 +201,7 @@ mod tests {
             task("d2", 4, "n3", RUNNING, RUNNING),
         ];
         let slots = group(tasks, false, |_| true);
+        // The best slot of each node (2, 3), the second of `n1` (1), then the slot with two tasks.
         assert_eq!(by_keep_priority(&slots.occupied), [2, 3, 1, 4]);
     }
 

@@ -62,7 +62,7 @@ pub fn is_runnable(task: &Task) -> bool {
     task.desired_state <= COMPLETE
 }
 
-/// Returns true if the task failed or was rejected.
+/// Returns true if the task failed or was rejected, even by an eviction.
 pub fn has_failed(task: &Task) -> bool {
     matches!(observed_state(task), FAILED | REJECTED)
 }
@@ -167,7 +167,8 @@ pub fn replicas(service: &Service) -> u64 {
     }
 }
 
-/// Returns true if the node loses its tasks. Paused, unknown and disconnected nodes keep theirs.
+/// Returns true if the node (`None` if removed) loses its tasks. Paused, unknown and disconnected
+/// nodes keep theirs.
 pub(crate) fn is_down_drained_or_removed(node: Option<&Node>) -> bool {
     node.is_none_or(|node| is_down(node) || is_drained(node))
 }
@@ -205,7 +206,7 @@ pub(crate) fn eligibility_changed(old: &Node, new: &Node) -> bool {
     state(old) != state(new) || attributes_changed(old, new)
 }
 
-/// Returns true if a field changed that constraints or reservations depend on.
+/// Returns true if the nodes differ in a field that constraints or reservations depend on.
 pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
     old.status().addr != new.status().addr
         || old.role != new.role
@@ -303,7 +304,6 @@ impl Default for IdSource {
     }
 }
 
-/// A factory for tasks.
 #[derive(Debug, Clone)]
 pub struct TaskFactory {
     /// Supplies the default log driver.
@@ -597,6 +597,7 @@ mod tests {
             seconds: -1,
             nanos: 0,
         })));
+        // In a policy that is present, an unset condition means `None`.
         assert_eq!(restart_condition(&task), RestartCondition::None);
         assert_eq!(restart_delay(&task), Duration::from_secs(5));
         task.spec.get_or_insert_default().restart = Some(policy(Some(prost_types::Duration {

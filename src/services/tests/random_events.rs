@@ -82,6 +82,7 @@ impl EventGenerator {
             return format!("node {id} is removed");
         }
         let mut node = stored.unwrap_or_else(|| node(id));
+        // `Ready` and `Active` are listed twice to make them more likely.
         let state = [
             NodeState::Ready,
             NodeState::Ready,
@@ -201,7 +202,8 @@ fn check_scheduler(world: &World) {
     assert_eq!(world.scheduler.counts(), fresh.counts());
 }
 
-/// Checks that all services converge and that a new leader changes nothing.
+/// Checks that all services but the job converge once every node is available, and that a new
+/// leader changes nothing.
 fn check_convergence(world: &mut World) {
     for id in NODES {
         world.put(with_ample_resources(
@@ -245,7 +247,7 @@ fn with_ample_resources(mut node: Node) -> Node {
 fn in_memory_state_matches_store_under_random_events() {
     let mut generator = EventGenerator(StdRng::seed_from_u64(6));
     let mut world = World::new();
-    world.put_cluster(2);
+    world.put_cluster(/* task history limit */ 2);
     world.start(&ALL_LEADER_SERVICES);
     let events = scaled(10_000);
     let mut event_log = EventLog::default();

@@ -242,7 +242,7 @@ impl ManifestFile {
     }
 }
 
-/// Returns " (release X)" or "", given the text after the first line of an unsupported `BACKUP`.
+/// Returns " (release X)" for an error message, or "". `rest` is `BACKUP` without its format line.
 fn describe_release(rest: &str) -> String {
     let body = rest.split_once('\n').map_or("", |(_, body)| body);
     let version = serde_json::from_str::<serde_json::Value>(body)
@@ -326,8 +326,12 @@ mod tests {
     fn round_trips_and_detects_any_changed_byte() {
         let path = Path::new("b");
         let text = encode(&label(), &manifest("state.json"), None).unwrap();
-        let (found, decoded_manifest, cipher) = parse(&text).unwrap().open(path, None).unwrap();
-        assert_eq!((found, decoded_manifest), (label(), manifest("state.json")));
+        let (decoded_label, decoded_manifest, cipher) =
+            parse(&text).unwrap().open(path, None).unwrap();
+        assert_eq!(
+            (decoded_label, decoded_manifest),
+            (label(), manifest("state.json"))
+        );
         assert!(cipher.is_none());
         for at in 0..text.len() {
             let mut changed = text.clone();

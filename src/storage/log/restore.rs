@@ -1,5 +1,5 @@
-//! The first records of a log, its recovery epoch, and the write that starts a new epoch. An epoch
-//! identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
+//! The first records of a raft log, its recovery epoch, and the write that starts a new epoch. An
+//! epoch identifies one raft history of a cluster; `--force-new-cluster` starts a new one.
 
 use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};

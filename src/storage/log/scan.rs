@@ -66,9 +66,9 @@ pub struct Scan {
     pub corruption: Option<Corruption>,
     /// The start of a torn final write, if any.
     pub torn: Option<Location>,
-    /// The highest index in any readable batch, even after corruption; 0 if there is none.
+    /// The highest entry index in any readable batch, even after corruption; 0 if there is none.
     pub highest_index: u64,
-    /// The paddings to write before raft-engine opens the files.
+    /// The empty batches to write before raft-engine opens the files.
     pub paddings: Vec<Padding>,
 }
 
@@ -202,7 +202,7 @@ const ZEROS: [u8; 4096] = [0; 4096];
 /// Size of a batch's length and compression fields together, which are never all zeros.
 const FIRST_WORD_BYTES: usize = 8;
 
-/// Returns the highest entry index in the readable batches from the byte offset `from` on.
+/// Returns the highest entry index from the byte offset `from` on; `None` if no batch is readable.
 fn highest_index_from(
     content: &[u8],
     from: usize,
@@ -234,7 +234,7 @@ fn highest_index_from(
     highest
 }
 
-/// Finds the newest copy of an entry, for error messages.
+/// Finds the newest batch that holds the entry `index`, for error messages.
 pub fn locate(dir: &Path, index: u64) -> Option<Location> {
     let mut location = None;
     for queue in [Queue::Rewrite, Queue::Append] {

@@ -1,5 +1,5 @@
-//! Recovery from a corrupt log with `--accept-log-loss`. Allowed only for a single manager. Corrupt
-//! files are copied before they are truncated, and the loss is reported.
+//! Recovery from a corrupt raft log with `--accept-log-loss`. Allowed only for a cluster's sole
+//! manager. Corrupt files are copied before they are truncated, and the loss is reported.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ impl LogLoss {
         log_dir: &Path,
         corruption: &Corruption,
     ) -> Result<(), OpenError> {
-        // Only the first copy has the untruncated files.
+        // Copy only once: on later calls, the files are already truncated.
         if self.copy_dir.is_none() {
             self.copy_dir = Some(copy_log_files(log_dir)?);
         }
@@ -179,7 +179,7 @@ fn truncate_files(log_dir: &Path, corruption: &Corruption) -> io::Result<()> {
         _ => Queue::Append,
     };
     for file in scan::list(log_dir, queue)? {
-        // Names of one queue sort like their numbers.
+        // File numbers are zero-padded, so the paths of one queue sort numerically.
         if file.path > *corrupt {
             fs::remove_file(&file.path)?;
         }

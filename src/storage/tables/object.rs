@@ -45,7 +45,6 @@ impl Table {
         self.into()
     }
 
-    /// Looks up a table by name.
     pub fn from_name(name: &str) -> Option<Table> {
         Table::ALL.into_iter().find(|table| table.name() == name)
     }

@@ -1,5 +1,5 @@
-//! Auxiliary records in the column families `idx` and `meta`: names, counts and the indexes of log
-//! entries that were discarded as invalid.
+//! Auxiliary records in the column families `idx` and `meta`: names, counts and the indexes of raft
+//! log entries that were discarded as invalid.
 //!
 //! In `idx`, the second key byte is an index number or a record kind, so index scans skip records.
 //! Records that contain user-supplied strings are sealed. Below, `T` is the table byte and numbers
@@ -274,7 +274,7 @@ pub fn put_discarded(changes: &mut Changes<'_>, discarded: &Discarded) -> Result
     Ok(changes.put_record(META_DISCARDED, discarded)?)
 }
 
-/// Reads the indexes of the log entries that were discarded as invalid.
+/// Reads the log indexes of the raft entries that were discarded as invalid.
 pub fn discarded(view: &View) -> Result<Discarded, StoreError> {
     Ok(view.record(META_DISCARDED)?.unwrap_or_default())
 }
@@ -292,6 +292,7 @@ mod tests {
         ];
         let bytes = encode_names(&names);
         assert_eq!(decode_names(&bytes), Some(names));
+        // A truncated key, a truncated length, an unknown format byte and no format byte.
         assert_eq!(decode_names(&bytes[..bytes.len() - 1]), None);
         assert_eq!(decode_names(&[NAMES_FORMAT, 0, 0, 0]), None);
         assert_eq!(decode_names(&[9]), None);

@@ -102,6 +102,7 @@ impl KeyHolder for MemoryKeys {
     }
 }
 
+/// A stand-in for the raft log that has nothing to reseal.
 struct NoLog;
 
 impl LogKeys for NoLog {

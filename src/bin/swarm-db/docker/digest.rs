@@ -1,4 +1,4 @@
-//! A model of the object store that keeps only a hash of each object. It verifies an import, so it
+//! A stand-in for the object store that keeps only a hash per object. It verifies an import, so it
 //! does not use the store's code to install snapshots or apply entries.
 
 use std::collections::BTreeMap;

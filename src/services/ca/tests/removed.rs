@@ -39,8 +39,8 @@ async fn restore(control: &ControlService, node_id: &str) -> Result<RemovedNode,
 #[tokio::test]
 async fn removed_node_is_listed_and_restored() {
     let remote = ListeningCa::new().await;
-    let authority = &remote.authority;
-    let control = control(authority);
+    let fixture = &remote.authority;
+    let control = control(fixture);
     let dir = tempfile::tempdir().unwrap();
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let credentials = security.current();
@@ -53,7 +53,7 @@ async fn removed_node_is_listed_and_restored() {
         );
         join::obtain_certificate(&managers, &root, &credential, security.clock()).await
     };
-    authority
+    fixture
         .change_node(&id, |node| {
             let spec = node.spec.get_or_insert_default();
             let annotations = spec.annotations.get_or_insert_default();
@@ -87,7 +87,7 @@ async fn removed_node_is_listed_and_restored() {
     // A restored node keeps its labels and can renew again.
     restore(&control, &id).await.unwrap();
     assert!(list_removed(&control).await.is_empty());
-    let node = authority.node(&id);
+    let node = fixture.node(&id);
     let annotations = node.spec.as_ref().unwrap().annotations.as_ref().unwrap();
     assert_eq!(annotations.labels["zone"], "a");
     assert_eq!(
@@ -101,7 +101,7 @@ async fn removed_node_is_listed_and_restored() {
 
     // A node with an expired certificate cannot be restored.
     remove(&control, &id).await;
-    let clock = authority.manager.security.clock();
+    let clock = fixture.manager.security.clock();
     clock.set_offset(100 * 86_400); // Certificates last 90 days.
     let error = restore(&control, &id).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -111,16 +111,16 @@ async fn removed_node_is_listed_and_restored() {
 
 #[tokio::test]
 async fn operator_requests_renewal() {
-    let authority = CaFixture::running().await;
-    let control = control(&authority);
-    let (id, _) = authority.join(WORKER_TOKEN).await;
-    let issued = authority.node(&id).certificate.clone().unwrap();
+    let fixture = CaFixture::running().await;
+    let control = control(&fixture);
+    let (id, _) = fixture.join(WORKER_TOKEN).await;
+    let issued = fixture.node(&id).certificate.clone().unwrap();
     let request_renewal = |node_id: &str| {
         let node_id = node_id.to_owned();
         control.renew_node_certificate(Request::new(RenewNodeCertificateRequest { node_id }))
     };
     request_renewal(&id).await.unwrap();
-    let updated = authority.node(&id).certificate.clone().unwrap();
+    let updated = fixture.node(&id).certificate.clone().unwrap();
     assert_eq!(updated.status.unwrap().state(), State::Rotate);
     assert_eq!(updated.certificate, issued.certificate);
     let unknown = request_renewal("nobody").await.unwrap_err();

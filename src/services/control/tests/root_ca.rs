@@ -101,7 +101,7 @@ fn generate_root() -> (Pem, Pem) {
     (certificate.to_vec(), key.to_vec())
 }
 
-/// Creates a self-signed certificate for a key with OpenSSL.
+/// Creates a self-signed certificate for `key`, valid for `days`, using OpenSSL.
 fn certificate_for(key: &[u8], days: &str) -> Pem {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("key"), key).unwrap();
@@ -180,6 +180,7 @@ async fn invalid_roots_are_rejected() {
         );
         assert_eq!(env.root(), original);
     }
+    // One external CA more than the limit.
     let many = vec![external("https://ca/", b""); 17];
     let outcome = env.request_root(&[], &[], &many).await;
     assert!(outcome.contains("(maximum 16)"), "{outcome}");
@@ -263,7 +264,7 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
     };
     assert_eq!(env.root(), expected);
 
-    // The abort metadata cancels it without the root key.
+    // `METADATA_ABORT_ROTATION` cancels a rotation without the caller supplying the root key.
     env.force_rotation(7).await.unwrap();
     let cluster = get(&env).await;
     let mut request = Request::new(UpdateClusterRequest {
@@ -288,11 +289,11 @@ async fn rotation_can_be_started_retargeted_and_cancelled() {
 async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let mut env = setup().await;
     let passphrases = Arc::new(CaPassphrases::new(b"word", b""));
-    let pair = env.authority.cert_and_key("manager", Role::Manager);
+    let issued = env.authority.cert_and_key("manager", Role::Manager);
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), Kek::default()));
     let (root, clock) = (env.authority.root.clone(), Clock::system());
-    let security = SecurityConfig::new(dir.path(), key_file, root, &pair, clock, false);
+    let security = SecurityConfig::new(dir.path(), key_file, root, &issued, clock, false);
     let security = Arc::new(security.unwrap().with_ca_passphrases(passphrases.clone()));
     let options = ControlOptions::default();
     env.control = ControlService::new(env.store.store(), security, env.group.clone(), options);
@@ -410,6 +411,7 @@ async fn rotation_with_old_engines_requires_force() {
         }),
         ..Default::default()
     };
+    // An Engine counts as old if it reports no TLS info.
     env.put([node("old", None), node("new", Some(NodeTlsInfo::default()))])
         .await;
     let before = env.root();

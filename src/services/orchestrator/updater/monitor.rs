@@ -74,7 +74,7 @@ impl Monitor {
         self.has_failed(slot) && !self.decided.contains(slot)
     }
 
-    /// Returns the ID of the task that exited last in the lowest failed slot.
+    /// Returns the ID of the task that exited last in the first failed slot, in key order.
     pub fn failed_task(&self) -> Option<&String> {
         self.failed.values().next()?.last()
     }
@@ -124,7 +124,7 @@ impl Monitor {
         self.decided.len() + self.tasks.len()
     }
 
-    pub fn failed_slots(&self) -> usize {
+    pub fn failed_slot_count(&self) -> usize {
         self.failed.len()
     }
 }

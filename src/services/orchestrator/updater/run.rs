@@ -179,7 +179,7 @@ impl Run {
 
     fn exceeds_failure_ratio(&self) -> bool {
         let slots = self.total_slots.max(self.monitor.slot_count());
-        self.monitor.failed_slots() as f32 / slots as f32 > self.policy.max_failure_ratio
+        self.monitor.failed_slot_count() as f32 / slots as f32 > self.policy.max_failure_ratio
     }
 
     pub(crate) fn targets_spec_of(&self, service: &Service) -> bool {
@@ -429,7 +429,7 @@ impl Run {
         let rolling_back = policy::is_rolling_back(&self.service);
         info!(
             service = self.service.id,
-            failures = self.monitor.failed_slots(),
+            failures = self.monitor.failed_slot_count(),
             slots = self.total_slots,
             "too many new tasks have failed"
         );
@@ -504,7 +504,7 @@ impl Run {
             self.fail(&task_id);
             return;
         }
-        let failures = self.monitor.failed_slots();
+        let failures = self.monitor.failed_slot_count();
         self.outcome = Some(StatusChange::Complete { failures });
     }
 

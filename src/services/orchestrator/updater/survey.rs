@@ -45,7 +45,8 @@ enum Priority {
     Unplaced,
 }
 
-/// Surveys a service. `slots` holds the occupants of each slot. A halted update finds no work.
+/// Surveys a service. `slots` holds the occupants of each slot. If a pause blocks replacement, the
+/// survey lists nothing.
 pub fn survey(
     view: &ReadTx,
     service: Arc<Service>,
