@@ -1,4 +1,4 @@
-//! `swarm-db import-docker` on 100,000 running tasks, stored in a snapshot or in the log.
+//! `swarm-db import-docker` on 100,000 running tasks, stored in a snapshot or in the raft log.
 //!
 //! Goal: at most 30 s and 500 MB of memory. `SWARM_BENCH_TASKS` changes the number of tasks.
 
@@ -18,7 +18,7 @@ use testutil::{Cipher, Writer, request, unpack};
 const SWARM_DB: &str = env!("CARGO_BIN_EXE_swarm-db");
 /// The most changes that an Engine puts in one raft entry.
 const TASKS_PER_ENTRY: usize = 200;
-/// The size at which an Engine starts a new WAL file.
+/// The size at which an Engine starts a new segment of its raft log (etcd's WAL).
 const SEGMENT_BYTES: usize = 64_000_000;
 
 /// Returns copies of a real Engine's task, which has two networks, a published port and a secret.
@@ -68,6 +68,7 @@ fn write_snapshot(mut tasks: Vec<Task>) -> Writer {
 /// Builds an Engine's swarm directory with an empty snapshot and the tasks in entries of term 2.
 fn write_log(tasks: &[Task]) -> Writer {
     let mut writer = Writer::new(Cipher::Secretbox);
+    // The snapshot is at index 1, so the entries start at index 2.
     writer.snapshot(1, 2, &[]);
     for (batch, index) in tasks.chunks(TASKS_PER_ENTRY).zip(2..) {
         let batch = batch.iter().cloned().map(Target::Task);

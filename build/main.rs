@@ -166,7 +166,7 @@ fn clear_deprecated(file: &mut protox::prost_reflect::prost_types::FileDescripto
 /// Our extension package. All its methods require the manager role.
 const EXTENSION_PACKAGE: &str = "swarmmanager.v1";
 
-/// Services that followers forward to the leader on the remote port.
+/// gRPC services whose calls a follower forwards to the leader if they arrive on the remote port.
 const FORWARDED_REMOTE: [&str; 6] = [
     "CA",
     "NodeCA",
@@ -176,7 +176,7 @@ const FORWARDED_REMOTE: [&str; 6] = [
     "LogBroker",
 ];
 
-/// Services that followers forward to the leader on the control socket.
+/// The same for calls that arrive on the control socket.
 const FORWARDED_LOCAL: [&str; 7] = [
     "CA",
     "NodeCA",
@@ -187,7 +187,7 @@ const FORWARDED_LOCAL: [&str; 7] = [
     "LogBroker",
 ];
 
-/// Extension services that followers forward to the leader on both listeners.
+/// The same for services of our extension package, on either listener.
 const FORWARDED_EXTENSIONS: [&str; 4] = ["RootKey", "Orchestration", "JoinTokens", "Nodes"];
 
 /// One row of the authorization table. `api::roles::MethodAuth` describes the fields.

@@ -1,8 +1,8 @@
 //! The weighted set of managers that a node can connect to.
 //!
 //! Session messages raise the weights of the managers they list, a failure lowers a manager's
-//! weight, and selection is random in proportion to the weight. Selection always succeeds if any
-//! manager is eligible. [`SharedRemotes`] is the node's shared instance. It atomically persists the
+//! weight, and selection is random in proportion to the weight. A manager is never dropped for
+//! having failed. [`SharedRemotes`] is the node's shared instance. It atomically persists the
 //! addresses, but not the weights, to `state.json`, so that a restarted node finds its cluster.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub(crate) const WEIGHT_MAX: i64 = 256;
 /// The weight observed on a success; a failure observes its negative. Each *observation* moves a
 /// manager's weight halfway towards the observed value.
 pub(crate) const SUCCESS_WEIGHT: i64 = 10;
-/// Added to each weight (a negative one counts as 0), so that every manager remains eligible.
+/// Added to each weight (a negative one counts as 0), so that any manager can be selected.
 const SELECTION_BIAS: f64 = 0.001;
 /// Maximum number of managers, to bound a hostile list. Far above any raft group's size.
 const REMOTES_MAX: usize = 1024;
@@ -49,7 +49,7 @@ impl From<&Peer> for Remote {
     }
 }
 
-/// The error returned when no manager is eligible.
+/// The error returned when no manager is known, or all are excluded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no remote hosts provided")]
 pub struct NoRemotes;
@@ -61,8 +61,7 @@ pub struct Remotes {
 }
 
 impl Remotes {
-    /// Sets the weight to the mean of its old value and `observation`, rounded up. New managers
-    /// start at 0.
+    /// Moves the weight halfway towards `observation`. An unknown manager is first added at 0.
     pub fn observe(&mut self, remote: &Remote, observation: i64) {
         let count = self.weights.len();
         match self.weights.get_mut(remote) {
@@ -346,6 +345,7 @@ mod tests {
         assert!(counts.get("c").copied().unwrap_or(0) < 20, "{counts:?}");
         assert!(counts["a"] > 9_000 && counts["b"] > 9_000, "{counts:?}");
 
+        // If all weights are 0, every manager is still selected.
         let mut remotes = Remotes::default();
         for id in ["a", "b"] {
             remotes.observe(&remote(id, id), 0);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn list_replaces_set_unless_empty() {
+    fn session_manager_list_replaces_set_unless_empty() {
         let shared = SharedRemotes::new([remote("", "join:2377")]);
         let mut watch = shared.watch();
         assert_eq!(*watch.borrow_and_update(), [remote("", "join:2377")]);

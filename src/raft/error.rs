@@ -64,7 +64,7 @@ pub enum Fatal {
     /// Not a failure: see [`RaftError::RestartRequired`].
     #[error("{}", RaftError::RestartRequired)]
     RestartRequired,
-    /// The other thread has exited.
+    /// The applier found that the raft thread has exited, or vice versa.
     #[error("the {0} thread has exited")]
     ThreadGone(&'static str),
 }

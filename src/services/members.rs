@@ -83,7 +83,6 @@ pub(super) fn find_engine_manager(managers: &[Arc<Node>]) -> Option<String> {
         .map(|node| node.id.clone())
 }
 
-/// Finds the member with a node ID.
 pub(super) fn of_node<'a>(members: &'a [Member], node_id: &str) -> Option<&'a Member> {
     members.iter().find(|member| member.node_id == node_id)
 }
@@ -112,6 +111,7 @@ pub(super) fn fill_manager_status(members: &[Member], node: &mut Node) {
 mod tests {
     use super::*;
 
+    /// Returns one member per flag: `node1` (the leader), `node2` and so on.
     fn members(reachable: &[bool]) -> Vec<Member> {
         let member = |(index, reachable): (usize, &bool)| Member {
             raft_id: index as u64 + 1,
@@ -134,6 +134,7 @@ mod tests {
         let status = node.manager_status.clone().unwrap();
         assert_eq!((status.raft_id, status.leader), (2, false));
         assert_eq!(status.reachability, Reachability::Unreachable as i32);
+        // A non-member is left as it is.
         node.id = "other".into();
         fill_manager_status(&[], &mut node);
         assert_eq!(node.manager_status, Some(status));

@@ -1,8 +1,8 @@
 //! The gRPC services and control loops that run on top of the store.
 //!
 //! [`server`] authenticates requests and forwards them to the leader where necessary. Control loops
-//! run only on the leader: [`leader`] starts them for each term, and they rebuild their state from
-//! the store.
+//! run only on the leader: [`leader`] starts them for each leadership term, and they rebuild their
+//! state from the store.
 //!
 //! A Swarm service is deployed in stages, each of which watches the store for the output of the
 //! previous one. [`control`] validates and stores the spec, the [`orchestrator`] creates tasks, the

@@ -19,16 +19,16 @@ fn calls(steps: &[(Op, OpResult, u64, u64)]) -> Vec<Call> {
 }
 
 const CREATE: Op = Op::Create { value: 1 };
-const FIRST: Observed = Observed {
+const CREATED: Observed = Observed {
     incarnation: 1,
     value: 1,
 };
-const SECOND: Observed = Observed {
+const UPDATED: Observed = Observed {
     incarnation: 1,
     value: 2,
 };
 const UPDATE: Op = Op::Update {
-    seen: FIRST,
+    seen: CREATED,
     value: 2,
 };
 
@@ -39,7 +39,7 @@ fn accepts_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 3),
-            (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 4, 5),
             (Op::Remove { incarnation: 1 }, OpResult::Done, 6, 7),
             (CREATE, OpResult::Done, 8, 9),
         ],
@@ -47,20 +47,20 @@ fn accepts_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 9),
-            (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
-            (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 3, 4),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 5, 6),
         ],
         // A write with an unknown outcome may take effect late (this case) or never (the next).
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Unknown, 2, u64::MAX),
-            (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
-            (Op::Read, OpResult::Found(Some(SECOND)), 5, 6),
+            (Op::Read, OpResult::Found(Some(CREATED)), 3, 4),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 5, 6),
         ],
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Unknown, 2, u64::MAX),
-            (Op::Read, OpResult::Found(Some(FIRST)), 3, 4),
+            (Op::Read, OpResult::Found(Some(CREATED)), 3, 4),
         ],
     ];
     for steps in good {
@@ -72,10 +72,11 @@ fn accepts_linearizable_histories() {
 #[test]
 fn unknown_outcomes_do_not_slow_the_check() {
     let mut steps = vec![(CREATE, OpResult::Done, 0, 1)];
-    let mut seen = FIRST;
+    let mut seen = CREATED;
     for round in 0..20 {
         let start_ns = round * 10 + 2;
         for caller in 0..6 {
+            // Every write has a value of its own.
             let value = 1_000 + round * 10 + caller;
             let update = Op::Update { seen, value };
             steps.push((update, OpResult::Unknown, start_ns + caller, u64::MAX));
@@ -91,6 +92,7 @@ fn unknown_outcomes_do_not_slow_the_check() {
     }
     let started = Instant::now();
     assert!(is_linearizable(&calls(&steps)));
+    // After all rounds, read the value of the first round again.
     seen.value = 1_000;
     steps.push((Op::Read, OpResult::Found(Some(seen)), 1_000, 1_001));
     assert!(!is_linearizable(&calls(&steps)), "accepted a stale read");
@@ -107,19 +109,19 @@ fn rejects_non_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Done, 2, 3),
-            (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
+            (Op::Read, OpResult::Found(Some(CREATED)), 4, 5),
         ],
         // A value is observed and then disappears.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Unknown, 2, u64::MAX),
-            (Op::Read, OpResult::Found(Some(SECOND)), 3, 4),
-            (Op::Read, OpResult::Found(Some(FIRST)), 5, 6),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 3, 4),
+            (Op::Read, OpResult::Found(Some(CREATED)), 5, 6),
         ],
         // A value is observed before its write began.
         &[
             (CREATE, OpResult::Done, 0, 1),
-            (Op::Read, OpResult::Found(Some(SECOND)), 2, 3),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 2, 3),
             (UPDATE, OpResult::Done, 4, 5),
         ],
         // Two updates of the same version succeed.
@@ -128,7 +130,7 @@ fn rejects_non_linearizable_histories() {
             (UPDATE, OpResult::Done, 2, 5),
             (
                 Op::Update {
-                    seen: FIRST,
+                    seen: CREATED,
                     value: 3,
                 },
                 OpResult::Done,
@@ -142,13 +144,13 @@ fn rejects_non_linearizable_histories() {
         &[
             (CREATE, OpResult::Done, 0, 1),
             (UPDATE, OpResult::Rejected, 2, 3),
-            (Op::Read, OpResult::Found(Some(SECOND)), 4, 5),
+            (Op::Read, OpResult::Found(Some(UPDATED)), 4, 5),
         ],
         // A removed object reappears.
         &[
             (CREATE, OpResult::Done, 0, 1),
             (Op::Remove { incarnation: 1 }, OpResult::Done, 2, 3),
-            (Op::Read, OpResult::Found(Some(FIRST)), 4, 5),
+            (Op::Read, OpResult::Found(Some(CREATED)), 4, 5),
         ],
     ];
     for steps in bad {
@@ -238,6 +240,7 @@ fn agrees_with_brute_force_search() {
         assert_eq!(is_linearizable(&calls), expected, "seed {seed}: {calls:#?}");
         *(if expected { &mut good } else { &mut bad }) += 1;
     }
+    // Both results must be common, or the comparison proves little.
     assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad");
 }
 
@@ -246,11 +249,12 @@ fn agrees_with_brute_force_search() {
 fn long_history_is_checked_quickly() {
     const CALLERS: u64 = 16;
     let mut rng = StdRng::seed_from_u64(1);
-    let (mut object, mut calls) = (FIRST, calls(&[(CREATE, OpResult::Done, 0, 1)]));
+    let (mut object, mut calls) = (CREATED, calls(&[(CREATE, OpResult::Done, 0, 1)]));
     for index in 1..20_000 {
         let mut call = Call {
             op: Op::Read,
             outcome: OpResult::Found(Some(object)),
+            // Calls are 10 ns apart, so about `CALLERS` of them overlap. All follow the creation.
             start_ns: (index * 10_u64)
                 .saturating_sub(rng.random_range(0..10 * CALLERS))
                 .max(2),
@@ -276,7 +280,7 @@ fn long_history_is_checked_quickly() {
     let started = Instant::now();
     assert!(is_linearizable(&calls));
     let after_all_ns = calls.last().expect("the history is not empty").start_ns + 1_000;
-    let stale = OpResult::Found(Some(FIRST));
+    let stale = OpResult::Found(Some(CREATED));
     calls.push(Call {
         op: Op::Read,
         outcome: stale,

@@ -173,7 +173,7 @@ impl Parser<'_> {
 
     fn branch(&mut self, keyword: &str, mut action: Action) -> Result<Node, TemplateError> {
         self.enter_nested()?;
-        let scope = self.variables.len();
+        let outer_len = self.variables.len();
         let pipeline = self.pipeline(&mut action, keyword)?;
         self.range_depth += usize::from(keyword == "range");
         let (then, end) = self.node_list()?;
@@ -183,7 +183,7 @@ impl Parser<'_> {
             Terminator::Else(rest) => self.else_branch(keyword, rest)?,
             Terminator::EndOfInput => return Err(error(format!("unclosed {{{{{keyword}}}}}"))),
         };
-        self.variables.truncate(scope);
+        self.variables.truncate(outer_len);
         self.depth -= 1;
         let branch = Branch {
             pipeline,
@@ -294,7 +294,7 @@ impl Parser<'_> {
     fn term(&mut self, action: &mut Action) -> Result<Option<Term>, TemplateError> {
         let term = match action.peek() {
             Some(Token::Dot) => Term::Dot,
-            // Leave the token to be parsed as the first field access on dot.
+            // `.Name` is a field of `.`, so leave the token for the caller's field chain.
             Some(Token::Field(_)) => return Ok(Some(Term::Dot)),
             Some(Token::Variable(name)) => {
                 self.check_defined(name)?;

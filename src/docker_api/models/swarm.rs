@@ -78,7 +78,7 @@ model!(CaConfig {
     "ExternalCAs" => external_cas,
     "ForceRotate" => force_rotate,
 } read |this, input| {
-    // Not in the field list above, so that they never appear in a response.
+    // These two are not in the field list above, so that they never appear in a response.
     this.signing_ca_cert = Pem.read(input, "SigningCACert")?;
     this.signing_ca_key = Pem.read(input, "SigningCAKey")?;
 });

@@ -90,8 +90,7 @@ impl RenewalTrigger {
         *self.expected.lock() = None;
     }
 
-    /// Clears the expected role if it is `role`.
-    fn role_obtained(&self, role: Role) {
+    fn clear_expected_role_if(&self, role: Role) {
         let mut expected = self.expected.lock();
         if *expected == Some(role) {
             *expected = None;
@@ -149,7 +148,8 @@ impl Renewer {
         }
     }
 
-    /// Returns whether a clock jump has invalidated the schedule.
+    /// Returns whether the clock has jumped, leaving the certificate invalid or the retry further
+    /// away than any backoff.
     fn schedule_is_outdated(&self, wait: Duration) -> bool {
         match self.status.borrow().failures {
             0 => !self.certificate_is_valid(),
@@ -236,7 +236,7 @@ impl Renewer {
         match pending_role {
             Some(role) => Err(RenewalError::RolePending(role)),
             None => {
-                self.trigger.role_obtained(issued.role);
+                self.trigger.clear_expected_role_if(issued.role);
                 Ok(())
             }
         }
@@ -279,6 +279,7 @@ mod tests {
     #[test]
     fn renews_between_50_and_80_percent_of_lifetime() {
         let not_before = 1_700_000_000;
+        // 2,161 hours are the default of 90 days plus the hour by which certificates are backdated.
         for lifetime_hours in [2, 24, 2161] {
             let lifetime = lifetime_hours * HOUR;
             for jitter in [0.0, 0.1, 0.5, 0.9, 0.999_999] {
@@ -289,6 +290,7 @@ mod tests {
             }
             let early = renewal_time(not_before, not_before + lifetime, 0.0);
             let late = renewal_time(not_before, not_before + lifetime, 0.999_999);
+            // The first and the last whole minute of the window.
             assert_eq!(early - not_before, lifetime / 2 / 60 * 60);
             assert_eq!(late - not_before, (lifetime / 60 * 4 / 5 - 1) * 60);
         }
@@ -353,6 +355,7 @@ mod tests {
             managers,
             status: renewer.status(),
             cancel: cancel.clone(),
+            // Certificates are backdated by an hour.
             issued_at: node.security.current().validity().0 + HOUR,
             _node: node,
         };
@@ -361,7 +364,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// Waits for failures; returns the time of the first attempt.
+        /// Waits until `count` renewals have failed. Returns the Unix time of the first attempt.
         async fn wait_for_failures(&mut self, count: u32) -> i64 {
             self.status
                 .wait_for(|status| status.failures >= count)
@@ -452,6 +455,7 @@ mod tests {
     fn backoff_is_capped_at_one_hour() {
         assert_eq!(FAILURE_BACKOFF.delay(0), Duration::ZERO);
         for failures in 1..100 {
+            // The 5 s base, plus an amount that doubles per failure. Ten doublings exceed an hour.
             let limit = Duration::from_secs(5 + 5 * (1 << (failures - 1).min(10)));
             assert!(FAILURE_BACKOFF.delay(failures) < limit.min(FAILURE_BACKOFF.max));
         }

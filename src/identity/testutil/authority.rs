@@ -1,4 +1,4 @@
-//! A CFSSL-compatible HTTPS server with injectable faults.
+//! A fake external CA: a CFSSL-compatible HTTPS server with injectable faults.
 
 use std::io;
 use std::net::SocketAddr;

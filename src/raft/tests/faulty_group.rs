@@ -32,7 +32,7 @@ impl Faults {
     }
 }
 
-/// A message in transit: delivery time, sequence number, recipient and encoding.
+/// A message in transit: delivery time, sequence number, recipient's raft ID and encoded message.
 type InTransit = Reverse<(Instant, u64, u64, Vec<u8>)>;
 
 /// The network that all members share.
@@ -41,7 +41,7 @@ pub struct Net {
     pub members: Arc<Mutex<BTreeMap<u64, (Handle, RecordingMachine)>>>,
     pub faults: Arc<Mutex<Faults>>,
     rng: Arc<Mutex<StdRng>>,
-    /// Takes the delivery time, recipient and encoding of each message.
+    /// The channel to the delivery thread: delivery time, recipient's raft ID and encoded message.
     wire: crossbeam_channel::Sender<(Instant, u64, Vec<u8>)>,
 }
 
@@ -63,7 +63,7 @@ impl Net {
         *self.faults.lock() = Faults::default();
     }
 
-    /// Returns the announced leader, its term and its state machine.
+    /// Returns a member that reports itself as leader, its raft term and its state machine.
     pub fn leader(&self) -> Option<(Handle, u64, RecordingMachine)> {
         let members = self.members.lock();
         members.values().find_map(|(member, machine)| {
@@ -165,7 +165,7 @@ impl FaultyGroup {
         self.nodes.insert(id, node);
     }
 
-    /// Crashes a member by failing its next log write. Returns its log and state machine.
+    /// Crashes a member by failing its next log write. Returns its raft log and state machine.
     pub fn crash(&mut self, id: u64) -> (MemLog, RecordingMachine) {
         let node = self.nodes.remove(&id).unwrap();
         let log = node.log.clone();

@@ -7,8 +7,8 @@
 //! timeout, since the agent kills a task after its grace period and an unresponsive node is marked
 //! down.
 //!
-//! A node that misses heartbeats counts as up, even for tasks that it has not accepted: it may have
-//! started them without being able to report it.
+//! Until it is marked down, a node that misses heartbeats counts as up. Even the tasks that it has
+//! not accepted block their slots: it may have started them without being able to report it.
 //!
 //! [`DelayedStarts`] decides when to try. Its size is bounded by the number of prepared tasks.
 
@@ -109,8 +109,8 @@ fn blocked_until(
             running.push(Arc::clone(other));
         }
     }
-    // The new task of a rebalance move gets here only if the move is stop-first, which overrides
-    // the update order.
+    // Start-first tolerates one other running task. A task that rebalancing moves gets here only if
+    // the move is stop-first, which overrides the service's update order.
     let may_overlap = Policy::of(service, 1).start_first && !rebalance::is_in_progress(task);
     if running.len() > usize::from(may_overlap) {
         return Ok(Some(Until::Changed(running)));
@@ -239,8 +239,8 @@ impl DelayedStarts {
         taken
     }
 
-    /// Schedules the starts that a pass has deferred. Those whose blocker changed during the pass
-    /// are due at once.
+    /// Ends an orchestrator pass by scheduling the start attempts that it deferred. Those whose
+    /// blocker changed during the pass are due at once.
     pub fn settle(&mut self, deferred: Vec<DelayedStart>, now: Instant) {
         for start in deferred {
             self.schedule(start, now);
@@ -269,6 +269,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
+    /// Returns a start of `task_id` that waits for the task `old_id` on `node_id`.
     fn blocked(task_id: &str, old_id: &str, node_id: &str) -> DelayedStart {
         let old = Task {
             id: old_id.to_owned(),
@@ -350,6 +351,7 @@ mod tests {
         delays.cancel("new");
         assert!(!delays.has_due_time("new"));
         assert!(due(&mut delays, now + 100 * SECOND).is_empty());
+        // An extreme delay must not overflow the clock.
         delays.schedule(DelayedStart::after("never", Duration::MAX), now);
         assert!(delays.next_due().is_some());
     }
@@ -362,6 +364,7 @@ mod tests {
         status.state = task::REJECTED;
         status.message = task::EVICTED_MESSAGE.to_owned();
         status.applied_at = Some(at(100));
+        // A task without a container has nothing to stop.
         assert_eq!(remaining_eviction_grace(&task, at(104)), Duration::ZERO);
         task.status.get_or_insert_default().runtime_status =
             Some(RuntimeStatus::Container(Default::default()));

@@ -21,8 +21,8 @@ pub type Arrival = u64;
 /// Service ID and index of the spec version.
 pub type GroupKey = (Arc<str>, Option<u64>);
 
-/// Minimum interval between rewrites of a group's explanation, plus an amount per task. It keeps
-/// node churn from rewriting a large group repeatedly.
+/// Minimum interval between rewrites of a group's explanation ("no suitable node ..."). It grows
+/// with each task, so that node churn does not rewrite a large group repeatedly.
 const REWRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REWRITE_INTERVAL_PER_TASK: Duration = Duration::from_millis(1);
 

@@ -31,7 +31,7 @@ static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
 enum Cause {
     /// A certificate is outside its validity period according to one side's clock.
     Clock,
-    /// A certificate is from an untrusted CA.
+    /// Any other verification failure, usually a certificate from an untrusted CA.
     Authority,
 }
 

@@ -1,4 +1,5 @@
-//! Per-task orchestration cost must not depend on the number of tasks.
+//! Per-task orchestration cost must not depend on the number of tasks, and a crash loop must not
+//! accumulate tasks.
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,7 @@ impl Fixture {
             orchestrator: ReconcilerDriver::start(orchestrator, &store, Now::system()),
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
-                .expect("runtime"),
+                .expect("the runtime starts"),
             store,
         }
     }
@@ -46,9 +47,9 @@ impl Fixture {
                     Some(_) => tx.update(object).map(|_| ()),
                     None => tx.create(object).map(|_| ()),
                 });
-                put.await.expect("put");
+                put.await.expect("the object is stored");
             }
-            batch.commit().await.expect("commit");
+            batch.commit().await.expect("the batch commits");
         });
     }
 
@@ -68,7 +69,7 @@ impl Fixture {
         let tasks = self.store.view(|view| view.find::<Task>(by));
         let tasks: Result<_, StoreError> = tasks;
         tasks
-            .expect("tasks")
+            .expect("the tasks can be read")
             .into_iter()
             .map(|task| Task::clone(&task))
             .collect()
@@ -94,7 +95,7 @@ fn job_cost_per_task_is_constant() {
     );
     job.job_status = Some(JobStatus::default());
     fixture.put(vec![job]);
-    let mut rounds = Vec::new();
+    let mut reads_per_round = Vec::new();
     loop {
         let mut events = fixture.store.watch(&[Interest::Table(Table::Task)]);
         let before = fixture.store.object_reads();
@@ -115,17 +116,19 @@ fn job_cost_per_task_is_constant() {
             task.status.get_or_insert_default().state = COMPLETE;
         }
         fixture.put(running);
-        rounds.push(fixture.store.object_reads() - before);
+        reads_per_round.push(fixture.store.object_reads() - before);
     }
     let complete = fixture
         .store
         .view(|view| view.task_counts_of_service("job").total());
     assert_eq!(complete, total as u64);
-    assert_eq!(rounds.len(), total.div_ceil(100));
-    // The first round has no completions to process.
+    assert_eq!(reads_per_round.len(), total.div_ceil(100));
+    // The first round has no completions to process, so the second is the baseline.
     assert!(
-        rounds.iter().all(|reads| *reads < rounds[1] * 2),
-        "objects read per round: {rounds:?}"
+        reads_per_round
+            .iter()
+            .all(|reads| *reads < reads_per_round[1] * 2),
+        "objects read per round: {reads_per_round:?}"
     );
 }
 
@@ -197,6 +200,7 @@ fn crash_loop_history_is_bounded() {
 #[test]
 fn fast_crash_loop_history_is_bounded() {
     let peak = peak_tasks_in_crash_loop(Duration::from_millis(40), scaled(2_000));
+    // The reaper collects changes for 250 ms, which is about six restarts; 10 leaves a margin.
     assert!(
         (HISTORY_LIMIT..=HISTORY_LIMIT + 10).contains(&peak),
         "{peak} tasks"

@@ -21,7 +21,7 @@ pub struct PartialLock {
 }
 
 impl PartialLock {
-    /// Creates and locks the directory.
+    /// Creates the directory if needed and locks it. Fails if it is already locked.
     pub fn acquire(partial: &Path) -> Result<PartialLock, BackupError> {
         state_dir::create_dir(partial)?;
         let file = File::open(partial).map_err(BackupError::io("open", partial))?;

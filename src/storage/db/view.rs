@@ -61,7 +61,7 @@ impl View {
             .map_err(|error| self.db().read_error("read from", error))
     }
 
-    /// Reads a `meta` record.
+    /// Reads and decodes a record of the `meta` column family.
     pub fn record<R: Record>(&self, key: &[u8]) -> Result<Option<R>, DbError> {
         self.get(ColumnFamily::Meta, key)?
             .map(|bytes| decode_record(self.db().path(), key, &bytes))

@@ -266,7 +266,7 @@ impl<F: FileSystem> RaftLog<F> {
         Some(Sealer::peek(0, &entry.data).ok()?.key_id)
     }
 
-    /// Reads a marker, a named string stored with the log.
+    /// Reads a marker: a named string stored in the log, unrelated to the watermark.
     pub fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
         let marker: Option<records::Marker> = self.record(&marker_key(name))?;
         Ok(marker.map(|marker| marker.0))
@@ -414,7 +414,7 @@ impl RaftLog {
         if !self.needs_purge || (self.engine.get_used_size() as u64) <= self.purge_bytes {
             return Ok(());
         }
-        // Rewrite the records so that they do not pin old files.
+        // Rewrite the metadata records so that they do not pin old files.
         self.write(self.all_records()?, "purge")?;
         self.commit_unwritten = false;
         self.cache
@@ -558,6 +558,7 @@ impl RaftLog {
             .map_err(|error| self.engine_error("write to", &error))
     }
 
+    /// Writes and syncs a batch. `operation` is a verb phrase for error messages.
     fn write(&self, mut batch: LogBatch, operation: &'static str) -> Result<(), LogError> {
         fail::fail_point!("log::before_append");
         self.engine

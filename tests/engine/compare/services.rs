@@ -196,6 +196,7 @@ fn updating() -> Vec<Case> {
         update("update service to an invalid spec", "web", |spec| {
             spec.mode = None
         }),
+        // `ServiceSpec.networks` is deprecated in favor of `TaskSpec.networks`.
         update("change only the old list of networks", "web", |spec| {
             spec.networks = vec![NetworkAttachmentConfig {
                 target: MISSING_ID.to_owned(),
@@ -259,7 +260,8 @@ fn rolling_back() -> Vec<Case> {
     ]
 }
 
-/// Returns the task cases. The tasks fit on no node, so they stay pending on both managers.
+/// Returns the task cases. The tasks fit on no node, so they stay pending under both the Engine and
+/// `swarmd`. `until` takes a summary with each task's `service.slot`, state and desired state.
 fn tasks() -> Vec<Case> {
     let service_filter = |objects: &LastObjects| list_tasks_request::Filters {
         service_ids: vec![objects.service("nowhere").id],
@@ -357,6 +359,7 @@ fn removing() -> Vec<Case> {
                 ..Default::default()
             }),
         })
+        // No task remains.
         .until(""),
         case("service under a freed name", |_| CreateServiceRequest {
             spec: Some(service("nowhere")),

@@ -111,7 +111,7 @@ pub fn export(arguments: &ExportArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::Success)
 }
 
-/// Writes a snapshot and the log to a directory. Reports corruption if entries were omitted.
+/// Writes a snapshot and the raft log to a directory. Reports corruption if entries were omitted.
 pub fn decrypt(arguments: &DecryptArgs) -> anyhow::Result<Outcome> {
     validate_output_path(&arguments.dir, &arguments.out)?;
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;

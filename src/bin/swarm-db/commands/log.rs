@@ -62,7 +62,7 @@ struct EntryOutput<'a> {
     objects: Option<Vec<Value>>,
 }
 
-/// Prints the entries. Succeeds if all were readable.
+/// Prints the entries. The outcome is `Corrupt` if any is unreadable or missing.
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let inspection = Directory::open(&arguments.dir, &arguments.unlock.read()?)?;
     let range = inspection

@@ -21,7 +21,7 @@ pub const COLUMNS: [&str; 5] = ["ID", "NAME", "DETAIL", "VERSION", "UPDATED"];
 pub struct CommonArgs {
     /// State directory of a stopped node
     dir: PathBuf,
-    /// cluster, config, extension, network, node, resource, secret, service, task or volume
+    /// Table: cluster, config, extension, network, node, resource, secret, service, task or volume
     #[arg(value_parser = parse_table)]
     table: Table,
     #[command(flatten)]
@@ -91,7 +91,6 @@ impl CommonArgs {
     }
 }
 
-/// Returns the table cells for an object.
 pub fn cells(line: &ObjectLine) -> Vec<String> {
     vec![
         line.id.clone(),
@@ -172,12 +171,12 @@ pub fn get(arguments: &GetArgs) -> anyhow::Result<Outcome> {
     Ok(Outcome::Success)
 }
 
-fn find(inspection: &Inspection, kind: Table, name_or_id: &str) -> anyhow::Result<AnyObject> {
-    if let Some(object) = inspection.object(kind, name_or_id)? {
+fn find(inspection: &Inspection, table: Table, name_or_id: &str) -> anyhow::Result<AnyObject> {
+    if let Some(object) = inspection.object(table, name_or_id)? {
         return Ok(object);
     }
     let (mut found, mut matches, mut read_error) = (None, 0u64, None);
-    inspection.each_named(kind, name_or_id, |object| {
+    inspection.each_named(table, name_or_id, |object| {
         matches += 1;
         match object {
             Ok(object) => found = Some(object),
@@ -187,14 +186,14 @@ fn find(inspection: &Inspection, kind: Table, name_or_id: &str) -> anyhow::Resul
     })?;
     match (found, read_error) {
         (Some(object), None) if matches == 1 => Ok(object),
-        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", kind.name()),
+        (None, Some(error)) => bail!("{} {name_or_id} cannot be read: {error}", table.name()),
         (Some(_), _) => bail!(
             "{matches} {} objects are named {name_or_id}; use an ID from `swarm-db ls`",
-            kind.name()
+            table.name()
         ),
         (None, None) => bail!(
             "{} {name_or_id} not found; list objects with `swarm-db ls`",
-            kind.name()
+            table.name()
         ),
     }
 }

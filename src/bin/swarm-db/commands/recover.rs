@@ -44,11 +44,11 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
-    let (mut scratch, mut survivors) = (Vec::new(), Vec::new());
+    let (mut conversions, mut survivors) = (Vec::new(), Vec::new());
     for path in &arguments.plan {
         let dir = Directory::open(path, &keys)?;
         // An Engine's directory is read through a temporary conversion, which is deleted on drop.
-        scratch.push(dir.docker);
+        conversions.push(dir.docker);
         survivors.push(dir.inspection);
     }
     // In the output, replace the path of each temporary conversion with that of its source.

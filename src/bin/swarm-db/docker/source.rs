@@ -1,4 +1,4 @@
-//! Validation of a swarm directory's keys, snapshot and log against each other.
+//! Validation of an Engine's keys, snapshot and raft log (etcd's WAL) against each other.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use swarm_manager::identity::pki::cert::Certificate;
 use swarm_manager::identity::{CertAndKey, Kek, KeyFile, UnlockKey};
 use swarm_manager::storage::log::{Identity, LogPosition};
 
-/// The handling of a corrupt log.
+/// The action to take if the raft log is corrupt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OnCorruption {
     Fail,
@@ -26,7 +26,7 @@ pub enum OnCorruption {
 pub struct Source {
     pub identity: Identity,
     pub cert_and_key: CertAndKey,
-    /// The unlock key, if the swarm is locked.
+    /// The unlock key, if autolock is on.
     pub kek: Kek,
     pub(super) path: PathBuf,
     pub(super) snapshot: Option<Snapshot>,

@@ -140,6 +140,7 @@ struct BackupRow {
     created: String,
     state: String,
     node: String,
+    /// The applied raft index.
     index: u64,
     size: String,
     sealed: bool,
@@ -264,7 +265,6 @@ pub fn schedule_text(schedule: &BackupSchedule) -> String {
     format!("{last}{next}{location}{error}")
 }
 
-/// Formats a Unix time as an age.
 fn ago(unix_s: i64) -> String {
     let stamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
     age(Some(&stamp(unix_s)), &stamp(time::now().seconds))

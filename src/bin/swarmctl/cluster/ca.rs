@@ -125,7 +125,8 @@ pub async fn run(context: &mut Context, command: Command) -> anyhow::Result<()> 
     }
 }
 
-/// Applies `edit` to the CA configuration, and sends `header`, if any, with the value `true`.
+/// Edits the CA configuration. `header` names request metadata to set to `true`. Without it, an
+/// edit that changes nothing sends no request.
 async fn update(
     context: &mut Context,
     header: Option<&'static str>,
@@ -152,7 +153,7 @@ async fn update(
     Ok(())
 }
 
-/// Parses `--external-ca` values. `root` is the default for `cacert`.
+/// Parses `--external-ca` values. The PEM certificate `root` is used where `cacert=` is absent.
 fn parse_external_cas(values: &[String], root: &[u8]) -> anyhow::Result<Vec<ExternalCa>> {
     let parse = |text: &String| {
         let mut external = ExternalCa {

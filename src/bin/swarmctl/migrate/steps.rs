@@ -14,7 +14,7 @@ use swarm_manager::api::types::{Node, NodeRole, node_status};
 /// A member counts as caught up if it trails the commit index by fewer entries than this.
 const LAG_MAX: u64 = 100;
 
-/// The handling of conditions that `--force` overrides.
+/// Whether to migrate despite risks such as a node that is down. `--force` selects `Accept`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Risks {
     Reject,
@@ -178,7 +178,7 @@ impl State {
         Ok(())
     }
 
-    /// Fails if a manager is unreachable or, as far as a local leader knows, is catching up.
+    /// Fails if a manager is unreachable or, if this host leads and can tell, is catching up.
     pub fn ensure_managers_healthy(&self) -> anyhow::Result<()> {
         if let Some(node) = self.nodes.iter().find(|node| is_unreachable(node)) {
             bail!("manager {} is unreachable", node_name(node));
@@ -207,7 +207,7 @@ impl State {
             .filter(|node| is_manager(node) && is_swarmd(node))
     }
 
-    /// Returns the Engines that a revert promotes.
+    /// Returns the worker Engines whose `swarmd` is a manager. Migrating back promotes them.
     pub fn paired_worker_engines(&self) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()

@@ -45,6 +45,7 @@ pub(super) fn control(authority: &CaFixture) -> ControlService {
     )
 }
 
+/// Returns a request for a worker token that is valid for 60 seconds and two uses.
 fn token_request() -> CreateJoinTokenRequest {
     CreateJoinTokenRequest {
         role: "worker".into(),
@@ -137,6 +138,7 @@ async fn token_enforces_use_limit_and_expiry() {
     assert!(error.contains("is used up"), "{error}");
     fixture.set_clock_offset(61);
     let error = fixture.join(&text).await.unwrap_err();
+    // "20" is the start of the year.
     assert!(error.contains("expired at 20"), "{error}");
 
     let list = fixture.list().await;
@@ -178,7 +180,7 @@ async fn concurrent_joins_respect_use_limit() {
             .iter()
             .all(|id| fixture.authority.node(id).role() == NodeRole::Manager)
     );
-    // A used-up token does not count towards the address's rate limit.
+    // The 15 rejections do not count towards the caller's rate limit, so a sixth node can join.
     assert!(fixture.join(WORKER_TOKEN).await.is_ok());
     assert_eq!(fixture.authority.store.len(Table::Node), 6);
 }
@@ -189,10 +191,12 @@ async fn revoked_token_is_rejected() {
     let (id, first) = fixture.create(token_request()).await;
     let (_, second) = fixture.create(token_request()).await;
     let member = fixture.join(&first).await.unwrap();
+    // A token can be revoked by its ID or by its text.
     assert_eq!(fixture.revoke(&id).await.unwrap().state, "revoked");
     assert_eq!(fixture.revoke(&second).await.unwrap().state, "revoked");
     for text in [&first, &second] {
         let error = fixture.join(text).await.unwrap_err();
+        // "20" is the start of the year.
         assert!(error.contains("was revoked at 20"), "{error}");
     }
     assert_eq!(
@@ -327,7 +331,7 @@ async fn token_count_is_limited() {
     fixture.authority.store.update(fill).await.unwrap();
     let error = fixture.try_create(token_request()).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
-    // A revoked token is evicted to free a slot.
+    // A revoked token is deleted to make room for a new one.
     fixture.revoke("t7").await.unwrap();
     fixture.create(token_request()).await;
     assert_eq!(fixture.authority.store.len(Table::Resource), 1000);
@@ -365,6 +369,7 @@ async fn invalid_payload_is_ignored() {
     fixture.authority.store.update(corrupt).await.unwrap();
     assert_eq!(fixture.join(&text).await.unwrap_err(), INVALID_TOKEN);
     assert!(fixture.list().await.is_empty());
+    // Creating a token deletes the `Resource` object with the invalid payload.
     fixture.create(token_request()).await;
     assert_eq!(fixture.authority.store.len(Table::Resource), 1);
 }

@@ -21,6 +21,7 @@ async fn excessive_numbers_are_rejected() {
         })),
         ..replicated_spec("web")
     };
+    // 100,000 replicas with a 20 kB spec would take 2 GB.
     let mut large_total_size = replicated(100_000);
     container_mut(&mut large_total_size).env = vec!["x".repeat(20_000)];
     let mut long_grace_period = replicated_spec("web");

@@ -1,4 +1,4 @@
-//! Extension and resource RPCs.
+//! The RPCs for `Extension` objects, which define custom kinds, and their `Resource` objects.
 
 use tonic::Code;
 
@@ -25,6 +25,7 @@ async fn create_resource(env: &Fixture, kind: &str, name: &str) -> Code {
     code(Control::create_resource(&env.control, Request::new(request)).await)
 }
 
+/// Updates `resource` to have the label `k=v` and the name `name`.
 async fn relabel(env: &Fixture, resource: &Resource, name: &str) -> Code {
     let request = UpdateResourceRequest {
         resource_id: resource.id.clone(),
@@ -50,6 +51,7 @@ async fn remove_first_resource(env: &Fixture) -> Code {
 #[tokio::test]
 async fn resource_lifecycle() {
     let env = &Fixture::new();
+    // No extension defines the kind `job` yet.
     assert_eq!(
         create_resource(env, "job", "a").await,
         Code::InvalidArgument
@@ -94,6 +96,7 @@ async fn reserved_kinds_are_read_only() {
         ..Default::default()
     }])
     .await;
+    // The prefix `swarmmanager.` is reserved, in upper or lower case, and also in resource names.
     let codes = [
         create_extension(env, "SwarmManager.x").await,
         create_resource(env, &kind.to_uppercase(), "forged").await,

@@ -19,9 +19,8 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// Returns the IDs of the tasks to evict. Older tasks keep their resources when
-    /// the node is overcommitted. Preassigned tasks that are still pending hold no resources and
-    /// are considered last.
+    /// Returns the IDs of the tasks that violate a constraint or exceed the node's capacity. Older
+    /// tasks get capacity first. Preassigned tasks that are still pending hold none, and come last.
     pub fn tasks_to_evict(
         &mut self,
         view: &ReadTx,

@@ -137,16 +137,16 @@ async fn files_are_recreated_after_reboot() {
         spec.dir = "/".to_owned();
     }
     host.dependencies.replace(&changes);
-    let before = host.controller(task.clone()).await;
-    before.prepare().await.unwrap();
+    let before_reboot = host.controller(task.clone()).await;
+    before_reboot.prepare().await.unwrap();
     // A reboot empties the tmpfs.
     std::fs::remove_dir_all(host.dir.path().join("tasks")).unwrap();
 
-    let after = host.controller(task).await;
-    after.start().await.unwrap();
-    assert_eq!(after.wait().await, Ok(()));
+    let after_reboot = host.controller(task).await;
+    after_reboot.start().await.unwrap();
+    assert_eq!(after_reboot.wait().await, Ok(()));
     assert_eq!(host.log_lines(LogStream::Stdout), ["hunter2"]);
-    after.remove().await.unwrap();
+    after_reboot.remove().await.unwrap();
 }
 
 #[tokio::test]
@@ -178,6 +178,7 @@ async fn no_user_data_is_stored_in_plaintext() {
         }
         file_count += 1;
         let content = std::fs::read(&path).unwrap();
+        // "web" is the service name and "hunter2" the secret.
         for word in ["canary", "web", "hunter2"] {
             let found = content.windows(word.len()).any(|w| w == word.as_bytes());
             assert!(!found, "{word} in {}", path.display());
