@@ -382,8 +382,8 @@ pub(super) fn node_formatter(store: &Store) -> impl Fn(&str) -> String + Send + 
     }
 }
 
-/// Watches the manager list for agents: all members, with this one at its current address. The list
-/// is empty until the first entry is applied.
+/// Watches the manager list that is sent to agents: all raft members, with this one at its current
+/// address. The list is empty until the first raft entry is applied.
 pub(super) fn watch_managers(
     config: &ManagerConfig,
     member: &Handle,

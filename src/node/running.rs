@@ -191,7 +191,7 @@ impl Node {
     }
 
     /// Removes the node's tasks, stops it and erases its state. With `force`, a manager's state is
-    /// quarantined instead, and tasks that cannot be removed are counted rather than an error.
+    /// quarantined instead, and tasks that cannot be removed are not an error: returns their count.
     pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
         let tasks_left = match self.agent.leave().await? {
             LeaveOutcome::Clean => 0,
@@ -256,13 +256,13 @@ async fn checked_identity(
     quarantine::resume(state_dir)?;
     let pending = preflight::pending_flag(state_dir, config.one_shot_flags())?;
     if !has_certificate(state_dir.path()) {
-        // A one-shot flag means that the operator expects existing state, so fail without it. An
-        // already used flag is ignored with `--join-addr`, which cannot create a new cluster.
-        let given_flag = config
+        // A one-shot flag implies existing state, so fail if there is none. The exception is an
+        // already used flag together with `--join-addr`, since a join cannot create a new cluster.
+        let flag_on_command_line = config
             .one_shot_flags()
             .into_iter()
             .find_map(|(flag, is_set)| is_set.then_some(flag));
-        if let Some(flag) = pending.or(given_flag.filter(|_| config.join_addr.is_none()))
+        if let Some(flag) = pending.or(flag_on_command_line.filter(|_| config.join_addr.is_none()))
             && !state_dir.has_raft_data()
         {
             let dir = config.state_dir.clone();
@@ -308,8 +308,8 @@ async fn load_identity(
 
 /// Returns the managers to contact at startup.
 ///
-/// `--join-addr` may stay in a unit file long after that manager is gone, so an existing member
-/// also keeps its saved list as a fallback.
+/// `--join-addr` may stay in a unit file long after that manager is gone, so a node that has joined
+/// before also keeps its saved list as a fallback.
 fn known_managers(
     config: &NodeConfig,
     state_dir: &StateDir,
@@ -404,7 +404,7 @@ async fn start_agent(
         executor: runtime.executor,
         dependencies: runtime.dependencies,
         tls_info: tls_info_rx,
-        // An existing member tries other managers if one belongs to a different cluster.
+        // A node that has joined before skips a manager of another cluster instead of failing.
         fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
     })
     .await?)

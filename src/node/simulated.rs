@@ -143,8 +143,7 @@ impl JoinContext<'_> {
             self.config.plan.clone(),
             self.config.capacity,
         ));
-        // Like real nodes, each has its own list and must find out for itself that a manager is
-        // down.
+        // Each node has its own manager list, and so must detect a failed manager by itself.
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
         } else {

@@ -340,14 +340,17 @@ mod tests {
             0x08, 0x00, 0x10, 0x05, 0x18, 0x01, 0x22, 0x03, 0x01, 0x02, 0x03, 0x40, 0x00,
         ];
         let wire = message_to_wire(append_message()).unwrap();
-        let short = raftpb::Message {
+        let without_reject_fields = raftpb::Message {
             reject: None,
             reject_hint: None,
             ..wire.clone()
         };
-        assert_eq!(short.encode_to_vec(), bytes);
-        let rest = [0x50, 0x00, 0x58, 0x00];
-        assert_eq!(wire.encode_to_vec(), [&bytes[..], &rest[..]].concat());
+        assert_eq!(without_reject_fields.encode_to_vec(), bytes);
+        let reject_fields = [0x50, 0x00, 0x58, 0x00];
+        assert_eq!(
+            wire.encode_to_vec(),
+            [&bytes[..], &reject_fields[..]].concat()
+        );
     }
 
     #[test]
@@ -387,6 +390,7 @@ mod tests {
     #[test]
     fn configuration_changes_keep_their_meaning() {
         use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+        // SwarmKit's numbers for AddNode, RemoveNode, UpdateNode and AddLearnerNode.
         let converted = [0, 1, 2, 3].map(|kind| {
             conf_change_to_raft_rs(&conf_change(kind, 5)).map(|change| change.change_type)
         });
@@ -409,6 +413,7 @@ mod tests {
 
     #[test]
     fn message_types_unknown_to_raft_rs_are_rejected() {
+        // Types 0 to 18 are shared. These exist only in etcd.
         for kind in 19..=23 {
             let wire = raftpb::Message {
                 r#type: Some(kind),
@@ -447,12 +452,14 @@ mod tests {
 
     #[test]
     fn unsupported_entries_are_rejected() {
+        // Entry type 1 is ConfChange and 2 is ConfChangeV2. Types 3 and -1 do not exist.
         for kind in [2, 3, -1] {
             assert_eq!(
                 entry_from_wire(entry(kind, Vec::new())),
                 Err(ConvertError::EntryType { index: 4, kind })
             );
         }
+        // Configuration change types range from 0 to 3.
         for kind in [4, -1] {
             let data = conf_change(kind, 5).encode_to_vec();
             assert_eq!(

@@ -17,7 +17,7 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(1);
 /// Returns all node states as listed by `node`.
 fn node_states(node: &Swarmd) -> Vec<String> {
     let nodes = node.ctl_json(&["node", "ls"]);
-    let nodes = nodes.as_array().expect("a list").iter();
+    let nodes = nodes.as_array().expect("`node ls` prints an array").iter();
     nodes
         .map(|node| node["status"].as_str().unwrap_or_default().to_string())
         .collect()

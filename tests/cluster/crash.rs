@@ -72,7 +72,8 @@ async fn acknowledged_creates_survive_a_kill() {
                 ))
             })
             .collect();
-        // Vary the kill point per round, by acknowledged creates rather than by time.
+        // Vary the kill point per round, by acknowledged creates rather than by time. The prime 997
+        // scatters it over the first three quarters of the round.
         let kill_after = before + 1 + (round * 997) % (CREATES_PER_ROUND * 3 / 4);
         while acknowledged.lock().unwrap().len() < kill_after
             && callers.iter().any(|caller| !caller.is_finished())

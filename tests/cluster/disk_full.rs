@@ -118,6 +118,7 @@ async fn kill_on_a_full_disk_loses_nothing() {
     node.spawn();
     node.wait_ready();
     let mut client = node.control().await;
+    // 4 MiB above the reserve, so that some writes succeed first.
     disk.fill_leaving(100 << 20);
     let written = create_until_refused(&mut client, "config").await;
     disk.fill_leaving(0);

@@ -21,11 +21,11 @@ fn read_tree(dir: &Path) -> Tree {
     let mut found = Tree::new();
     let mut stack = vec![dir.to_owned()];
     while let Some(dir) = stack.pop() {
-        for entry in std::fs::read_dir(&dir).expect("a directory") {
-            let path = entry.expect("an entry").path();
+        for entry in std::fs::read_dir(&dir).expect("list the directory") {
+            let path = entry.expect("read a directory entry").path();
             let metadata = std::fs::symlink_metadata(&path).expect("metadata");
             let content = if metadata.is_file() {
-                std::fs::read(&path).expect("a file")
+                std::fs::read(&path).expect("read the file")
             } else {
                 Vec::new()
             };
@@ -82,7 +82,7 @@ async fn kill_under_load(node: &mut Swarmd) {
 /// Returns the arguments for subcommands that only read `dir`. Output files go to `out`.
 fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
     let output_path = |name: &str| out.join(name).display().to_string();
-    let printing = [
+    let stdout_only = [
         &["inspect"][..],
         &["inspect", "--format", "yaml"],
         &["check"],
@@ -93,7 +93,7 @@ fn subcommands(dir: &str, out: &Path) -> Vec<Vec<String>> {
         &["log", "--objects", "--format", "json"],
         &["stats"],
     ];
-    let mut subcommands: Vec<Vec<String>> = printing
+    let mut subcommands: Vec<Vec<String>> = stdout_only
         .iter()
         .map(|verb| {
             let mut args = vec![verb[0].to_owned(), dir.to_owned()];
@@ -131,11 +131,11 @@ async fn subcommands_do_not_modify_crashed_state() {
             "{args:?} has changed something"
         );
     };
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("create the output directory");
     for args in subcommands(dir, out.path()) {
         check(&swarm_db(&args), &args);
     }
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("create the output directory");
     for args in subcommands(dir, out.path()) {
         let mut command = vec![env!("CARGO_BIN_EXE_swarm-db")];
         command.extend(args.iter().map(String::as_str));
@@ -155,7 +155,7 @@ fn subcommands_refuse_a_running_node() {
     let node = Swarmd::start(&["--executor", "none"]);
     let state = node.state_dir();
     let dir = state.to_str().expect("a UTF-8 path");
-    let out = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("create the output directory");
     for args in subcommands(dir, out.path()) {
         let output = swarm_db(&args);
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -17,13 +17,14 @@ use swarm_manager::storage::log::RaftLog;
 use swarm_manager::storage::state_dir::StateDir;
 use swarm_manager::storage::{RaftStoreOptions, RaftStores, Store};
 
-/// Environment variables for the child's directory and the progress callback at which it dies.
+/// Environment variables for the child's directory and for the number of the progress callback
+/// (counted from 0) in which it kills itself.
 const CHILD_DIR: &str = "SWARM_TEST_ROTATION_DIR";
 const CHILD_KILL_AT: &str = "SWARM_TEST_ROTATION_KILL_AT";
 /// Enough services that re-encrypting their rows takes more than one step.
 const SERVICES: u64 = 300;
 
-/// A log shared by the writer and the rotation.
+/// A raft log shared by the writer and the rotation.
 #[derive(Clone)]
 pub struct SharedLog(pub Arc<Mutex<RaftLog>>);
 
@@ -51,7 +52,7 @@ struct Manager {
 }
 
 fn open(path: &Path) -> Manager {
-    let dir = StateDir::open(path).expect("the directory");
+    let dir = StateDir::open(path).expect("open the state directory");
     let keys = key_file(&dir);
     let member = Member::open(dir, &keys.data_keys().expect("data keys"));
     let Member { stores, store, .. } = member;
@@ -101,14 +102,14 @@ fn rotating_child() {
         return;
     };
     let kill_at: u64 = std::env::var(CHILD_KILL_AT)
-        .expect("a number")
+        .expect("the parent passes a callback number")
         .parse()
-        .expect("a number");
+        .expect("the parent passes a callback number");
     let manager = open(Path::new(&dir));
     let report = |text: String| {
         let mut out = std::io::stdout().lock();
-        writeln!(out, "{text}").expect("a pipe");
-        out.flush().expect("a pipe");
+        writeln!(out, "{text}").expect("write to the parent");
+        out.flush().expect("write to the parent");
     };
     let mut callbacks = 0;
     let result = rotate_with_writer(
@@ -129,16 +130,16 @@ fn rotating_child() {
 
 /// Runs a child; returns the last entry it acknowledged, and the phase in which it was killed.
 fn rotate_and_kill(dir: &Path, kill_at: u64) -> (Option<u64>, Option<String>) {
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
+    let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "rotation::rotating_child", "--nocapture"])
         .env(CHILD_DIR, dir)
         .env(CHILD_KILL_AT, kill_at.to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("a child");
+        .expect("spawn the child");
     let (mut last, mut phase) = (None, None);
-    let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     for line in lines.map_while(Result::ok) {
         if let Some((_, index)) = line.split_once("acknowledged ") {
             last = index.trim().parse().ok();
@@ -147,7 +148,7 @@ fn rotate_and_kill(dir: &Path, kill_at: u64) -> (Option<u64>, Option<String>) {
             phase = Some(name.trim().to_owned());
         }
     }
-    child.wait().expect("an exit status");
+    child.wait().expect("wait for the child");
     (last, phase)
 }
 
@@ -160,7 +161,8 @@ fn key_id(ring: &DekRing) -> KeyId {
     ring.current().id().expect("a key ID")
 }
 
-/// Asserts that the store is consistent and holds the services created by entries 2 to `last`.
+/// Asserts that the store is consistent and holds the services created by raft entries 2 to `last`.
+/// Entry 1 creates no service.
 fn check_services(store: &Store, last: u64, context: &str) {
     assert!(store.applied() >= last, "{context}");
     store.view(|view| {
@@ -180,13 +182,13 @@ fn open_stores(
     path: &Path,
     ring: &DekRing,
 ) -> Result<RaftStores, swarm_manager::storage::OpenError> {
-    let dir = StateDir::open(path).expect("the directory");
+    let dir = StateDir::open(path).expect("open the state directory");
     RaftStores::open(&dir, ring, &RaftStoreOptions::default())
 }
 
 /// Asserts that the rotation is complete and nothing on disk uses the old key.
 pub fn assert_rotated(path: &Path, old: &DekRing) {
-    let keys = key_file(&StateDir::open(path).expect("the directory"));
+    let keys = key_file(&StateDir::open(path).expect("open the state directory"));
     let deks = keys.deks();
     assert!(deks.pending.is_none() && !deks.needs_rotation);
     let new = current_key(&keys);
@@ -199,14 +201,14 @@ pub fn assert_rotated(path: &Path, old: &DekRing) {
     let (first, last) = (stores.log.first_index(), stores.log.last_index());
     let read = stores.log.entries(first, last + 1, u64::MAX);
     assert_eq!(read.expect("entries").len() as u64, last + 1 - first);
-    let store = Store::open(stores.db.clone()).expect("a store");
+    let store = Store::open(stores.db.clone()).expect("open the store");
     assert!(store.check().expect("the check runs").is_clean());
     drop((stores, store));
-    // A sealed record starts with a format byte and its key ID.
+    // A sealed record starts with a format byte (1 for uncompressed, 2 for LZ4) and its key ID.
     for format in [1, 2] {
         let mut prefix = vec![format];
         prefix.extend_from_slice(&key_id(old).0);
-        // The open above removed the old log files.
+        // The open above removed the old raft log files.
         let found = files_containing(&path.join("raft"), &prefix);
         assert!(found.is_empty(), "sealed with the old key: {found:?}");
     }
@@ -214,11 +216,14 @@ pub fn assert_rotated(path: &Path, old: &DekRing) {
 
 #[test]
 fn rotation_survives_a_crash_at_every_step() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let first = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let initial_key = create_node_key(
+        &StateDir::open(temp.path()).expect("open the state directory"),
+        None,
+    );
     {
-        let dir = StateDir::open(temp.path()).expect("the directory");
-        let mut member = Member::open(dir, &first);
+        let dir = StateDir::open(temp.path()).expect("open the state directory");
+        let mut member = Member::open(dir, &initial_key);
         for _ in 0..SERVICES {
             member.create_service();
         }
@@ -228,7 +233,7 @@ fn rotation_survives_a_crash_at_every_step() {
     for kill_at in 0.. {
         assert!(kill_at < 100, "the rotation never finishes");
         let old = current_key(&key_file(
-            &StateDir::open(temp.path()).expect("a directory"),
+            &StateDir::open(temp.path()).expect("open the state directory"),
         ));
         let (acknowledged, phase) = rotate_and_kill(temp.path(), kill_at);
         last = acknowledged.unwrap_or(last);
@@ -262,13 +267,16 @@ fn rotation_survives_a_crash_at_every_step() {
     }
 }
 
-/// Both old and new views stay readable during a rotation.
+/// Store views stay readable, whether they were opened before or during the rotation.
 #[test]
 fn rows_are_readable_throughout() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let old = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let old = create_node_key(
+        &StateDir::open(temp.path()).expect("open the state directory"),
+        None,
+    );
     {
-        let dir = StateDir::open(temp.path()).expect("the directory");
+        let dir = StateDir::open(temp.path()).expect("open the state directory");
         let mut member = Member::open(dir, &old);
         for _ in 0..50 {
             member.create_service();
@@ -311,10 +319,13 @@ fn rows_are_readable_throughout() {
 /// The data stays readable, and the retry uses the same pending key.
 #[test]
 fn unwritable_key_file_delays_rotation() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let old = create_node_key(&StateDir::open(temp.path()).expect("a directory"), None);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let old = create_node_key(
+        &StateDir::open(temp.path()).expect("open the state directory"),
+        None,
+    );
     {
-        let dir = StateDir::open(temp.path()).expect("the directory");
+        let dir = StateDir::open(temp.path()).expect("open the state directory");
         let mut member = Member::open(dir, &old);
         for _ in 0..50 {
             member.create_service();
@@ -327,10 +338,10 @@ fn unwritable_key_file_delays_rotation() {
     let before = content();
     // A directory at the temporary file's path makes the write fail.
     let obstacle = certificates.join(".tmp-swarm-node.key");
-    let block = || std::fs::create_dir(&obstacle).expect("a directory");
-    let unblock = || std::fs::remove_dir(&obstacle).expect("the directory");
+    let block = || std::fs::create_dir(&obstacle).expect("create the obstacle");
+    let unblock = || std::fs::remove_dir(&obstacle).expect("remove the obstacle");
     let assert_key_file_error = |result: Result<RotationProgress, RotationError>| {
-        let error = result.expect_err("an error");
+        let error = result.expect_err("the key file is unwritable");
         assert!(matches!(error, RotationError::KeyFile(_)), "{error}");
         assert!(error.to_string().contains("swarm-node.key"), "{error}");
         check_services(&manager.store, 50, "refused");

@@ -110,7 +110,7 @@ pub(super) struct Node<L: LogStore> {
     compactor: Compactor,
     disk_space: DiskSpace,
     corruption_check: CorruptionCheck,
-    /// When a disk fault may next transfer leadership. Limited, as all members may have the fault.
+    /// The earliest next leader transfer for a disk fault. Rate-limited: all members may be faulty.
     next_fault_transfer: Instant,
     watchdog: ApplyWatchdog,
     slow_disk_log: LogRateLimiter,
@@ -381,7 +381,7 @@ impl<L: LogStore> Node<L> {
             // If leadership was lost in this iteration, ending the term fails the proposals.
             return Ok(());
         }
-        // Clear the flag: proposals now reach the log, so retrying them is no longer safe.
+        // Forget that a leader transfer found the log drained: these proposals are unsafe to retry.
         self.transfer.take_drained();
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: proposal.data.into(),
@@ -447,8 +447,7 @@ impl<L: LogStore> Node<L> {
         }
     }
 
-    /// Re-encrypts the log. Entries kept for slow followers are dropped only if the log is too
-    /// long.
+    /// Re-encrypts the raft log, first compacting it (at most to `durable`) if it is too large.
     fn reseal(&mut self, ring: &DekRing, durable: u64) -> Result<Option<u64>, DiskError> {
         let slow_follower_entries = self.shared.inbox.retention().slow_follower_entries;
         let durable = durable.min(self.apply.applied());
@@ -616,7 +615,8 @@ impl<L: LogStore> Node<L> {
         for message in &mut messages {
             self.rollback.attach_term_starts(message);
         }
-        // SwarmKit's forced recovery panics on a learner entry, so an Engine gets a snapshot.
+        // SwarmKit's forced recovery panics on an entry that adds a learner. Withhold it from
+        // Engines and compact the log, so that they get a snapshot instead.
         messages.retain(|message| {
             let is_withheld =
                 message.entries.iter().any(adds_learner) && self.outbox.is_engine(message.to);
@@ -789,7 +789,7 @@ impl<L: LogStore> Node<L> {
         Ok(())
     }
 
-    /// Fails the transactions in flight and begins the term again, without stepping down.
+    /// Fails the transactions in flight, then accepts proposals again in the same raft term.
     fn restart_term(&mut self, error: ProposeError) -> Result<(), Fatal> {
         if self
             .leader_state
@@ -1047,7 +1047,7 @@ impl<L: LogStore> Node<L> {
         Ok(Step::Stopped)
     }
 
-    /// Ends the term, stops the applier and closes the log.
+    /// Fails the transactions in flight, stops the applier and closes the raft log.
     fn shut_down(&mut self) -> Result<(), Fatal> {
         // This also interrupts an applier that is installing a snapshot or waiting for space.
         self.shared.inbox.stop();

@@ -42,6 +42,7 @@ impl FakePeer {
         let serving = tokio::spawn(server::serve(
             listener,
             security.clone(),
+            // No caller counts as a removed node.
             Arc::new(Authorizer::new(security, |_| Ok(false))),
             None,
             Routes::new(raft).add_service(health.server()),

@@ -100,7 +100,7 @@ pub(super) fn plan(
 
     let parallelism = u64::from(request.parallelism_max.max(1));
     let mut capacity = parallelism.saturating_sub(response.in_progress);
-    let mut started: BTreeMap<String, u64> = BTreeMap::new();
+    let mut moves_per_service: BTreeMap<String, u64> = BTreeMap::new();
     let mut to_start = Vec::new();
     for planned in moves {
         let Some(task) = context.view.get::<Task>(&planned.task_id)? else {
@@ -113,7 +113,9 @@ pub(super) fn plan(
         let delay = time::to_std_or_zero(delay.as_ref()).as_millis();
         let delay = u64::try_from(delay).unwrap_or(u64::MAX);
         response.delay_milliseconds = response.delay_milliseconds.max(delay);
-        let service_moves = started.entry(task.service_id.clone()).or_default();
+        let service_moves = moves_per_service
+            .entry(task.service_id.clone())
+            .or_default();
         if candidate.waiting > candidate.moving
             && candidate.spare_parallelism() == 0
             && *service_moves == 0
@@ -279,7 +281,7 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// Counts a service's tasks and collects the movable ones.
+/// Counts a service's waiting and moving tasks, and collects the running ones, which may move.
 fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,

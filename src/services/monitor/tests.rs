@@ -57,6 +57,7 @@ fn findings(change: impl FnOnce(&mut Facts)) -> String {
 
 #[test]
 fn election_is_not_a_lost_quorum() {
+    // Arguments: seconds without a leader, and how many of the three managers are unreachable.
     let leaderless = |seconds, unreachable: usize| {
         findings(|facts| {
             let status = &mut facts.local.status;
@@ -120,7 +121,8 @@ fn certificate_is_reported_only_after_its_renewal_window() {
 
 #[test]
 fn backup_is_stale_after_two_intervals() {
-    // Today is day 10. An interval of 0 means no schedule, and a time of 0 no backup yet.
+    // Arguments: backup interval, time of the last backup, uptime. Today is day 10. An interval of
+    // 0 means no schedule, and a time of 0 no backup yet.
     let check = |interval: i64, last_unix_seconds, uptime: i64| {
         findings(|facts| {
             facts.local.status.uptime_seconds = uptime as u64;
@@ -216,6 +218,7 @@ fn findings_of_one_check_are_bounded() {
         workload,
         ..healthy()
     });
+    // Twenty findings, and one that counts the rest.
     assert_eq!(findings.len(), 21);
     assert_eq!(findings[20].message, "980 more findings of this kind");
 }
@@ -285,6 +288,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     assert_eq!(findings_at(now), "warning restarts_exhausted");
     let mut stored = add_task(&store, TaskState::Running, now).await;
     for count in [2, 3] {
+        // Fewer than three failures are recorded so far.
         assert_eq!(findings_at(now), "");
         let mut task = Task::clone(&stored);
         Failures {
@@ -295,6 +299,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
         stored = store.update(|tx| tx.update(task)).await.unwrap();
     }
     assert_eq!(
+        // A task counts as stable once it has run for five minutes.
         [now, now + 300].map(findings_at),
         ["warning crash_loop", ""]
     );

@@ -30,8 +30,8 @@ const PERIODIC_DELAY_SECS: i64 = 60;
 /// The maximum length of names and errors that nodes report, in characters.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// Pending reasons, each with the text that identifies it in a task's error. The first match
-/// wins. Scheduler filters are listed in reverse, because later ones reject the closest fits.
+/// Pending reasons, each with the text that identifies it in a task's error. The first match wins.
+/// Later scheduler filters come first, since the nodes they reject came closest to fitting.
 pub(super) const PENDING_REASONS: [(&str, &str); 9] = [
     ("max_replicas", "max replicas"),
     ("host_port", "host-mode port"),
@@ -69,8 +69,7 @@ pub(super) struct NodeFacts {
     pub name: String,
     pub state: State,
     pub availability: Availability,
-    /// True for a `swarmd` node that leaves its tasks to the host's Docker Engine
-    /// (`--pair-engine`).
+    /// Whether this `swarmd` node leaves its tasks to the host's Docker Engine (`--pair-engine`).
     pub has_paired_engine: bool,
 }
 
@@ -309,11 +308,11 @@ fn fill_failures(
     if is_periodic && last_exit.is_none_or(|(_, task)| task.state == COMPLETE) {
         return Ok(());
     }
-    let slots: HashSet<_> = exited().map(|(_, task)| &task.slot).collect();
+    let slots_with_exit: HashSet<_> = exited().map(|(_, task)| &task.slot).collect();
     for (id, digest) in &digests {
         let is_live = digest.desired_state <= COMPLETE && digest.state != COMPLETE;
         if is_live
-            && (digest.state != RUNNING || slots.contains(&digest.slot))
+            && (digest.state != RUNNING || slots_with_exit.contains(&digest.slot))
             && let Some(task) = get_if_up_to_date(id)?
             && (digest.state != RUNNING || state_age(&task, now) < STABLE_SECS)
             && let Some(failures) = Failures::before(&task)

@@ -1,6 +1,6 @@
 //! Orchestration: turning services into tasks.
 //!
-//! Orchestrators run on the leader. They create and delete tasks and raise desired states; the
+//! Orchestrators run on the leader. They create and delete tasks and advance desired states; the
 //! scheduler assigns nodes and agents report observed states. A task is never modified to run a new
 //! spec or moved to another node. Instead it is replaced by a new task in the same *slot*, which is
 //! a replica number or, for global services, a node.

@@ -1,22 +1,25 @@
 //! The golden script runner for `scripts/`.
 //!
 //! Each output line is `time mark task observed/desired`. The mark is `+` for the first change in a
-//! log entry, `|` for further ones and `*` for a change in a service's update status. Tasks are
-//! named `service.slot` or `service.node`, with a letter for each generation.
+//! raft entry, `|` for further ones and `*` for a change in a service's update status. Tasks are
+//! named `service.slot` or `service.node`, plus a letter: `web.1a` is the first task in its slot,
+//! `web.1b` the second.
 //!
 //! | Command | Effect |
 //! |---|---|
 //! | `start [NAME...]` | starts a leadership term with these leader services, or all |
-//! | `stop` | ends the term |
-//! | `agents obedient, stubborn, silent` | agents start and stop tasks, only start them, or idle |
+//! | `stop` | ends the leadership term |
+//! | `agents obedient` | makes agents start and stop tasks immediately |
+//! | `agents stubborn` | makes agents start tasks but never stop them |
+//! | `agents silent` | makes agents report nothing |
 //! | `cluster history=N` | sets the cluster's task history limit |
 //! | `node ID [STATE] [AVAILABILITY] [KEY=VALUE...]` | creates or updates a node |
-//! | `service ID [KEY=VALUE...]` | writes a service directly |
+//! | `service ID [KEY=VALUE...]` | creates or changes a service directly in the store |
 //! | `update ID [KEY=VALUE...]` | updates a service as the Control API does |
-//! | `rollback ID` | requests a rollback |
-//! | `task NAME OBSERVED/DESIRED [age=DURATION] [node=ID] [version=N]` | writes a task |
-//! | `remove-node`, `remove-service`, `remove-task` | deletes an object |
-//! | `report TASK STATE [ERROR]` | reports a task status |
+//! | `rollback ID` | rolls a service back to its previous spec |
+//! | `task SERVICE.SLOT OBSERVED/DESIRED [age=DURATION] [node=ID] [version=N]` | writes a task |
+//! | `remove-node ID`, `remove-service ID`, `remove-task TASK` | deletes the object |
+//! | `report TASK STATE [ERROR]` | reports a task's status as its agent would |
 //! | `status ID` | prints the update status and the explanation of a service |
 //! | `advance DURATION` | advances the clock |
 //! | `show` | lists all tasks |
@@ -272,6 +275,7 @@ impl World {
             if !task.node_id.is_empty() {
                 let _ = write!(line, " on {}", task.node_id);
             }
+            // "given" is the prefix of the variables that list the assigned generic resources.
             for variable in generic::environment(&task.assigned_generic_resources, "given") {
                 let _ = write!(line, " {variable}");
             }

@@ -1,4 +1,4 @@
-//! Rewriting the log for a data key rotation.
+//! Rewriting the raft log for a data key rotation.
 //!
 //! Overwriting an entry truncates all later ones, so the log must be rewritten in one atomic batch.
 //! A log that is too large for that is compacted first.
@@ -18,7 +18,7 @@ use crate::storage::crypto::seal::DekRing;
 use crate::storage::failure::FailureKind;
 use crate::storage::state_dir::{self, StateDir};
 
-/// Maximum size of an online rewrite: about 100 ms on a slow disk.
+/// Maximum size of a rewrite while the manager runs. It takes about 100 ms on a slow disk.
 pub const RESEAL_BYTES_MAX: u64 = 16 << 20;
 /// Maximum size of a rewrite at startup. A larger log keeps its old files until they are purged or
 /// a later start finds it smaller.

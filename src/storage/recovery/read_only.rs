@@ -1,8 +1,8 @@
 //! Read-only access to a stopped node's raft data, even on a read-only mount.
 //!
 //! RocksDB has a read-only mode. raft-engine does not, so it runs on a temporary directory of links
-//! through a file system that keeps writes in memory. The database and log open independently: if
-//! one fails, the other can still be inspected.
+//! through a file system that keeps writes in memory. The database and raft log open independently:
+//! if one fails, the other can still be inspected.
 
 use std::io;
 use std::os::unix::fs::symlink;
@@ -27,7 +27,7 @@ pub struct ReadOnlyStores {
     pub log: Result<RaftLog<Overlay>, OpenError>,
     /// The last applied entry if the node would start, or the error if it would not.
     pub status: Result<Applied, OpenError>,
-    /// Holds the log links and RocksDB's info log.
+    /// Holds the symlinks to the raft log files, and RocksDB's info log.
     _scratch: TempDir,
 }
 
@@ -120,7 +120,7 @@ fn open_log(
     )?)
 }
 
-/// Describes the directory if it is a backup or checkpoint, which have no log.
+/// Returns why the directory has no raft log, if it is a backup or a checkpoint.
 pub fn missing_log_reason(dir: &StateDir) -> Option<&'static str> {
     if dir.path().join(BACKUP_FILE).exists() {
         return Some(

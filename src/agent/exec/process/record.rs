@@ -5,7 +5,7 @@
 //! | File | Writer | Meaning |
 //! |---|---|---|
 //! | `lock` | shim, held for its lifetime | at most one shim per task |
-//! | `shim.json` | shim, before and after starting the process | identity of both |
+//! | `shim.json` | shim, before and after starting the process | a `ProcessId` for each |
 //! | `exit.json` | shim, once | exit status |
 //! | `void` | agent | the task must never be started |
 //!
@@ -49,8 +49,8 @@ impl ProcessId {
         })
     }
 
-    /// Opens a pidfd if the process is still running. Fails only if the agent lacks the resources
-    /// to find out.
+    /// Opens a pidfd if the process is still running. Fails only if the agent is out of file
+    /// descriptors or memory.
     pub(crate) fn open(&self) -> io::Result<Option<ProcessHandle>> {
         match self.try_open() {
             Err(error) if is_resource_exhaustion(&error) => Err(error),
@@ -163,7 +163,7 @@ pub(crate) struct ShimRecord {
 }
 
 impl ShimRecord {
-    /// Returns the task's process group if it has live members, even after its leader has exited.
+    /// Returns the task's process group if it has live members, even if the main process is gone.
     pub(crate) fn live_group(&self) -> io::Result<Option<Pid>> {
         let Some(program) = &self.program else {
             return Ok(None);
@@ -333,6 +333,7 @@ mod tests {
         control.preallocate_exit().unwrap();
         assert_eq!(control.read_exit().unwrap(), None, "only preallocated");
         let record = ExitRecord {
+            // Extreme values, to make the JSON long.
             code: i32::MIN,
             signal: Some(i32::MAX),
             failed: Some((FailedStep::Program, i32::MAX)),

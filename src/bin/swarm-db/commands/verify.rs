@@ -53,7 +53,6 @@ struct Output<'a> {
     index: Option<Value>,
 }
 
-/// Verifies the directory and prints the report.
 pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let keys = arguments.unlock.read()?;
     let inspection = match Directory::open(&arguments.dir, &keys) {
@@ -63,7 +62,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
             return Ok(Outcome::Corrupt);
         }
         Err(error) if arguments.format.format == Format::Table => return Err(error),
-        // Corruption in an Engine's directory already fails `open`. Report it in the chosen format.
+        // For an Engine's directory, `open` itself finds corruption. Report it as JSON or YAML.
         Err(error) => {
             let Corruption {
                 file,

@@ -85,9 +85,9 @@ pub enum Cipher {
 pub struct Writer {
     pub dir: TempDir,
     pub key: Dek,
-    /// The members that snapshots list. The first one owns the directory.
+    /// The members that snapshots list. The first one is the manager whose directory this is.
     pub members: Vec<RaftMember>,
-    /// The contents of the last segment, which [`Writer::flush`] writes.
+    /// The contents of the last WAL segment, which [`Writer::flush`] writes.
     pub segment: Vec<u8>,
     segment_path: PathBuf,
     sequence: u64,
@@ -139,6 +139,7 @@ impl Writer {
         let padding = record.len().next_multiple_of(8) - record.len();
         let mut length_field = (record.len() as u64).to_le_bytes();
         if padding > 0 {
+            // etcd stores a padding flag and the padding length in the top byte.
             length_field[7] = 0x80 | padding as u8;
         }
         self.segment

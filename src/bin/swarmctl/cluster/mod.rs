@@ -78,7 +78,7 @@ pub struct UpdateArgs {
     /// Heartbeat period of the nodes
     #[arg(long, value_parser = parse_duration)]
     dispatcher_heartbeat: Option<prost_types::Duration>,
-    /// Log entries between two compactions of the raft log, and between two checkpoints
+    /// Compact the raft log and take a checkpoint after this many raft entries
     #[arg(long)]
     snapshot_interval: Option<u64>,
     /// Number of checkpoints that each manager keeps for `swarm-db`
@@ -588,6 +588,8 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
 mod tests {
     use super::*;
 
+    /// Returns the status as seen by `n1`, with one member per element of `reachable`. `leader` is
+    /// a raft ID, counted from 1.
     fn status(reachable: &[bool], leader: Option<u64>) -> StatusResponse {
         let member = |(index, reachable): (usize, &bool)| MemberStatus {
             raft_id: index as u64 + 1,
