@@ -169,7 +169,7 @@ mod tests {
     /// A length prefix that claims gigabytes must fail before anything is allocated for it.
     #[test]
     fn claimed_length_is_bounded() {
-        // version, term 7, then a string of claimed length 2^60
+        // Version 3, term 7, then a string of claimed length 2^60. In bincode, 253 announces a u64.
         let mut bytes = vec![3, 7, 253];
         bytes.extend_from_slice(&(1_u64 << 60).to_le_bytes());
         assert!(matches!(

@@ -10,7 +10,8 @@ fn any_manager_explains_pending_tasks() {
     let follower = managers
         .iter()
         .find(|node| status(node)["isLeader"] != true);
-    let follower = follower.expect("a follower");
+    let follower = follower.expect("one manager is a follower");
+    // The managers have no executor, so these tasks stay pending.
     let spec = ["host", "sleep", "1000"];
     let create = [
         "service",
@@ -41,6 +42,7 @@ fn any_manager_explains_pending_tasks() {
     let simulate = ["service", "simulate", "--replicas", "3"];
     let report = follower.ctl_json(&[&simulate[..], &spec].concat());
     assert_eq!(report["tried"], 3, "{report}");
+    // The simulation created no service.
     let services = follower.ctl_json(&["service", "ls"]);
     assert_eq!(services.as_array().map(Vec::len), Some(1), "{services}");
 

@@ -15,7 +15,8 @@ const FAILPOINTS: [&str; 4] = [
     "db::before_write",
     "db::after_write",
 ];
-/// A full run crashes at each failpoint's first hit, then at its second, and so on up to this one.
+/// The test crashes at each failpoint's first hit, then at its second, and so on. At full scale it
+/// continues up to this hit.
 const HITS_MAX: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

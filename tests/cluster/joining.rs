@@ -9,8 +9,8 @@ use crate::harness::network::Link;
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, free_port, wait_for};
 
-/// Spawns a joiner that pauses at a failpoint. In the group's `Network`, it gets the next member
-/// index.
+/// Spawns a joining manager that pauses at a failpoint until `release`. The group's `Network` knows
+/// it by the next unused member index.
 fn spawn_joiner(group: &Group, point: &str) -> Swarmd {
     let first = &group.nodes[0];
     let mut node = group.prepare();
@@ -176,6 +176,7 @@ fn interrupted_rejoin_never_returns_to_the_abandoned_side() {
 
     nodes.iter_mut().for_each(Swarmd::restart_manager);
     node.env.clear();
+    // Drop `--rejoin`, and point the node at the old group.
     node.flags.truncate(NO_EXECUTOR.len());
     node.flags
         .extend(["--join-addr".to_owned(), nodes[0].remote()]);

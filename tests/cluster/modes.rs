@@ -43,6 +43,7 @@ fn global_services_and_jobs_from_the_command_line() {
         &[&args[..], &["--max-concurrent", "2", "host", "true"]].concat(),
     );
     assert!(import.status.success(), "{import:?}");
+    // For a job, `completions` is `--replicas` and `desired` is `--max-concurrent`.
     let import = service_row("import");
     assert_eq!(
         (

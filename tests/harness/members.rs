@@ -57,7 +57,8 @@ pub fn status(node: &Swarmd) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// Waits for a leader and returns its position in `nodes`. Of several, the highest term wins.
+/// Waits for a leader and returns its position in `nodes`. If several claim to lead, picks the one
+/// with the highest raft term.
 pub fn leader_of(nodes: &[Swarmd]) -> usize {
     wait_for("a leader is elected", TIMEOUT, || {
         let statuses = nodes.iter().map(status).enumerate();
@@ -149,10 +150,11 @@ pub fn id_of(node: &Swarmd) -> String {
     let certificate = std::fs::read(node.state_dir().join("certificates/swarm-node.crt"));
     let block =
         swarm_manager::identity::pki::pem::first(&certificate.expect("read the certificate"));
-    let certificate =
-        swarm_manager::identity::pki::cert::Certificate::from_der(&block.expect("PEM").der);
+    let certificate = swarm_manager::identity::pki::cert::Certificate::from_der(
+        &block.expect("parse the PEM").der,
+    );
     let subject = certificate
-        .expect("DER")
+        .expect("parse the DER")
         .node_subject()
         .expect("parse the subject");
     subject.node_id

@@ -2,8 +2,8 @@
 //!
 //! The current DEK encrypts all of a manager's raft data. Each header value is a SwarmKit
 //! `MaybeEncryptedRecord`, sealed with the node's key encryption key (KEK) if it has one. Unlike
-//! the encryption of the private key, the seal is authenticated, so these headers are the
-//! definitive check of a KEK.
+//! the encryption of the private key, the seal is authenticated, so opening these headers reliably
+//! detects a wrong KEK.
 //!
 //! Records are written as NaCl secretbox and read as secretbox or Fernet.
 
@@ -352,6 +352,7 @@ mod tests {
 
     #[test]
     fn malformed_headers_are_rejected() {
+        // Drop the first header, which holds the current key.
         let pending_only: Vec<_> = rotating_deks().to_headers(None).unwrap().split_off(1);
         assert_eq!(
             DekHeaders::from_headers(&pending_only, None),

@@ -27,7 +27,7 @@ impl QuarantinedKeys {
         key_file.add_kek_listener(Arc::new(keys));
     }
 
-    /// Rewraps each copy. Failures are only logged, so that a copy cannot block a KEK rotation.
+    /// Re-encrypts each copy's key file. Failures are only logged, so as not to block a rotation.
     fn rewrap_all(&self, old: &Kek, new: &Kek) {
         // A demotion resets the KEK to the default; the copies must stay locked on the worker.
         // Disabling autolock does unlock them, because its empty KEK has a nonzero version.
@@ -104,9 +104,11 @@ mod tests {
         assert!(opens("one") && !opens(""));
         live.follow_kek(Kek::new(b"two", 2)).unwrap();
         assert!(opens("two") && !opens("one"));
+        // An empty key disables autolock.
         live.follow_kek(Kek::new(b"", 3)).unwrap();
         assert!(opens(""));
         live.follow_kek(Kek::new(b"three", 4)).unwrap();
+        // The node is demoted.
         live.clear_manager_keys().unwrap();
         assert!(opens("three") && !opens(""));
     }

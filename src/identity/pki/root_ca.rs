@@ -418,6 +418,7 @@ mod tests {
     #[test]
     fn generated_root_matches_swarmkit_profile() {
         let root = RootCa::generate(now()).unwrap();
+        // A root is self-signed and valid for 20 years (7,300 days).
         let certificate = &root.roots().certificates()[0];
         assert_eq!(certificate.subject, certificate.issuer);
         assert_eq!(certificate.common_name, "swarm-ca");
@@ -536,6 +537,7 @@ mod tests {
         let key = PrivateKey::generate().unwrap().public_key_info().unwrap();
         for (requested, expected) in [
             (Duration::from_secs(3600), HOUR),
+            // Below `MIN_NODE_LIFETIME`, the default applies.
             (Duration::from_secs(59 * 60), 90 * 24 * HOUR),
             (Duration::ZERO, 90 * 24 * HOUR),
         ] {
@@ -737,6 +739,7 @@ mod tests {
             error.is_expired() && error.to_string().contains("not valid after"),
             "{error}"
         );
+        // The last argument is `allow_expired`.
         assert!(root.verify(&expired, now(), true).is_ok());
         for allow_expired in [false, true] {
             let error = root.verify(&future, now(), allow_expired).unwrap_err();

@@ -72,7 +72,7 @@ pub enum Removal {
     /// The peer knows of no removal.
     #[default]
     None,
-    /// The raft ID was removed from the peer's group. The term starts identify that group's log.
+    /// The raft ID was removed from the peer's group. The `TermStarts` identify that group's log.
     Member(TermStarts),
     /// The node was removed from the cluster, and its certificate is denied.
     Node,
@@ -331,7 +331,7 @@ fn rejoin(log: &LocalLog, facts: &StartFacts<'_>) -> Result<StartMode, StartErro
     if join_target(facts)? == JoinTarget::JoinAddr {
         return Ok(StartMode::Rejoin(JoinTarget::JoinAddr));
     }
-    // If only another epoch responds, `--rejoin` abandons the local epoch for it.
+    // If only managers of another epoch respond, `--rejoin` abandons the local epoch for theirs.
     match peers_with_leader(log, facts.peers).find(|peer| peer.epoch.id != log.epoch) {
         Some(peer) => Ok(StartMode::Rejoin(JoinTarget::of(peer))),
         None if log.sole_member => Err(StartError::SoleMember),
@@ -367,6 +367,8 @@ mod tests {
             history: &EpochHistory::default(),
             peers: &[PeerReport::default()],
         };
+        // Responding Engines, group size, and whether they and the one `swarmd` peer form a quorum
+        // that includes an Engine.
         for (engines, members, refused) in
             [(0, 1, false), (1, 3, true), (1, 4, false), (2, 5, true)]
         {
@@ -389,12 +391,14 @@ mod tests {
         let drill = Intact(LocalLog { restored: true, new_address: true, ..log });
 
         let addr = || "m2:2377".to_owned();
-        // Peers. An idle one has no leader; a stale one still names the starting member as leader.
+        // Peers. An idle one has no leader; a stale one still names the starting member as leader;
+        // a copy has its raft ID; one that denies reports that the starting node was removed.
         let idle = PeerReport { addr: addr(), epoch: Epoch::new(7), raft_id: 2, ..Default::default() };
         let live = PeerReport { leader: Some(2), ..idle.clone() };
         let longer = PeerReport { last: at(11), ..idle.clone() };
         let stale = PeerReport { leader: Some(1), ..idle.clone() };
         let copy = PeerReport { raft_id: 1, ..stale.clone() };
+        // Epochs 8 and 6 fork from the local epoch 7 at index 10. This manager has left epoch 6.
         let successor = PeerReport { epoch: Epoch::new(7).fork(8, at(10), 10, &[]), ..live.clone() };
         let idle_successor = PeerReport { leader: None, last: at(12), ..successor.clone() };
         let abandoned = PeerReport { epoch: Epoch::new(7).fork(6, at(10), 10, &[]), ..live.clone() };

@@ -117,8 +117,8 @@ impl DiskSpace {
         Some(Event::WriteFailed(ProposeError::DiskFull(reason)))
     }
 
-    /// Records the applier's state. The applier ends the term whenever a write fails, so the
-    /// failure is reported even if writes have resumed since.
+    /// Records the applier's state. A failed write makes the store stop accepting transactions, so
+    /// the failure is reported even if writes have resumed since.
     pub fn observe_store(&mut self, progress: &ApplyProgress) -> Option<Event> {
         let failed_since_last_call = self.store_full_count != progress.disk_full_count;
         if !failed_since_last_call && self.store_full == progress.disk_full_error {
@@ -144,6 +144,7 @@ mod tests {
     #[test]
     fn writes_resume_with_hysteresis() {
         let mut space = DiskSpace::new("/state".into(), 100 << 20, Instant::now());
+        // Writes stop below the reserve of 100 MiB, and resume at a quarter above it.
         for (mib, restricted) in [(100, false), (99, true), (124, true), (125, false)] {
             space.observe_free_bytes(mib << 20);
             assert_eq!(space.restriction().is_some(), restricted, "{mib} MiB");

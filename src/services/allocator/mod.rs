@@ -9,7 +9,7 @@
 //!
 //! The store is the only record of what is allocated. The in-memory `ledger` is derived from
 //! committed objects and changes only when a commit is observed, so a failed write needs no
-//! rollback and a resource is reused only after its release is durable. `state` is the pure state
+//! rollback and an address is reused only after its release is durable. `state` is the pure state
 //! machine around the ledger; this module connects it to the store. See
 //! `docs/design/networking.md`.
 
@@ -61,7 +61,7 @@ const AUDIT_BACKLOG_MAX: usize = 20_000;
 /// The allocator's leader service, and a handle for querying it. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Allocator {
-    /// The state of the current term, if this manager leads.
+    /// The state of the current leadership term, if this manager leads.
     state: Arc<Mutex<Weak<Mutex<State>>>>,
 }
 
@@ -85,7 +85,7 @@ impl LeaderService for Allocator {
     }
 }
 
-/// The allocator's reconciler for one term.
+/// The allocator's reconciler for one leadership term.
 #[derive(Debug, Default)]
 pub struct AllocatorLoop {
     state: Arc<Mutex<State>>,

@@ -295,8 +295,8 @@ impl LeaderService for CaService {
     fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
         let shared = self.shared.clone();
         Box::pin(async move {
-            let run = SigningGuard::start(shared)?;
-            let reconciler = signing::SigningLoop::new(run.shared.clone(), run.term.clone());
+            let guard = SigningGuard::start(shared)?;
+            let reconciler = signing::SigningLoop::new(guard.shared.clone(), guard.term.clone());
             drive(term, ready, reconciler).await
         })
     }

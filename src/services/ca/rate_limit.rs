@@ -1,7 +1,7 @@
 //! Rate limiting of invalid join tokens per source address.
 //!
-//! After ten failures an address is blocked until a minute has passed since the first. An IPv6 /64
-//! counts as one address. Addresses are tracked in a bounded LRU cache.
+//! After ten failures an address is blocked until a minute has passed since the first of them. An
+//! IPv6 /64 counts as one address. Addresses are tracked in a bounded LRU cache.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;

@@ -25,7 +25,7 @@ pub enum StopReason {
     Rebalance,
     /// The task ended by itself, or could not be run.
     Terminated,
-    /// Holds a clause such as "ID is down since TIME". The variants below hold only the node.
+    /// Holds a clause such as "NODE is down since TIME". The variants below hold only NODE.
     NodeDown(String),
     NodeDrained(String),
     NodeRemoved(String),

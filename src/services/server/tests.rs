@@ -32,7 +32,7 @@ use crate::identity::tls::connect::{self, Address, Connection, PeerName, Transpo
 use crate::identity::tls::{self};
 use crate::identity::{Caller, CertAndKey, Clock};
 
-/// A service that reports each caller to the test.
+/// A gRPC service that reports each caller to the test. A health check for "hang" never returns.
 #[derive(Clone)]
 struct Recorder {
     received: mpsc::UnboundedSender<(Caller, Connection)>,
@@ -255,6 +255,7 @@ async fn verification_failures_are_counted() {
         failures.with_label_values(&[reason]).get()
     };
     const DAY: i64 = 24 * 3600;
+    // In 100 days, the manager's 90-day certificate has expired.
     for (root, offset_secs, reason) in [
         (&server.cluster.root, 100 * DAY, "clock"),
         (&TestCluster::new().root, 0, "authority"),
@@ -305,7 +306,7 @@ async fn wrong_role_and_removed_node_are_denied() {
         "Permission denied: unauthorized peer role: rpc error: code = PermissionDenied desc = \
          Permission denied: remote certificate not part of OUs: [swarm-manager]"
     );
-    // Allowed, but not served here.
+    // A worker may send heartbeats, but this test server has no dispatcher.
     let heartbeat = HeartbeatRequest::default();
     let authorized = DispatcherClient::new(worker)
         .heartbeat(heartbeat.clone())
@@ -370,8 +371,11 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
         "h2,http/1.1",
         "-tls1_3"
     ])));
-    let ticket = server.openssl(&["-alpn", "h2", "-tls1_2"]).0;
-    assert!(!ticket.contains("session ticket:"), "{ticket}");
+    let tls_1_2_output = server.openssl(&["-alpn", "h2", "-tls1_2"]).0;
+    assert!(
+        !tls_1_2_output.contains("session ticket:"),
+        "{tls_1_2_output}"
+    );
     let (old, success) = server.openssl(&["-tls1_1", "-cipher", "DEFAULT@SECLEVEL=0"]);
     assert!(!success && old.contains("SSL alert number"), "{old}");
     let (http, success) = server.openssl(&["-alpn", "http/1.1"]);

@@ -89,7 +89,7 @@ impl<R: Reconciler> ReconcilerDriver<R> {
     pub fn start(mut reconciler: R, store: &Store, now: Now) -> Box<dyn SimulatedService> {
         let interests = reconciler.interests();
         let (loaded, events) = store.view_and_watch(&interests, |view| reconciler.load(view, now));
-        loaded.expect("loading");
+        loaded.expect("load the reconciler");
         Box::new(ReconcilerDriver {
             reconciler,
             events,
@@ -100,7 +100,7 @@ impl<R: Reconciler> ReconcilerDriver<R> {
 
 impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
     fn drain_events(&mut self, now: Now) {
-        while let Some(batch) = self.events.try_recv().expect("events") {
+        while let Some(batch) = self.events.try_recv().expect("receive events") {
             self.reconciler.observe(&batch, now);
         }
     }
@@ -118,7 +118,7 @@ impl<R: Reconciler> SimulatedService for ReconcilerDriver<R> {
             Some((_, Phase::Planned(work))) => Some(Phase::Performed(
                 runtime
                     .block_on(R::perform(store.clone(), work))
-                    .expect("work"),
+                    .expect("perform the pass"),
             )),
             Some((_, Phase::Performed(outcome))) => {
                 // As in production, the events of a pass arrive before its outcome.
@@ -165,7 +165,7 @@ pub fn task_outcome(task: &Task) -> TaskOutcome {
     }
 }
 
-/// Returns a task's image, or `None` for the default image.
+/// Returns a task's image, or `None` for the placeholder named `image`.
 pub fn image(task: &Task) -> Option<&str> {
     match task.spec().runtime.as_ref()? {
         TaskRuntime::Container(container) if container.image != "image" => Some(&container.image),
@@ -189,6 +189,7 @@ pub struct World {
     pub trace: String,
     /// Task display names, by ID.
     pub names: BTreeMap<String, String>,
+    /// The number of display names given out per slot, including those of deleted tasks.
     pub tasks_per_slot: BTreeMap<String, usize>,
 }
 
@@ -200,7 +201,7 @@ impl World {
         World {
             runtime: tokio::runtime::Builder::new_current_thread()
                 .build()
-                .expect("runtime"),
+                .expect("build the runtime"),
             services: Vec::new(),
             scheduler: SchedulerView::default(),
             agents: Agents::Obedient,
@@ -215,7 +216,7 @@ impl World {
         }
     }
 
-    /// Creates a cluster with these nodes and task history limit, and starts all services.
+    /// Creates a cluster with these nodes and task history limit, and starts all leader services.
     pub fn with_nodes(ids: &[impl AsRef<str>], history_limit: i64) -> World {
         let mut world = World::new();
         for id in ids {
@@ -276,16 +277,16 @@ impl World {
 
     pub fn update(&self, f: impl FnOnce(&mut Tx) -> Result<(), StoreError> + Send) {
         let updated = self.runtime.block_on(self.store.update(f));
-        updated.expect("update");
+        updated.expect("commit the transaction");
     }
 
     pub fn tasks(&self) -> Vec<Arc<Task>> {
         self.store
             .view(|view| view.find::<Task>(By::All))
-            .expect("tasks")
+            .expect("list the tasks")
     }
 
-    /// Runs services and agents until all are idle.
+    /// Runs leader services and agents until all are idle.
     pub fn settle(&mut self) {
         for _ in 0..TURNS_MAX {
             if !self.turn() {
@@ -295,7 +296,8 @@ impl World {
         panic!("the services never become idle");
     }
 
-    /// Steps every service or, if all are idle, every agent. Returns false if nothing happened.
+    /// Steps every leader service or, if all are idle, every agent. Returns false if nothing
+    /// happened.
     pub fn turn(&mut self) -> bool {
         let now = self.now();
         let mut idle = true;
@@ -381,7 +383,7 @@ impl World {
         let node = self
             .store
             .view(|view| view.get::<Node>(&task.node_id))
-            .expect("node");
+            .expect("read the node");
         if node?.status.as_ref()?.state != node_status::State::Ready as i32 {
             return None;
         }
@@ -402,7 +404,7 @@ impl World {
     pub fn report(&self, task_id: &str, state: i32, err: &str) {
         let now = self.now().wall;
         self.update(|tx| {
-            let mut task = Task::clone(&*tx.get::<Task>(task_id)?.expect("task"));
+            let mut task = Task::clone(&*tx.get::<Task>(task_id)?.expect("the task exists"));
             task.status = Some(TaskStatus {
                 state,
                 timestamp: Some(now),
@@ -428,6 +430,8 @@ impl World {
         self.trace = trace;
     }
 
+    /// Appends a line per change. `+` marks the first task change of a transaction, `|` its other
+    /// task changes, and `*` a service's update status.
     pub fn trace_batch(&mut self, batch: &EventBatch, trace: &mut String) {
         let mut first = true;
         for change in &batch.changes {
@@ -450,7 +454,7 @@ impl World {
                 }
                 Action::Remove => format!("{name} deleted {}", format_states(task)),
                 Action::Update => {
-                    let old = change.old::<Task>().expect("old task");
+                    let old = change.old::<Task>().expect("an update has the old task");
                     format!(
                         "{name} {} → {}",
                         format_states(old),
@@ -484,7 +488,8 @@ impl World {
         Some(format!("{} {state} {message:?}", service.id))
     }
 
-    /// Returns a task's display name: service, slot or node, and a generation letter.
+    /// Returns a task's display name: service, slot or node, and a letter that counts the slot's
+    /// tasks. For example, `web.1b` is the second task in slot 1 of `web`.
     pub fn name(&mut self, task: &Task) -> String {
         if let Some(name) = self.names.get(&task.id) {
             return name.clone();

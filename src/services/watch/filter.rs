@@ -31,7 +31,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Validates an entry. A kind that is not built in selects the resources of that kind.
+    /// Validates an entry. A kind that is not built in selects `Resource` objects of that kind.
     pub fn new(entry: WatchEntry) -> Result<Filter, Status> {
         if entry.kind.is_empty() {
             return Err(Status::invalid_argument("no kind of object specified"));

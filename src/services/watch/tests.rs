@@ -108,6 +108,7 @@ async fn invalid_entries_are_rejected() {
     let test = TestStore::new();
     for (request, text) in [
         (request("", CREATE, vec![]), "no kind of object specified"),
+        // 8 is none of the action bits.
         (request("node", 8, vec![]), "unrecognized action"),
         (
             request(
@@ -153,18 +154,18 @@ async fn old_object_is_sent_on_request_but_not_for_replayed_events() {
     let store = test.store();
     create(&store, [node("a")]).await;
     let version = store.applied();
-    let plain = request("node", UPDATE, vec![By::Role(MANAGER)]);
+    let without_old = request("node", UPDATE, vec![By::Role(MANAGER)]);
     let with_old = WatchRequest {
         include_old_object: true,
-        ..plain.clone()
+        ..without_old.clone()
     };
-    let (plain, live) = (
-        watch(&store, plain).await,
+    let (without_old, live) = (
+        watch(&store, without_old).await,
         watch(&store, with_old.clone()).await,
     );
     promote(&store, "a").await;
     let replayed = watch(&store, resuming(version, &with_old)).await;
-    for (messages, has_old) in [(plain, false), (live, true), (replayed, false)] {
+    for (messages, has_old) in [(without_old, false), (live, true), (replayed, false)] {
         assert_eq!(
             next(&mut messages.unwrap()).await.events[0]
                 .old_object

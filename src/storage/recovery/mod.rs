@@ -42,7 +42,7 @@ pub use validate::ValidationError;
 
 /// The text before the version number in `FORMAT`.
 const FORMAT_PREFIX: &str = "swarm-manager raft data, format ";
-/// Disk space needed to open the database and log: a 9 MiB WAL, 2 MiB of raft log and small files.
+/// Disk space needed at startup: 9 MiB for RocksDB's WAL, 2 MiB of raft log, and small files.
 pub(crate) const OPEN_BYTES_MIN: u64 = 16 << 20;
 /// The current format version of `raft/`.
 const FORMAT_VERSION: u32 = 1;
@@ -192,7 +192,7 @@ impl RaftStores {
     }
 }
 
-/// Opens the log, and returns it with the watermark or the reason why that is unusable. With
+/// Opens the log, and returns it with the watermark or the error from reading that file. With
 /// `accept_log_loss`, truncates the log until its last entry is readable.
 fn open_log(
     dir: &StateDir,
@@ -430,7 +430,7 @@ fn read_disk_state<F: FileSystem>(
     })
 }
 
-/// Rejects data that has no identity or belongs to another cluster.
+/// Rejects data that has lost its member identity or belongs to another cluster.
 fn check_owner<F: FileSystem>(
     dir: &StateDir,
     db: &Db,

@@ -21,7 +21,7 @@ use crate::storage::{Membership, ProposeError, Store, StoreError};
 /// discarded and yields `None`. Only the apply thread may call this. Blocks until done or until
 /// `should_continue` returns false.
 ///
-/// The caller must then reset the log and call [`Store::finish_install`]. After a crash,
+/// The caller must then reset the raft log and call [`Store::finish_install`]. After a crash,
 /// startup recovery does both.
 pub(super) fn install_online(
     store: &Store,
@@ -30,11 +30,11 @@ pub(super) fn install_online(
 ) -> Result<Option<Membership>, SnapshotError> {
     let _applier = store.inner.applier.lock();
     let old = store.inner.state.load_full();
-    let number = active::read_active(dir).map_err(super::corrupt)?;
+    let active_number = active::read_active(dir).map_err(super::corrupt)?;
     let old_db = old.view.db();
     let built = build_accepted(
         dir,
-        number.unwrap_or(active::FIRST_NUMBER),
+        active_number.unwrap_or(active::FIRST_NUMBER),
         old_db.sealer(),
         &old_db.sealer().keys(),
         old_db.options(),

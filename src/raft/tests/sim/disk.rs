@@ -21,10 +21,10 @@ pub const RETENTION: Retention = Retention {
     interval: 20,
     slow_follower_entries: 5,
 };
-/// The error of a write that [`Fault::PowerLoss`] interrupts.
+/// The error of a log write that [`Fault::PowerLoss`] interrupts.
 pub const POWER_LOSS: &str = "power loss";
 
-/// A state machine's content. Each write is identified by a unique number.
+/// A state machine's content. Each client write is identified by a unique number.
 #[derive(Clone, Default)]
 pub struct State {
     pub applied: LogPosition,
@@ -66,7 +66,7 @@ impl Data {
         self.entries.last().map_or(self.truncated, position)
     }
 
-    /// Returns the writes in the state machine or the log.
+    /// Returns the client writes in the state machine or the log.
     pub fn writes(&self) -> BTreeSet<u64> {
         let normal = self
             .entries
@@ -89,6 +89,7 @@ impl Data {
         members
     }
 
+    /// Durably appends `entries`, replacing any from their first index on, and stores `hard_state`.
     pub fn write(&mut self, entries: &[Entry], hard_state: &HardState) {
         if let Some(first) = entries.first() {
             assert!(
@@ -139,7 +140,7 @@ fn decode_write(data: &[u8]) -> Option<u64> {
     data.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// An injected write failure.
+/// An injected disk failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     LogFull,
@@ -221,6 +222,7 @@ impl LogStore for Disk {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
         let stored = self.hard_state();
+        // A change of only the commit index is not synced, so a crash can lose it.
         if entries.is_empty() && (stored.term, stored.vote) == (hard_state.term, hard_state.vote) {
             self.lock().data.hard_state.commit = hard_state.commit;
             return Ok(());

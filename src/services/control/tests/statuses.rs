@@ -49,25 +49,25 @@ async fn counts_depend_on_service_mode() {
         })
     };
     env.put([
-        service("full", replicated(3), None),
-        service("part", replicated(7), None),
+        service("converged", replicated(3), None),
+        service("scaling-up", replicated(7), None),
         service("global", global(), None),
-        service("global new", global(), None),
-        service("over", replicated(2), None),
+        service("global-starting", global(), None),
+        service("scaling-down", replicated(2), None),
         service("job", replicated_job(2), Some(0)),
-        service("job again", replicated_job(2), Some(1)),
-        service("global job", Mode::GlobalJob(GlobalJob {}), Some(0)),
+        service("job-rerun", replicated_job(2), Some(1)),
+        service("global-job", Mode::GlobalJob(GlobalJob {}), Some(0)),
     ])
     .await;
     put_tasks(
         &env,
-        "full",
+        "converged",
         &[(3, Running, Running, None), (2, Shutdown, Complete, None)],
     )
     .await;
     put_tasks(
         &env,
-        "part",
+        "scaling-up",
         &[(4, Running, Running, None), (3, Running, New, None)],
     )
     .await;
@@ -79,11 +79,11 @@ async fn counts_depend_on_service_mode() {
     .await;
     put_tasks(
         &env,
-        "global new",
+        "global-starting",
         &[(4, Running, Running, None), (1, Running, New, None)],
     )
     .await;
-    put_tasks(&env, "over", &[(4, Running, Running, None)]).await;
+    put_tasks(&env, "scaling-down", &[(4, Running, Running, None)]).await;
     put_tasks(
         &env,
         "job",
@@ -96,7 +96,7 @@ async fn counts_depend_on_service_mode() {
     .await;
     put_tasks(
         &env,
-        "job again",
+        "job-rerun",
         &[
             (1, Complete, Running, Some(1)),
             (3, Complete, Complete, Some(1)),
@@ -107,7 +107,7 @@ async fn counts_depend_on_service_mode() {
     .await;
     put_tasks(
         &env,
-        "global job",
+        "global-job",
         &[
             (5, Complete, Running, Some(0)),
             (3, Complete, Complete, Some(0)),
@@ -116,24 +116,25 @@ async fn counts_depend_on_service_mode() {
     .await;
     put_tasks(
         &env,
-        "gone",
+        "removed",
         &[(3, Running, Running, None), (1, Running, New, None)],
     )
     .await;
 
-    // The service, then its desired, running and completed tasks.
+    // The service, then its desired, running and completed tasks. "removed" has tasks but no
+    // service, "unknown" has neither, and "converged" is requested twice.
     let expected = [
-        ("full", 3, 3, 0),
-        ("part", 7, 4, 0),
+        ("converged", 3, 3, 0),
+        ("scaling-up", 7, 4, 0),
         ("global", 2, 2, 0),
-        ("global new", 5, 4, 0),
-        ("over", 2, 4, 0),
+        ("global-starting", 5, 4, 0),
+        ("scaling-down", 2, 4, 0),
         ("job", 2, 2, 4),
-        ("job again", 2, 1, 3),
-        ("global job", 5, 5, 3),
-        ("gone", 0, 3, 0),
+        ("job-rerun", 2, 1, 3),
+        ("global-job", 5, 5, 3),
+        ("removed", 0, 3, 0),
         ("unknown", 0, 0, 0),
-        ("full", 3, 3, 0),
+        ("converged", 3, 3, 0),
     ];
     let request = ListServiceStatusesRequest {
         services: expected.iter().map(|(id, ..)| (*id).to_owned()).collect(),

@@ -17,8 +17,8 @@ use crate::storage::{By, Store, StoreError, Tx};
 const CHUNK_TASKS_MAX: usize = 200;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// Creates a task for each (service, node ID) pair that is still eligible and has no runnable task.
-/// `scope` must select all existing tasks of these pairs.
+/// Creates a task for each (service, node ID) in `missing` if the node is still eligible and has no
+/// runnable task of the service. `scope` must select all existing tasks of these slots.
 pub async fn create_missing(
     store: &Store,
     factory: &TaskFactory,

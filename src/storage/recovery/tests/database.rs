@@ -93,6 +93,7 @@ fn swapped_files_are_detected_or_harmless() {
     let template = TempDir::new().unwrap();
     let last_index = create_crash_image(template.path());
     let mut files = database_files(template.path());
+    // A `.log` file is RocksDB's WAL.
     files.retain(|file| {
         matches!(
             file.extension().and_then(|e| e.to_str()),
@@ -125,7 +126,7 @@ fn foreign_database_is_rejected() {
         &foreign.path().join("raft/db/1"),
         &copy.path().join("raft/db/1"),
     );
-    // The foreign database's applied index is below the log's truncated index.
+    // The foreign database's applied index is below the raft log's truncated index.
     let error = open(copy.path(), &options()).err().unwrap().to_string();
     assert!(error.contains("raft"), "{error}");
     assert!(
@@ -156,7 +157,7 @@ fn database_is_preserved_when_log_and_active_file_are_missing() {
 fn unsupported_schema_is_rejected() {
     let temp = TempDir::new().unwrap();
     drop(create_member(temp.path(), 5));
-    // Layouts 2 and 3 are supported.
+    // Schema versions 2 and 3 are supported. The error calls them layouts.
     for version in [1, 4] {
         let path = temp.path().join("raft/db/1");
         let db = Db::open(&path, &ring(), &DbOptions::default()).unwrap();
@@ -173,13 +174,13 @@ fn unsupported_schema_is_rejected() {
         assert!(error.contains(&expected), "{error}");
         assert!(error.contains("start the release that wrote it"), "{error}");
         // Restore the schema, bypassing the version check.
-        rocksdb_put_schema(&path);
+        put_supported_schema(&path);
         assert!(open(temp.path(), &options()).is_ok());
     }
 }
 
 /// Writes a supported schema version directly through RocksDB.
-fn rocksdb_put_schema(path: &Path) {
+fn put_supported_schema(path: &Path) {
     use crate::storage::codec;
     let schema = Schema {
         version: 2,
