@@ -1,4 +1,4 @@
-//! A gRPC channel over the control socket.
+//! gRPC channels to the control socket of a `swarmd` or Engine manager.
 
 use crate::identity::Clock;
 use crate::identity::tls::connect::{Address, TransportSecurity, connect};

@@ -62,7 +62,7 @@ fn parsers_survive_arbitrary_input() {
 #[derive(Clone, Debug)]
 enum Edit {
     Overwrite(Vec<u8>),
-    Cut(usize),
+    Delete(usize),
     Repeat(usize),
 }
 
@@ -78,7 +78,7 @@ impl Edit {
                 let end = end(replacement.len());
                 bytes.splice(offset..end, replacement);
             }
-            Edit::Cut(length) => {
+            Edit::Delete(length) => {
                 let end = end(length);
                 bytes.drain(offset..end);
             }
@@ -93,7 +93,7 @@ impl Edit {
 fn inputs(seeds: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let edit = prop_oneof![
         vec(any::<u8>(), 0..8).prop_map(Edit::Overwrite),
-        (1usize..300).prop_map(Edit::Cut),
+        (1usize..300).prop_map(Edit::Delete),
         (1usize..300).prop_map(Edit::Repeat),
     ];
     let edited = (select(seeds), vec((any::<Index>(), edit), 0..6));
@@ -269,6 +269,7 @@ fn metadata_of_forwarded_calls() {
         })),
         ..Connection::local(CancellationToken::new())
     };
+    // The first byte of each line is an index into `KEYS` in `decode_headers`.
     let seed = "\0true\n\x01node\n\x02cluster\n\x03swarm-manager\n\x04192.0.2.1:1\n\x05192.0.2.1:1";
     let seed = seed.as_bytes().to_vec();
     fuzz("metadata_of_forwarded_calls", vec![seed], |bytes| {

@@ -53,8 +53,8 @@ pub enum ManagerError {
     },
     #[error(transparent)]
     Force(#[from] ForceError),
-    /// The member's own raft group removed it. That took a quorum, so the group holds every entry
-    /// that the member committed, unless a disk was rolled back.
+    /// This member was removed from its raft group. A removal needs a quorum, so the group holds
+    /// every entry that the member committed, unless a disk was rolled back.
     #[error("{}", RaftError::MemberRemoved)]
     Removed,
     /// The manager must be restarted to join the group that a forced recovery created at this

@@ -27,7 +27,7 @@ use crate::storage::Store;
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// The timeout of each write made before the services start. Only a stalled store exceeds it.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The maximum backoff, so that the cause is logged at least this often.
+/// The maximum backoff, so that a persistent failure is logged at least this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A term that lasts this long resets the backoff.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Reactions to changes of this node's role, certificate status and root CA.
 //!
-//! Role changes are level-triggered: renewal is requested for as long as the desired role differs
-//! from the certificate's.
+//! Role changes are level-triggered: certificate renewal is requested for as long as the desired
+//! role differs from the certificate's.
 
 use std::sync::Arc;
 

@@ -118,6 +118,7 @@ async fn worker_behind_forwarded_port_reconnects() {
             }
         });
     });
+    // Cut the forwarded port to the manager, which has index 0.
     network.set(worker_index, 0, Link::Lost);
     worker.kill();
     // Drop the join flags, so that the worker has to use the persisted address.
@@ -138,7 +139,7 @@ async fn worker_behind_forwarded_port_reconnects() {
     });
 }
 
-/// Only an address that no local interface has causes the warning.
+/// The warning appears only if the advertised address belongs to no local interface.
 #[test]
 fn non_local_address_is_reported_at_startup() {
     let non_local_addr = format!("192.0.2.1:{}", free_port());
@@ -151,7 +152,7 @@ fn non_local_address_is_reported_at_startup() {
     assert!(!log.iter().any(|line| line.contains("no interface of")));
 }
 
-/// Of four managers, one is down and two have moved. Both can reach `nodes[2]`, but it missed a
+/// Of four managers, one is down and two have new ports. Both can reach `nodes[2]`, but it missed a
 /// write and cannot be elected. It must therefore give them each other's new address.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_managers_find_each_other_through_a_third() {

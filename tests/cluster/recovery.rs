@@ -78,6 +78,7 @@ pub fn swarm_db(verb: &str, paths: &[&Path]) -> Output {
         .unwrap()
 }
 
+/// Returns the paths in the node's `quarantine` directory.
 pub fn quarantined(node: &Swarmd) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.state_dir().join("quarantine"));
     entries
@@ -182,7 +183,7 @@ async fn force_flag_stays_used_after_demotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn running_member_follows_a_recovery_that_covers_its_log() {
+async fn running_member_rejoins_a_recovered_group_that_has_all_its_entries() {
     let mut nodes = start_managers(3);
     nodes[2].kill();
     create_config(&nodes[0], "acked").await;
@@ -196,6 +197,8 @@ async fn running_member_follows_a_recovery_that_covers_its_log() {
     wait_config(&nodes[1], "acked");
 }
 
+/// `nodes[1]` is down while `nodes[3]` joins and `nodes[0]` is demoted. It must then form a quorum
+/// with `nodes[3]`, which its own member list lacks.
 #[tokio::test(flavor = "multi_thread")]
 async fn majority_with_an_outdated_member_list_elects_a_leader() {
     let mut nodes = start_managers(3);
@@ -258,7 +261,7 @@ fn removed_manager_reports_its_removal_and_joins_with_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restore_beside_a_live_majority_is_refused() {
+async fn forcing_a_restored_backup_is_refused_while_the_majority_runs() {
     let mut nodes = start_managers(3);
     let backup = back_up(&nodes[2]);
     nodes[2].kill();
@@ -305,7 +308,7 @@ fn manager_added_after_the_backup_rejoins_with_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
+async fn recovery_is_refused_until_rearmed_if_a_peer_has_a_longer_raft_log() {
     let mut nodes = start_managers(3);
     nodes[2].kill();
     create_config(&nodes[0], "acked").await;
@@ -316,7 +319,7 @@ async fn recovery_beside_a_longer_log_is_refused_until_rearmed() {
     assert_contains(&log, "has entries that this one lacks");
     assert_contains(&log, "swarm-db rearm");
 
-    // The flag stays in the unit file, and no peer is up to object at the next start.
+    // The flag stays set, as in a systemd unit. It must not act even once that peer is down.
     nodes[1].kill();
     assert_contains(&start_error(&mut nodes[2]), "already used or refused");
     rearm(&nodes[2], "force-new-cluster");
@@ -344,7 +347,7 @@ async fn contradictory_identities_never_erase_data() {
     std::fs::remove_file(&certificate).unwrap();
     assert_contains(&start_error(&mut node), "renew-certs");
     std::fs::write(&certificate, pem).unwrap();
-    // A leftover log directory of an Engine is only reported.
+    // An Engine's leftover raft log directory is reported, but does not prevent the start.
     std::fs::create_dir(node.state_dir().join("raft/wal-v3-encrypted")).unwrap();
     set_flags(&mut node, &[]);
     node.restart();
@@ -535,6 +538,7 @@ fn task_with_the_reserved_user_id_is_rejected() {
         "--name",
         "u",
         "--user",
+        // `(uid_t) -1`, which system calls take to mean "leave the ID unchanged".
         "4294967295",
         "host",
         "true",
@@ -574,7 +578,8 @@ fn follower_with_a_full_disk_is_reported_and_resumes() {
     wait_status(&nodes[0], &format!("at {}: ", nodes[2].remote()));
     disk.remove_filler();
     disk.resize_leaving_free(200 << 20);
-    // The log and RocksDB preallocate in different steps, so each of them hits the limit.
+    // The raft log and RocksDB preallocate space at different times. Repeat, so that each of them
+    // meets the full disk.
     for round in 0..30 {
         disk.resize_leaving_free(12 << 20);
         disk.fill_leaving(0);
@@ -609,13 +614,13 @@ fn deleted_objects_free_their_space() {
 }
 
 #[test]
-fn leader_with_a_corrupt_table_reports_it_and_transfers_leadership() {
+fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
     let mut nodes = start_managers(2);
     for name in ["c1", "c2", "c3"] {
         create_large_config(&nodes[0], name);
     }
     wait_applied(&nodes);
-    // A restart moves the configs into a table file, and leaves them uncached.
+    // A restart moves the configs into an SST file, and leaves them uncached.
     for node in &mut nodes {
         node.kill();
         node.restart_manager();

@@ -80,7 +80,7 @@ fn state_directory_contains_no_plaintext() {
     search(&node.state_dir(), &needles, &mut found);
     assert!(found.is_empty(), "{found:?}");
 
-    // The CA key must not be there in PEM form.
+    // The CA key must be neither in the raft data as PEM nor in a file of its own.
     let mut keys = Vec::new();
     search(
         &node.state_dir().join("raft"),

@@ -1,5 +1,6 @@
 //! A concurrent workload that records each operation, its result and its timing for the
-//! linearizability checker.
+//! linearizability checker. It creates, updates, removes and reads configs. A `name` is the number
+//! in a config's name, and its value is stored in a label.
 
 use super::swarmd::Swarmd;
 use rand::Rng as _;
@@ -218,12 +219,15 @@ impl Caller {
         }
     }
 
+    /// Tries once to connect, and returns whether it succeeded.
     async fn connect(&mut self) -> bool {
         let channel = swarm_manager::cli::connect::control_socket(&self.socket).await;
         self.control = channel.ok().map(ControlClient::new);
         self.control.is_some()
     }
 
+    /// Updates (60%) or removes (10%) a config that was last seen present, or creates (80%) one
+    /// that was last seen absent. Otherwise reads it.
     async fn random_call(&mut self, name: u64) {
         let roll = rand::rng().random_range(0..10);
         match self.last_seen.get(&name).cloned() {

@@ -58,14 +58,14 @@ impl Swarmd {
         node
     }
 
-    /// Like [`Swarmd::prepare`], on a test host.
+    /// Like [`Swarmd::prepare`], in the network namespace of `host`.
     pub fn prepare_on(host: &Host, flags: &[&str]) -> Swarmd {
         let mut node = Swarmd::prepare(flags);
         node.host = Some(host.clone());
         node
     }
 
-    /// Like [`Swarmd::start`], on a test host.
+    /// Like [`Swarmd::start`], in the network namespace of `host`.
     pub fn start_on(host: &Host, flags: &[&str]) -> Swarmd {
         let mut node = Swarmd::prepare_on(host, flags);
         node.restart();
@@ -125,6 +125,7 @@ impl Swarmd {
         std::fs::write(self.hold_file(), "").expect("create the hold file");
     }
 
+    /// Lets threads pass the failpoint that was given to `hold_at`.
     pub fn release(&self) {
         std::fs::remove_file(self.hold_file()).expect("remove the hold file");
     }
@@ -380,7 +381,7 @@ impl Swarmd {
         AdminClient::new(self.channel().await)
     }
 
-    /// Configures log compaction every few entries.
+    /// Makes the cluster compact its raft log every 20 entries, keeping 5 for slow followers.
     pub async fn compact_often(&self) {
         // Retry version conflicts: a new leader also writes to the cluster object.
         eventually("update the cluster", || async {

@@ -211,7 +211,7 @@ fn parse() -> Result<Cli, clap::Error> {
     }
 }
 
-/// Improves clap's tips for an unknown flag, which would suggest `--env-rm` for `--env`.
+/// Replaces clap's tip for an unknown flag: for `--env`, suggests `--env-add`, not `--env-rm`.
 fn suggest_flag(mut error: clap::Error) -> clap::Error {
     let (ErrorKind::UnknownArgument, Some(flag)) =
         (error.kind(), error.get(ContextKind::InvalidArg))

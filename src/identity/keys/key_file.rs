@@ -9,8 +9,8 @@
 //! pair completes the rename.
 //!
 //! KEK rotation is a single write of the key file, and an older version never replaces a newer one
-//! ([`KeyFile::follow_kek`]). Another file that depends on the KEK ([`KekListener`]) is wrapped for
-//! both keys during the change, so a crash cannot make it unreadable.
+//! ([`KeyFile::follow_kek`]). During the change, either KEK opens the other files that depend on it
+//! ([`KekListener`]), so a crash cannot make them unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -624,11 +624,11 @@ mod tests {
             KeyFile::new(&self.certificates(), kek)
         }
 
-        fn pair(&self) -> CertAndKey {
+        fn new_cert_and_key(&self) -> CertAndKey {
             self.cluster.cert_and_key("node", Role::Manager)
         }
 
-        fn names(&self) -> Vec<String> {
+        fn file_names(&self) -> Vec<String> {
             let entries = fs::read_dir(self.certificates()).unwrap();
             let mut names: Vec<String> = entries
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -651,7 +651,7 @@ mod tests {
     fn unlocked_file_format() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, None);
         let dek = file.ensure_dek().unwrap();
         assert_eq!(file.ensure_dek().unwrap(), dek);
@@ -666,7 +666,7 @@ mod tests {
         assert!(lines[4..].iter().all(|line| !line.contains(':')));
         assert_eq!(fixture.mode(KEY_NAME), 0o600);
         assert_eq!(fixture.mode(CERT_NAME), 0o644);
-        assert_eq!(fixture.names(), [CERT_NAME, KEY_NAME]);
+        assert_eq!(fixture.file_names(), [CERT_NAME, KEY_NAME]);
 
         let reopened = fixture.file(Kek::default());
         assert_eq!(reopened.read().unwrap(), pair);
@@ -677,9 +677,9 @@ mod tests {
     fn rewriting_keeps_the_data_keys() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        write(&file, &fixture.pair(), None);
+        write(&file, &fixture.new_cert_and_key(), None);
         let dek = file.ensure_dek().unwrap();
-        let next = fixture.pair();
+        let next = fixture.new_cert_and_key();
         write(&file, &next, None);
         let reopened = fixture.file(Kek::default());
         assert_eq!(reopened.read().unwrap(), next);
@@ -691,7 +691,7 @@ mod tests {
         let fixture = Fixture::new();
         let kek = Kek::new(b"kek", 7);
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, Some(kek.clone()));
         let dek = file.ensure_dek().unwrap();
         let text = fs::read_to_string(file.key_path()).unwrap();
@@ -725,7 +725,7 @@ mod tests {
     #[test]
     fn sealed_dek_detects_wrong_kek() {
         let fixture = Fixture::new();
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         let real = Kek::new(b"real", 0);
         let file = fixture.file(real.clone());
         write(&file, &pair, None);
@@ -746,7 +746,7 @@ mod tests {
     fn updating_deks_preserves_key_bytes() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::new(b"kek", 3));
-        write(&file, &fixture.pair(), None);
+        write(&file, &fixture.new_cert_and_key(), None);
         let before = pem::first(&fs::read(file.key_path()).unwrap()).unwrap();
         file.update_deks(|deks| {
             deks.current = Some(Dek::from_bytes(&[1; 32]));
@@ -771,7 +771,7 @@ mod tests {
     fn recovers_from_crash_between_key_and_certificate() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let (old, new) = (fixture.pair(), fixture.pair());
+        let (old, new) = (fixture.new_cert_and_key(), fixture.new_cert_and_key());
         write(&file, &old, None);
         let next = fixture.certificates().join(PENDING_CERT_NAME);
 
@@ -784,7 +784,7 @@ mod tests {
         file.write_key(&block).unwrap();
         fs::write(fixture.certificates().join(".tmp-swarm-node.keyX"), "half").unwrap();
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), new);
-        assert_eq!(fixture.names(), [CERT_NAME, KEY_NAME]);
+        assert_eq!(fixture.file_names(), [CERT_NAME, KEY_NAME]);
         let stored = fs::read(file.certificate_path()).unwrap();
         assert_eq!(stored, new.certificate_pem);
     }
@@ -793,11 +793,15 @@ mod tests {
     fn mismatched_temporary_certificate_is_removed() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        write(&file, &fixture.pair(), None);
+        write(&file, &fixture.new_cert_and_key(), None);
         let next = fixture.certificates().join(PENDING_CERT_NAME);
 
-        fs::write(file.certificate_path(), fixture.pair().certificate_pem).unwrap();
-        fs::write(&next, fixture.pair().certificate_pem).unwrap();
+        fs::write(
+            file.certificate_path(),
+            fixture.new_cert_and_key().certificate_pem,
+        )
+        .unwrap();
+        fs::write(&next, fixture.new_cert_and_key().certificate_pem).unwrap();
         let error = file.read().unwrap_err();
         assert!(matches!(error, KeyFileError::Mismatch(_)), "{error}");
         assert!(!next.exists());
@@ -812,10 +816,19 @@ mod tests {
     fn legacy_temporary_key_is_migrated() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, None);
         let old = fixture.certificates().join(LEGACY_KEY_NAME);
-        fs::write(&old, fixture.pair().key.to_block().encode().as_bytes()).unwrap();
+        fs::write(
+            &old,
+            fixture
+                .new_cert_and_key()
+                .key
+                .to_block()
+                .encode()
+                .as_bytes(),
+        )
+        .unwrap();
         file.migrate_legacy_key().unwrap();
         assert!(!old.exists());
         fs::rename(file.key_path(), &old).unwrap();
@@ -828,7 +841,7 @@ mod tests {
     fn reader_never_sees_partial_file() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, None);
         let path = file.key_path();
         std::thread::scope(|scope| {
@@ -849,7 +862,7 @@ mod tests {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
         assert!(file.read().unwrap_err().is_missing());
-        write(&file, &fixture.pair(), None);
+        write(&file, &fixture.new_cert_and_key(), None);
         fs::write(file.key_path(), "garbage").unwrap();
         let error = file.read().unwrap_err().to_string();
         assert!(
@@ -862,11 +875,12 @@ mod tests {
     fn follow_kek_applies_only_newer_keys() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, None);
         let dek = file.ensure_dek().unwrap();
         let text = || fs::read(file.key_path()).unwrap();
-        // Each step builds on the previous ones. `None` expects a version conflict.
+        // Each step builds on the previous ones. An empty key turns encryption off. `None` expects
+        // a version conflict.
         for (key, version, expected) in [
             ("", 3, Some(KekChange::Unchanged)),
             ("one", 5, Some(KekChange::Locked)),
@@ -899,8 +913,12 @@ mod tests {
     fn renewal_does_not_restore_old_kek() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::new(b"new", 0));
-        write(&file, &fixture.pair(), Some(Kek::new(b"new", 9)));
-        let next = fixture.pair();
+        write(
+            &file,
+            &fixture.new_cert_and_key(),
+            Some(Kek::new(b"new", 9)),
+        );
+        let next = fixture.new_cert_and_key();
         write(&file, &next, Some(Kek::new(b"old", 8)));
         assert_eq!(file.kek(), Kek::new(b"new", 9));
         assert_eq!(fixture.file(Kek::new(b"new", 0)).read().unwrap(), next);
@@ -922,7 +940,7 @@ mod tests {
     fn unneeded_unlock_key_is_ignored() {
         let fixture = Fixture::new();
         let file = fixture.file(Kek::default());
-        let pair = fixture.pair();
+        let pair = fixture.new_cert_and_key();
         write(&file, &pair, None);
         file.ensure_dek().unwrap();
         let with_unlock_key = fixture.file(Kek::new(b"given", 0));

@@ -202,7 +202,7 @@ impl ServerCertVerifier for CurrentCredentials {
 }
 
 /// A verifier that accepts any certificate but checks possession of its key. Used for local sockets
-/// and for the root download, which is verified by digest instead.
+/// and to download the root CA certificate, which is checked against the join token instead.
 #[derive(Debug)]
 struct AcceptAnyServer;
 
@@ -363,7 +363,7 @@ impl Credentials {
         })
     }
 
-    /// Returns the trusted roots, with the signer if this node has it.
+    /// Returns the trusted roots, with the CA's signing key if this node has it.
     pub fn root(&self) -> &Arc<RootCa> {
         &self.root
     }

@@ -57,7 +57,7 @@ impl JoinProgress {
         }
     }
 
-    /// Returns whether the applied configuration includes this node.
+    /// Returns whether the applied raft membership includes this node.
     fn is_member(&self) -> bool {
         let members = self.store.membership().members;
         members.iter().any(|member| member.node_id == self.node_id)

@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const FORMER_MEMBER_ROUNDS: u64 = 5;
 /// Leaderless rounds before probe results may stop the manager, so an election can finish first.
 const LEADERLESS_ROUNDS: u64 = 4;
-/// Rounds between repeated log lines for a raised alarm.
+/// Rounds between repeated error messages while a split brain lasts.
 const ALARM_LOG_ROUNDS: u64 = 60;
 
 /// A finding that stops the manager.
@@ -84,7 +84,7 @@ impl Monitor {
                 leaderless_rounds + 1
             };
             if leaderless_rounds >= LEADERLESS_ROUNDS
-                && let Some(finding) = self.evaluate(&status, &peers)
+                && let Some(finding) = self.reason_to_stop(&status, &peers)
             {
                 return finding;
             }
@@ -124,7 +124,7 @@ impl Monitor {
     }
 
     /// Returns a finding if a restart now would rejoin, or fail because the node was removed.
-    fn evaluate(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
+    fn reason_to_stop(&self, status: &Status, peers: &[PeerReport]) -> Option<Finding> {
         let log = LocalLog {
             epoch: self.directory.epoch().id,
             raft_id: status.raft_id,

@@ -1,6 +1,6 @@
 //! The `Assignments` stream: a node's tasks, secrets and configs, followed by their changes.
 //!
-//! The first message is complete and comes from one consistent view. Later messages form a chain
+//! The first message is the *complete set*, from one store view. Later messages form a chain
 //! without gaps, since agents reopen the stream when they see a gap. If the store subscription
 //! lags, the stream compares its state with a new view and sends the difference as the next
 //! message.
@@ -57,7 +57,7 @@ enum Kind {
 type Key = (Kind, Arc<str>);
 
 enum PendingChange {
-    /// An encoded task. Many may wait for the pacer, and a decoded one takes kilobytes.
+    /// An encoded task. Rate limiting can queue many, and a decoded one takes kilobytes.
     Task(Vec<u8>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
@@ -70,7 +70,7 @@ pub type Fingerprint = u64;
 /// Maximum encoded size of the stopped tasks in a complete set. An Engine keeps a task's container
 /// and logs only while the task is assigned, so recently stopped tasks are sent too. All stopped
 /// tasks together could exceed the 4 MiB that older Engines accept.
-const HISTORY_BYTES_MAX: usize = 1 << 20;
+const STOPPED_TASKS_BYTES_MAX: usize = 1 << 20;
 
 /// Size at which a message is split. Engines before 20.10 may accept only 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 3 << 20;
@@ -559,8 +559,8 @@ fn has_stopped_for_good(task: &Task) -> bool {
     is_completed_job_task(task) || (is_terminal(task) && !is_runnable(task))
 }
 
-/// Returns a node's tasks, but only the newest [`HISTORY_BYTES_MAX`] of stopped ones. Keeps all
-/// tasks in `sent`, since removing them would delete their containers and logs.
+/// Returns a node's tasks, but only the newest [`STOPPED_TASKS_BYTES_MAX`] of stopped ones. Keeps
+/// all tasks in `sent`, since removing them would delete their containers and logs.
 fn tasks_to_assign(
     tx: &ReadTx,
     node_id: String,
@@ -579,7 +579,7 @@ fn tasks_to_assign(
             (task.meta().version().index, task.id.clone()),
             Arc::clone(task),
         );
-        while history_bytes > HISTORY_BYTES_MAX
+        while history_bytes > STOPPED_TASKS_BYTES_MAX
             && let Some((_, oldest)) = history.pop_first()
         {
             history_bytes -= oldest.encoded_len();
@@ -666,7 +666,8 @@ mod tests {
         }
     }
 
-    /// How a task references its secrets and configs.
+    /// Where a task lists its secrets and configs: in the container spec, in `resource_references`,
+    /// or in both.
     #[derive(Clone, Copy)]
     enum ReferenceStyle {
         Container,
@@ -1081,6 +1082,8 @@ mod tests {
         set.resync(&now, &FakeSource).unwrap();
         let expected = ["-secret s1", "+task changed", "-task gone", "+task new"];
         assert_eq!(take_changes(&mut set), expected);
+        // A resync without differences queues nothing. Leave out "new": it is `ASSIGNED`, and such
+        // tasks are always resent.
         let settled: Vec<Arc<Task>> = now.iter().take(2).cloned().collect();
         set.remove("new");
         take_changes(&mut set);
@@ -1089,7 +1092,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn old_history_is_omitted_unless_already_sent() {
+    async fn oldest_stopped_tasks_are_omitted_unless_already_sent() {
         let store = crate::storage::testutil::TestStore::new();
         for (id, desired, observed) in [
             ("running", TaskState::Running, TaskState::Running),
@@ -1106,8 +1109,8 @@ mod tests {
                 desired_state: desired as i32,
                 status: Some(TaskStatus {
                     state: observed as i32,
-                    // Two tasks fit into the history limit.
-                    message: "x".repeat(HISTORY_BYTES_MAX / 3),
+                    // Only two stopped tasks fit within the limit.
+                    message: "x".repeat(STOPPED_TASKS_BYTES_MAX / 3),
                     ..Default::default()
                 }),
                 ..Default::default()

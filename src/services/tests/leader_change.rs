@@ -17,7 +17,7 @@ use crate::services::orchestrator::task::{self, COMPLETE, RUNNING};
 use crate::services::testutil::World;
 use crate::services::testutil::objects::{node, service};
 
-/// A service and an event that affects it.
+/// A service on nodes n1 to n3, and an `event` that affects it, such as a drain.
 struct Scenario {
     mode: Mode,
     /// A job's tasks exit successfully, and its `event` happens before the first of them starts.
@@ -32,6 +32,7 @@ struct Scenario {
 impl Scenario {
     /// Runs the scenario with a leader change at each listed step. Returns the number of steps.
     fn run(&self, leader_changes: &[usize]) -> usize {
+        // The task history limit is 5.
         let mut world = World::with_nodes(&["n1", "n2", "n3"], 5);
         let mut service = service("web");
         service.spec_version = Some(Version::default());
@@ -86,6 +87,7 @@ impl Scenario {
     }
 }
 
+/// Sets a node's state and availability, creating the node if it does not exist.
 fn set_node(world: &World, id: &str, state: NodeState, availability: Availability) {
     let mut node = world.get::<Node>(id).unwrap_or_else(|| node(id));
     node.status.get_or_insert_default().state = state as i32;

@@ -11,7 +11,7 @@ use crate::storage::codec::Record;
 /// The most entries in `ServiceTasks::names`. Beyond it, every lookup by task name has to read the
 /// service's tasks.
 pub const SERVICE_NAMES_MAX: usize = 32;
-/// Maximum length of a tracked name, with the same fallback. Valid names have at most 63 bytes.
+/// A longer name also sets `names_overflowed`. Valid names have at most 63 bytes.
 pub const SERVICE_NAME_BYTES_MAX: usize = 1024;
 
 /// Task counts by desired and observed state.
@@ -116,7 +116,7 @@ impl TableCounts {
     }
 }
 
-/// The indexes of the latest committed entries that the store discarded as invalid.
+/// The raft indexes of the latest committed entries that the store discarded as invalid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discarded(pub Vec<u64>);
 

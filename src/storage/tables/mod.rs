@@ -83,7 +83,7 @@ pub trait Schema {
         ))
     }
 
-    /// Returns the name for the name index, if the object has an entry there.
+    /// Returns the name to put in the name index, or `None` to leave the object out of it.
     fn indexed_name(&self) -> Option<Cow<'_, str>> {
         self.name()
     }

@@ -74,7 +74,7 @@ pub fn typical_task(number: u64) -> Task {
     task
 }
 
-/// Builds an entry as if proposed by another manager.
+/// Builds a committed raft log entry as if proposed by another manager.
 pub fn entry(
     index: u64,
     actions: impl IntoIterator<Item = (StoreActionKind, Target)>,

@@ -409,7 +409,7 @@ async fn set_roles(
 
 /// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. If
 /// the demoted node `was_live_manager` before the change and is still ready, also waits for its
-/// worker certificate, so that its role can be changed again. `is_self` marks the connected manager.
+/// worker certificate, so that it can be promoted again. `is_self`: swarmctl is connected to it.
 async fn wait_for_role(
     context: &mut Context,
     reference: &str,

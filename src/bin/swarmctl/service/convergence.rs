@@ -153,7 +153,7 @@ impl View {
     }
 }
 
-/// The latest tasks of all slots, by condition.
+/// Each slot's latest task, as `done` or `pending`, and one example of each kind of problem.
 #[derive(Default)]
 struct SlotSummary<'a> {
     done: Vec<&'a Task>,
@@ -172,7 +172,7 @@ pub struct Tracker {
     spec_version: Option<Version>,
     /// Tasks that had ended before the wait; their errors are not reported as new.
     ended_before_wait: Option<HashSet<String>>,
-    /// The IDs of the other tasks seen in each slot.
+    /// The IDs of the tasks seen in each slot, except those in `ended_before_wait`.
     seen: HashMap<Slot, HashSet<String>>,
 }
 
@@ -361,6 +361,7 @@ mod tests {
         View {
             service,
             tasks: tasks.collect(),
+            // One node with an empty ID, which matches the tasks' empty `node_id`.
             nodes: [Default::default()].into(),
         }
     }

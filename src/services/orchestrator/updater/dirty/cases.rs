@@ -129,6 +129,7 @@ fn new_credentials_keep_tasks_that_have_pulled() {
 
 #[test]
 fn different_endpoint_is_dirty_once_allocated() {
+    // Mode 0 is VIP, and mode 1 is DNS round-robin.
     let endpoint = |mode| EndpointSpec {
         mode,
         ..Default::default()
