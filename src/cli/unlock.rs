@@ -144,6 +144,7 @@ mod tests {
 
     #[test]
     fn hanging_command_times_out() {
+        // The second command closes its standard output before it hangs.
         for command in ["sleep 600", "exec >&-; sleep 600"] {
             let error = run_with_timeout(command, Duration::from_secs(1)).unwrap_err();
             assert!(error.to_string().contains("timed out"), "{error}");

@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn full_disk_during_the_layout_upgrade_is_not_corruption() {
-        let error = DbError::Engine {
+        let error = DbError::RocksDb {
             operation: "write to".into(),
             path: "raft/db/1".into(),
             reason: "No space left on device".into(),

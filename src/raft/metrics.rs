@@ -6,7 +6,7 @@ use prometheus::IntCounter;
 
 use crate::storage::metrics::{LatencyHistogram, histogram, registered};
 
-/// The number of terms in which this member saw a leader.
+/// The number of raft terms in which this member saw a leader.
 pub static LEADER_CHANGES: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_leader_changes_total",
@@ -21,7 +21,7 @@ pub static LOG_WRITE_LATENCY: LatencyHistogram = LazyLock::new(|| {
     ))
 });
 
-/// The number of compactions caused by a corrupt applied entry.
+/// The number of times the raft log was compacted to drop a corrupt entry that was already applied.
 pub static LOG_REPAIRS: LazyLock<Option<IntCounter>> = LazyLock::new(|| {
     registered(prometheus::register_int_counter!(
         "swarm_raft_log_repairs_total",

@@ -25,7 +25,7 @@ pub enum StoreError {
     /// Update with a stale `meta.version`.
     #[error("update out of sequence")]
     SequenceConflict { given: u64, stored: u64 },
-    /// A resource whose kind has no extension.
+    /// A `Resource` object whose kind is not registered as an `Extension`.
     #[error("object kind is unregistered")]
     NoKind,
     /// A table-specific rule was violated, such as the immutability of extensions.
@@ -72,13 +72,13 @@ pub enum ProposeError {
         "raft: raft message is too large and can't be sent: {0} bytes, limit {MAX_REQUEST_BYTES}"
     )]
     TooLarge(usize),
-    /// raft-rs dropped the proposal: there is no leader, or a transfer is in progress.
+    /// raft-rs dropped the proposal: there is no leader, or a leadership transfer is in progress.
     #[error("raft proposal dropped")]
     Dropped,
     /// The proposal queue is full; nothing was queued.
     #[error("too many writes are waiting for the disk; try again")]
     Busy,
-    /// The disk is nearly full. Writes are rejected to protect the log; reads still work.
+    /// The disk is nearly full. Writes are rejected to protect the raft log; reads still work.
     #[error("writes are refused: {0}")]
     DiskFull(String),
 }

@@ -131,11 +131,11 @@ async fn recovery_at_a_new_address_survives_kills() {
 #[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entries_are_kept_unless_discarded() {
     let mut nodes = start_managers(3);
-    create_config(&nodes[0], "known").await;
+    create_config(&nodes[0], "committed").await;
     let leader = leader_of(&nodes);
     let mut control = nodes[leader].control().await;
     let spec = ConfigSpec {
-        annotations: annotations("unknown"),
+        annotations: annotations("uncommitted"),
         data: vec![1; 64],
         ..Default::default()
     };
@@ -210,11 +210,12 @@ fn demotion_that_breaks_quorum_needs_force() {
     );
     nodes[0].ctl(&["node", "demote", "--force", &ids[2]]);
     nodes[3].restart_manager();
+    // After the first removal, the restarted node has moved from index 3 to 2.
     let (first, restarted) = (nodes.remove(0), nodes.remove(2));
     wait_converged(&[first, restarted]);
 }
 
-/// Starts a node, asserts that it fails, and returns its log.
+/// Starts a node, asserts that it fails, and returns its log output.
 pub fn start_error(node: &mut Swarmd) -> String {
     node.spawn();
     assert!(!node.wait_ready_or_exit(), "startup should have failed");
@@ -228,6 +229,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     const DAY: i64 = 24 * 3600;
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     node.enable_test_clock();
+    // The certificate is valid for 90 days from this time.
     node.set_clock(0);
     node.restart();
     create_config(&node, "kept").await;
@@ -238,6 +240,7 @@ async fn recovery_accepts_and_renews_an_expired_certificate() {
     node.set_clock(100 * DAY);
     assert!(start_error(&mut node).contains("expired"));
     node.flags.push(FORCE.to_owned());
+    // The flag excuses an expired certificate, but not one that is not yet valid.
     node.set_clock(-DAY);
     assert!(start_error(&mut node).contains("not valid before"));
     assert_eq!(certificate(), before);
@@ -284,11 +287,11 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     }
 
     // A third attempt finds a leader and is refused.
-    let log = nodes[2].state_dir().join("raft/log");
-    let before = read_files(&log).len();
+    let raft_log_dir = nodes[2].state_dir().join("raft/log");
+    let before = read_files(&raft_log_dir).len();
     let output = start_error(&mut nodes[2]);
     assert!(output.contains("has a leader"), "{output}");
-    assert_eq!(read_files(&log).len(), before);
+    assert_eq!(read_files(&raft_log_dir).len(), before);
 
     create_config(&nodes[0], "after").await;
     // `--rejoin` resolves the split brain.
@@ -303,6 +306,7 @@ async fn second_recovery_is_refused_or_reported_as_split_brain() {
     nodes[1].restart_manager();
     wait_converged(&nodes[..2]);
     wait_applied(&nodes[..2]);
+    // It has "kept" and "after", and has lost "elsewhere".
     assert_eq!(config_count(&nodes[1]).await, 2);
     assert!(nodes[1].state_dir().join("quarantine").exists());
 }

@@ -59,13 +59,14 @@ fn idle_nodes_stay_ready_and_reconnect_after_manager_restart() {
     assert_within(reconnect_time, Duration::from_secs(30));
 }
 
-/// Checks only that the cycles work. Detecting growth in resource usage needs a longer run; see
-/// `make churn`.
+/// Checks only that the churn benchmark runs. Detecting growth in memory or disk usage needs a
+/// longer run; see `make churn`.
 #[test]
 fn churn_cycles_complete() {
     let trends =
         run_benchmark("churn --duration 0s --interval 0s --stacks 1 --nodes 2 --max-growth 100000");
     assert_eq!(trends[0]["resource"], "memory (MB)");
+    // There is one peak for each third of the run.
     assert!(trends[0]["peaks"][2].as_u64().unwrap() > 0);
 }
 
@@ -83,8 +84,8 @@ fn interrupted_benchmark_cleans_up() {
         let mut paths = entries.map(|entry| entry.path());
         paths.next()
     };
-    let socket = wait_for("a manager", TIMEOUT, || {
-        let socket = first_entry().map(|group| group.join("0.sock"));
+    let socket = wait_for("the manager listens", TIMEOUT, || {
+        let socket = first_entry().map(|cluster_dir| cluster_dir.join("0.sock"));
         let socket = socket.filter(|socket| UnixStream::connect(socket).is_ok());
         socket.ok_or("no socket accepts connections".to_owned())
     });
@@ -126,13 +127,13 @@ fn simulated_nodes_join_and_leave() {
         .read_line(&mut line)
         .unwrap();
     assert!(line.starts_with("5 nodes are ready"), "{line}");
-    let count = || {
+    let node_count = || {
         manager
             .ctl_json(&["node", "ls"])
             .as_array()
             .map_or(0, Vec::len)
     };
-    assert_eq!(count(), 6, "five simulated nodes and the manager");
+    assert_eq!(node_count(), 6, "five simulated nodes and the manager");
 
     // The manager's flags make its own tasks exit immediately. Other tasks keep running.
     let service = [
@@ -164,5 +165,5 @@ fn simulated_nodes_join_and_leave() {
     let agents_pid = rustix::process::Pid::from_child(&agents.0);
     rustix::process::kill_process(agents_pid, rustix::process::Signal::INT).unwrap();
     assert!(agents.0.wait().unwrap().success());
-    assert_eq!(count(), 1, "the simulated nodes were not removed");
+    assert_eq!(node_count(), 1, "the simulated nodes were not removed");
 }

@@ -9,6 +9,7 @@ use crate::harness::engine_available;
 use crate::harness::lan::Lan;
 use crate::harness::pair::{Pair, shell, spawn};
 
+// Shell commands whose output the tests check.
 const NODE_ID: &str = "docker info -f {{.Swarm.NodeID}}";
 const NODES: &str = "docker node ls --format {{.Hostname}}:{{.Availability}}:{{.ManagerStatus}}";
 const RUNNING_SERVICES: &str =
@@ -87,11 +88,12 @@ fn pair_appears_as_one_manager() {
     assert!(error.contains("cannot reach the Docker Engine"), "{error}");
 }
 
+/// Checks that the swarm's overlay networks and the Engine's local ones appear as one set.
 fn check_networks(pair: &Pair) {
     pair.sh("for name in used unused; do docker network create -d overlay $name; done");
     pair.sh("docker network create plain");
     create_service(pair, "attached", "--network used");
-    // Unlike the CLI, API clients refer to `host` by the ID that the Engine gave it.
+    // Unlike the CLI, API clients refer to the `host` network by the ID that the Engine gave it.
     let spec = serde_json::json!({
         "Name": "onhost",
         "TaskTemplate": {
@@ -122,6 +124,7 @@ fn check_networks(pair: &Pair) {
     assert_eq!(pair.sh(list), "bridge host ingress none used");
 }
 
+/// Checks that the swarm's events and the Engine's are merged in time order.
 fn check_events(pair: &Pair) {
     let since = pair.sh("date +%s.%N");
     pair.sh(&format!(
@@ -202,6 +205,7 @@ fn pairing_completes_after_a_crash() {
     let mut pair = Pair::prepare(&lan.host());
     pair.swarmd
         .env
+        // Crash the first time that this failpoint is reached.
         .push(("SWARM_TEST_KILL_AT".into(), "pair::joined:1".into()));
     spawn(&mut pair.swarmd);
     let join = format!(

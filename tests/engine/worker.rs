@@ -48,8 +48,10 @@ fn a_docker_engine_joins_runs_and_leaves() {
     let manager = Swarmd::start(&["--executor", "none"]);
     let engine = Engine::start();
     // A single-use token that labels the node.
-    let created = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
-    let token = created["text"].as_str().expect("a token");
+    let created_token = manager.ctl_json(&["token", "create", "--label", "zone=edge"]);
+    let token = created_token["text"]
+        .as_str()
+        .expect("the output has the token");
     let elapsed = join_with_token(token, &manager, &engine);
     assert_within(elapsed, Duration::from_secs(10));
     wait_status(
@@ -57,7 +59,7 @@ fn a_docker_engine_joins_runs_and_leaves() {
         "READY",
         short_or_full(TIMEOUT, Duration::from_secs(10)),
     );
-    let node = engine_node(&manager).expect("the Engine's node");
+    let node = engine_node(&manager).expect("the Engine is listed");
     assert_eq!(
         node["engine"],
         engine.docker(&["version", "--format", "{{.Server.Version}}"])
@@ -126,7 +128,7 @@ fn containers_survive_a_manager_crash() {
     let before = engine.wait_running(3, TIMEOUT);
     let cluster = manager.ctl_json(&["cluster", "ls"]);
     let tokens = manager.ctl_json(&["cluster", "tokens"]);
-    let node = engine_node(&manager).expect("the Engine's node");
+    let node = engine_node(&manager).expect("the Engine is listed");
     let services = manager.ctl(&["service", "ls", "--quiet"]);
 
     manager.kill();
@@ -140,7 +142,7 @@ fn containers_survive_a_manager_crash() {
         short_or_full(TIMEOUT, Duration::from_secs(30)),
     );
     assert_eq!(
-        engine_node(&manager).expect("the Engine's node")["id"],
+        engine_node(&manager).expect("the Engine is listed")["id"],
         node["id"]
     );
     assert_eq!(engine.running(), before, "a container was restarted");

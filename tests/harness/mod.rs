@@ -37,7 +37,7 @@ pub fn scale() -> f64 {
         .unwrap_or(0.1)
 }
 
-/// Scales a count, to a minimum of 1.
+/// Multiplies a count by the test scale. The result is at least 1.
 pub fn scaled(full: usize) -> usize {
     ((full as f64 * scale()) as usize).max(1)
 }
@@ -130,8 +130,9 @@ pub fn wait_for_file(path: &std::path::Path) -> String {
     })
 }
 
-/// Returns true if Docker Engine tests can run. Missing prerequisites fail in CI and skip the test
-/// elsewhere. On success, the test continues in a private network namespace, so call this first.
+/// Returns true if Docker Engine tests can run. If a prerequisite is missing, the test fails in CI
+/// and is skipped elsewhere. On success, the test continues in a private network namespace, so call
+/// this first.
 pub fn engine_available() -> bool {
     let missing = if !rustix::process::geteuid().is_root() {
         Some("root")

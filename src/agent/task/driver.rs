@@ -1,6 +1,6 @@
 //! The per-task loop that runs state machine steps on a controller and publishes the status.
 //!
-//! Each assigned task has one tokio task, which owns its controller. A task update or a stop
+//! Each Swarm task has a driver: a tokio task that owns its controller. A task update or a stop
 //! request cancels the running step, and an update reaches the controller before the next step. A
 //! driver ends on `close`, which leaves the task's process running, or on `remove`, which stops it.
 
@@ -178,12 +178,12 @@ impl Driver {
                 next_update(&mut updates).await;
                 continue;
             }
-            let retry = tokio::select! {
+            let retry_after = tokio::select! {
                 biased;
                 () = next_update(&mut updates) => None,
                 result = perform(step, controller) => self.record_result(step, result, controller).await,
             };
-            let Some(delay) = retry else { continue };
+            let Some(delay) = retry_after else { continue };
             tokio::select! {
                 biased;
                 () = next_update(&mut updates) => {}
@@ -601,11 +601,11 @@ mod tests {
         let script = Script::new(&[
             (
                 "prepare",
-                Behavior::Return(Err(TaskError::temporary("away"))),
+                Behavior::Return(Err(TaskError::temporary("registry is down"))),
             ),
             (
                 "prepare",
-                Behavior::Return(Err(TaskError::temporary("away"))),
+                Behavior::Return(Err(TaskError::temporary("registry is down"))),
             ),
             ("wait", Behavior::Return(Err(TaskError::Cancelled))),
         ]);

@@ -41,7 +41,7 @@ pub struct Constraint {
 enum Key {
     Id,
     Hostname,
-    /// The network that must contain the node's address, or `None` if the value is invalid.
+    /// The subnet to test the node's address against, or `None` if the value is invalid.
     Address(Option<IpNet>),
     Role,
     Os,
@@ -133,7 +133,6 @@ impl Constraint {
         })
     }
 
-    /// Returns true if the node satisfies this constraint.
     pub fn matches(&self, node: &Node) -> bool {
         let description = node.description();
         let label_equals = |labels: &BTreeMap<String, String>, key: &str| {
@@ -172,7 +171,7 @@ impl Key {
         match key.to_ascii_lowercase().as_str() {
             "node.id" => Key::Id,
             "node.hostname" => Key::Hostname,
-            "node.ip" => Key::Address(parse_network(value)),
+            "node.ip" => Key::Address(parse_subnet(value)),
             "node.role" => Key::Role,
             "node.platform.os" => Key::Os,
             "node.platform.arch" => Key::Architecture,
@@ -181,8 +180,8 @@ impl Key {
     }
 }
 
-/// Parses a network, or a single address as the network that contains only it.
-fn parse_network(value: &str) -> Option<IpNet> {
+/// Parses a CIDR block, or a single address as the subnet that contains only it.
+fn parse_subnet(value: &str) -> Option<IpNet> {
     match value.parse::<IpAddr>() {
         Ok(address) => Some(address.to_canonical().into()),
         Err(_) => value.parse().ok().map(canonical_network),

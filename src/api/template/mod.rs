@@ -126,7 +126,7 @@ impl<'a> Expander<'a> {
 }
 
 /// Expands a `--format` template for a JSON document, with the Docker CLI's functions `json`,
-/// `join`, `lower` and `upper`. A missing member is false and prints as `<no value>`.
+/// `join`, `lower` and `upper`. A missing key is false and prints as `<no value>`.
 pub fn render(text: &str, document: &serde_json::Value) -> Result<String, TemplateError> {
     let nodes = parse::parse(text, &["json", "lower", "upper"])?;
     let context = Context::default();

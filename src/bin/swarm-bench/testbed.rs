@@ -28,7 +28,7 @@ pub struct Testbed {
     pub cluster: Cluster,
     /// The leader's index in `cluster.managers`, as of the last [`Self::connect_to_leader`].
     pub leader_position: usize,
-    /// A client of the leader.
+    /// A control API client connected to the leader.
     pub control: Control,
     /// The timeout of each wait.
     timeout: Duration,
@@ -104,7 +104,7 @@ impl Testbed {
         Ok(())
     }
 
-    /// Kills the nodes of the last [`Self::add_nodes`].
+    /// Kills the nodes started by the last [`Self::add_nodes`].
     pub fn kill_newest_nodes(&mut self) {
         self.node_processes.pop();
     }

@@ -97,7 +97,7 @@ pub async fn node(context: &mut Context, reference: &str) -> anyhow::Result<Node
         return single_node(reference, found);
     }
     let all = nodes(context).await?;
-    // The name filter only matches hostnames, not assigned names.
+    // The name filter only matches hostnames, not the name in a node's spec.
     let by_name = all.iter().filter(|node| node_name(node) == reference);
     let by_name: Vec<Node> = by_name.cloned().collect();
     if !by_name.is_empty() {
@@ -129,7 +129,6 @@ fn describe_node(node: &Node) -> String {
     format!("{} ({}, {})", node_name(node), node.id, state.as_str_name())
 }
 
-/// Minimum length of an ID prefix.
 const ID_PREFIX_LEN_MIN: usize = 4;
 const SUGGESTIONS_MAX: usize = 3;
 /// Minimum [`similarity`] of a suggestion.
@@ -276,7 +275,7 @@ pub async fn tasks_where(
     Ok(pages.try_concat().await?)
 }
 
-/// Finds an object by ID, then by name, then by ID prefix. `request` takes names and ID prefixes.
+/// Finds an object by ID, name or ID prefix. `request(names, id_prefixes)` builds a list request.
 async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
     context: &mut Context,
     reference: &str,
@@ -297,26 +296,26 @@ async fn by_id_or_name<R: ListRequest<Object: StoreObject>>(
 
 /// Finds a secret by ID, name or ID prefix, in that order.
 pub async fn secret(context: &mut Context, reference: &str) -> anyhow::Result<Secret> {
-    let filters = |names: Vec<String>, id_prefixes: Vec<String>| ListSecretsRequest {
+    let request = |names: Vec<String>, id_prefixes: Vec<String>| ListSecretsRequest {
         filters: Some(list_secrets_request::Filters {
             names,
             id_prefixes,
             ..Default::default()
         }),
     };
-    by_id_or_name(context, reference, filters).await
+    by_id_or_name(context, reference, request).await
 }
 
 /// Finds a config by ID, name or ID prefix, in that order.
 pub async fn config(context: &mut Context, reference: &str) -> anyhow::Result<Config> {
-    let filters = |names: Vec<String>, id_prefixes: Vec<String>| ListConfigsRequest {
+    let request = |names: Vec<String>, id_prefixes: Vec<String>| ListConfigsRequest {
         filters: Some(list_configs_request::Filters {
             names,
             id_prefixes,
             ..Default::default()
         }),
     };
-    by_id_or_name(context, reference, filters).await
+    by_id_or_name(context, reference, request).await
 }
 
 /// Names of nodes and services by ID, for readable lists.

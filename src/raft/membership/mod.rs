@@ -153,7 +153,7 @@ impl Members {
         }
     }
 
-    /// Applies a committed change. Applying it twice has no further effect.
+    /// Applies a committed change. `Add` promotes an existing learner. A repeat has no effect.
     pub fn apply_change(&mut self, kind: ChangeKind, change: &raftpb::ConfChange) -> ChangeOutcome {
         let raft_id = change.node_id();
         if raft_id == raft::INVALID_ID || self.is_removed(raft_id) {
@@ -315,6 +315,7 @@ mod tests {
 
     #[test]
     fn invalid_changes_are_rejected() {
+        // Raft ID 1 is a voter, 2 a learner, 3 removed and 4 unknown.
         let mut members = Members::new(vec![member(1, "voter", "a:1")], vec![3]);
         members.apply_change(
             AddLearner,

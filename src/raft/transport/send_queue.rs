@@ -21,7 +21,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// The limit for a merged message, well below the gRPC limit. Larger messages gain nothing.
 const MERGED_BYTES_MAX: usize = 512 * 1024;
 
-/// The queue between the raft thread and one peer's task.
+/// The queue between the raft thread and the tokio task that sends to one peer.
 #[derive(Default)]
 pub struct Queue {
     pending: Mutex<Pending>,
@@ -182,6 +182,7 @@ mod tests {
         }
     }
 
+    /// Returns an acknowledgement of `index`, or a rejection if `reject` is true.
     fn response(index: u64, reject: bool) -> Message {
         Message {
             r#type: Some(MessageType::MsgAppResp as i32),
@@ -224,20 +225,20 @@ mod tests {
     fn unrelated_messages_are_not_merged() {
         let gap = [append(5, 6, 3), append(8, 9, 3)];
         assert_eq!(merged(gap.clone()), gap);
-        let again = [append(5, 6, 3), append(5, 6, 3)];
-        assert_eq!(merged(again.clone()), again);
+        let duplicates = [append(5, 6, 3), append(5, 6, 3)];
+        assert_eq!(merged(duplicates.clone()), duplicates);
         let mut other_term = append(7, 7, 3);
         other_term.term = Some(4);
-        let terms = [append(5, 6, 3), other_term];
-        assert_eq!(merged(terms.clone()), terms);
+        let different_terms = [append(5, 6, 3), other_term];
+        assert_eq!(merged(different_terms.clone()), different_terms);
         let mut other_log = append(7, 7, 3);
         other_log.log_term = Some(2);
-        let logs = [append(5, 6, 3), other_log];
-        assert_eq!(merged(logs.clone()), logs);
+        let conflicting_logs = [append(5, 6, 3), other_log];
+        assert_eq!(merged(conflicting_logs.clone()), conflicting_logs);
         let mut heartbeat = append(7, 6, 3);
         heartbeat.r#type = Some(MessageType::MsgHeartbeat as i32);
-        let kinds = [append(5, 6, 3), heartbeat, append(7, 7, 3)];
-        assert_eq!(merged(kinds.clone()), kinds);
+        let heartbeat_in_between = [append(5, 6, 3), heartbeat, append(7, 7, 3)];
+        assert_eq!(merged(heartbeat_in_between.clone()), heartbeat_in_between);
     }
 
     #[test]
@@ -296,6 +297,7 @@ mod tests {
     #[test]
     fn queue_is_bounded() {
         let queue = Queue::default();
+        // Rejections are never merged, so each one takes a place in the queue.
         let capacity = (0..=QUEUE_MAX).position(|_| !queue.push(response(5, true)));
         assert_eq!(capacity, Some(QUEUE_MAX));
         queue.clear();

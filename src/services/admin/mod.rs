@@ -169,7 +169,7 @@ impl Admin for AdminService {
             let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.sealed).then_some(&written.manifest);
-                    let info = backup_info(&written.path, &written.label, manifest);
+                    let info = complete_backup_info(&written.path, &written.label, manifest);
                     Ok(CreateBackupResponse {
                         event: Some(Event::Finished(info)),
                     })
@@ -198,8 +198,8 @@ impl Admin for AdminService {
             .map_err(backup_error_status)?;
         Ok(Response::new(ListBackupsResponse {
             directory: directory.display().to_string(),
-            backups: listed.iter().map(listed_info).collect(),
-            schedule: Some(schedule(backups)),
+            backups: listed.iter().map(to_backup_info).collect(),
+            schedule: Some(backup_schedule(backups)),
         }))
     }
 }
@@ -225,7 +225,7 @@ fn backup_error_status(error: BackupFailure) -> Status {
 }
 
 /// Describes a complete backup. `manifest` is `None` if it is sealed with a passphrase.
-fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> BackupInfo {
+fn complete_backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> BackupInfo {
     BackupInfo {
         path: path.display().to_string(),
         state: "complete".to_owned(),
@@ -245,10 +245,10 @@ fn backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> Backu
 }
 
 /// Converts a backup directory entry to its API form. Also used for offline listing.
-pub fn listed_info(listed: &ListedBackup) -> BackupInfo {
+pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
     let (state, reason) = match &listed.status {
         BackupStatus::Complete { label, manifest } => {
-            return backup_info(&listed.path, label, manifest.as_deref());
+            return complete_backup_info(&listed.path, label, manifest.as_deref());
         }
         BackupStatus::Partial => ("partial", String::new()),
         BackupStatus::Unusable(reason) => ("unusable", reason.clone()),
@@ -263,7 +263,7 @@ pub fn listed_info(listed: &ListedBackup) -> BackupInfo {
     }
 }
 
-fn schedule(backups: &Backups) -> BackupSchedule {
+fn backup_schedule(backups: &Backups) -> BackupSchedule {
     let (options, state) = (backups.options(), backups.state());
     let directory = options.directory.as_ref();
     let (error, error_unix_seconds) = state.error.unwrap_or_default();
@@ -294,7 +294,7 @@ fn require_control_socket<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 impl AdminParts {
-    /// Returns the status without the disk usage, which takes a directory walk.
+    /// Returns the status, with `data_dir_bytes` 0 because measuring it takes a directory walk.
     pub(super) fn status(&self) -> StatusResponse {
         let raft = self.member.status();
         let leader = raft.members.iter().find(|member| member.leader);
@@ -333,7 +333,7 @@ impl AdminParts {
             feature_level: feature_level(&members),
             members,
             data_key_rotation: Some(data_key_rotation(&self.rekey.progress().borrow())),
-            backups: Some(schedule(&self.backups)),
+            backups: Some(backup_schedule(&self.backups)),
             root_key: Some(self.root_key.state()),
             consistency: self.consistency.report(),
             unhealthy: self

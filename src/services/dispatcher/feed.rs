@@ -1,4 +1,4 @@
-//! A channel from a dispatcher task to a gRPC response stream.
+//! A channel from one of the dispatcher's tokio tasks to a gRPC response stream.
 //!
 //! Every stream ends with an error. The error is stored outside the queue, so a slow reader neither
 //! blocks the sender's exit nor misses the error.
@@ -99,6 +99,7 @@ mod tests {
         for message in 0..QUEUED_MAX {
             assert!(outbox.send(message).await);
         }
+        // The queue is full, so this last message is dropped.
         outbox.end_with(99, DispatcherError::SessionInvalid);
         let read: Vec<Result<usize, Status>> = feed.collect().await;
         assert_eq!(read.len(), QUEUED_MAX + 1);

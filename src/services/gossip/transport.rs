@@ -25,7 +25,7 @@ const CONNECTIONS_MAX: usize = 32;
 const CONNECTIONS_PER_IP_MAX: usize = 4;
 /// Time limit of one TCP exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between attempts to contact seeds that are not live peers.
+/// Interval between attempts to contact seeds (expected members) that are not live peers.
 const JOIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Seeds contacted per attempt.
 const JOIN_FANOUT: usize = 3;
@@ -146,7 +146,7 @@ impl<'a> Transport<'a> {
     }
 
     /// Exchanges state with random peers, to repair lost broadcasts, and with seeds that are not
-    /// live peers, to heal partitions. An Engine retries those only once a minute.
+    /// live peers, to heal partitions. An Engine retries its seeds only once a minute.
     async fn sync_loop(&self) {
         let mut synced_at = Instant::now();
         loop {

@@ -4,7 +4,7 @@
 //! re-encrypts its key file when it changes (`KeyFile::follow_kek`). A manager that was offline
 //! needs its old key to start, and then catches up.
 //!
-//! When autolock is first enabled, the manager's keys have been on disk in plaintext. The manager
+//! Without autolock, the manager's keys are on disk in plaintext. When it is enabled, the manager
 //! therefore rotates its data encryption key and renews its certificate with a new key, both in the
 //! background.
 

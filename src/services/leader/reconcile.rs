@@ -7,7 +7,7 @@
 //!
 //! At most one unit of work is in flight. Events are consumed meanwhile, so large writes do not
 //! make the subscription lag. Missed events and failed writes cause a [`Reconciler::load`], which
-//! costs time but not correctness. Nothing is proposed after the term ends.
+//! costs time but not correctness. Nothing is proposed after the leadership term ends.
 //!
 //! Reconcilers receive the time and store views as arguments, so tests can run them in virtual
 //! time.
@@ -59,14 +59,14 @@ pub trait Reconciler: Send + 'static {
     /// Whether work may wait on other managers or an external CA. Disables stall detection.
     const WAITS_ON_NETWORK: bool = false;
 
-    /// Returns a short name for logs.
+    /// Returns a short name for log messages.
     fn name(&self) -> &'static str;
 
     /// Returns the changes to subscribe to.
     fn interests(&self) -> Vec<Interest>;
 
     /// Rebuilds all state from `view` and schedules work for every discrepancy. Called at the start
-    /// of a term and after lost events or failed writes.
+    /// of a leadership term and after lost events or failed writes.
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError>;
 
     /// Applies the changes of one committed entry.
@@ -100,7 +100,7 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Further changes stay in the subscription, which slows bulk writes down.
 const BUFFERED_CHANGES_MAX: usize = 50_000;
 
-/// Time to wait for the term to end after a write fails for lack of leadership.
+/// Time to wait for the leadership term to end after raft reports that leadership is lost.
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
 enum LoopExit {
@@ -110,7 +110,7 @@ enum LoopExit {
     StoreFailed(StoreError),
 }
 
-/// Runs a reconciler until the term ends.
+/// Runs a reconciler until the leadership term ends.
 pub async fn drive<R: Reconciler>(
     term: Term,
     ready: Ready,
@@ -171,7 +171,7 @@ async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result
     let loaded = loop {
         tokio::select! {
             loaded = &mut loading => break loaded,
-            // A subscription repeats its error, so the event loop handles it.
+            // An error is ignored here: `recv` returns it again in the event loop.
             Ok(batch) = events.recv(), if buffered_changes < BUFFERED_CHANGES_MAX => {
                 buffered_changes += batch.changes.len();
                 buffered.push(batch);
@@ -236,7 +236,7 @@ fn cooldown(pass_duration: Duration) -> Duration {
         .min(COOLDOWN_MAX)
 }
 
-/// Processes events and work until the term ends or a reload is needed.
+/// Processes events and work until the leadership term ends or a reload is needed.
 async fn event_loop<R: Reconciler>(
     term: &Term,
     reconciler: &mut R,
@@ -247,10 +247,10 @@ async fn event_loop<R: Reconciler>(
     let mut started = Instant::now();
     let mut cooldown_end = started;
     loop {
-        // One poll of the work can write several entries, so taking one event per iteration would
-        // overflow the subscription. An error is returned again by `recv` below.
-        let is_current = events.catch_up(reconciler, term.store.applied()).is_ok();
-        if is_current && in_flight.is_none() {
+        // One poll of `in_flight` can write several entries, so taking one event per iteration
+        // would overflow the subscription. An error is returned again by `recv` below.
+        let is_caught_up = events.catch_up(reconciler, term.store.applied()).is_ok();
+        if is_caught_up && in_flight.is_none() {
             let now = Now::system();
             if reconciler
                 .next_due()

@@ -1,4 +1,4 @@
-//! Per-node accounting of resources, host ports and tasks.
+//! Per-node accounting of CPU, memory, generic resources, host ports and tasks.
 //!
 //! Usage is updated incrementally and always equals a recount over all tasks. A task holds its
 //! reservations and ports until it terminates, but is *active* only while it is desired to run.
@@ -29,7 +29,7 @@ impl NodeIndex {
     }
 }
 
-/// The service-independent sort key of a node: active tasks, then ID order.
+/// A node's sort key: active tasks of all services, then ID order. The lowest key is the best.
 pub type Rank = (u32, u64, NodeIndex);
 
 /// A host port: protocol number and published port.
@@ -113,7 +113,7 @@ impl NodeInfo {
         }
     }
 
-    /// Returns the node object, unless only its tasks are known.
+    /// Returns the node object, or `None` if it was removed or has not been seen yet.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.node.as_ref()
     }
@@ -284,12 +284,12 @@ impl Nodes {
 
     pub fn set_node(&mut self, node: &Arc<Node>) -> NodeIndex {
         let index = self.find_or_allocate(&node.id);
-        self.unrank(index);
+        self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
             info.node = Some(Arc::clone(node));
             info.recount_generic();
         }
-        self.rank(index);
+        self.add_to_ranking(index);
         index
     }
 
@@ -298,7 +298,7 @@ impl Nodes {
         let Some(index) = self.find(id) else {
             return;
         };
-        self.unrank(index);
+        self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
             info.node = None;
             info.recount_generic();
@@ -347,7 +347,7 @@ impl Nodes {
         usage: &TaskUsage,
         assigned: &[GenericResource],
     ) {
-        self.unrank(index);
+        self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
             info.nano_cpus_reserved += i128::from(usage.nano_cpus);
             info.memory_bytes_reserved += i128::from(usage.memory_bytes);
@@ -364,12 +364,12 @@ impl Nodes {
         if usage.active {
             self.adjust_active_count(index, &usage.service, true);
         }
-        self.rank(index);
+        self.add_to_ranking(index);
     }
 
     /// Reverses [`Nodes::add_task`].
     pub fn remove_task(&mut self, index: NodeIndex, task_id: &str, usage: &TaskUsage) {
-        self.unrank(index);
+        self.remove_from_ranking(index);
         if let Some(info) = self.info_mut(index) {
             info.nano_cpus_reserved -= i128::from(usage.nano_cpus);
             info.memory_bytes_reserved -= i128::from(usage.memory_bytes);
@@ -390,7 +390,7 @@ impl Nodes {
         if usage.active {
             self.adjust_active_count(index, &usage.service, false);
         }
-        self.rank(index);
+        self.add_to_ranking(index);
         self.release_if_empty(index);
     }
 
@@ -406,9 +406,9 @@ impl Nodes {
             return false;
         }
         usage.active = active;
-        self.unrank(index);
+        self.remove_from_ranking(index);
         self.adjust_active_count(index, &usage.service, active);
-        self.rank(index);
+        self.add_to_ranking(index);
         !active
     }
 
@@ -458,14 +458,14 @@ impl Nodes {
         }
     }
 
-    /// Removes a node from the ranking before its key changes. [`Nodes::rank`] reinserts it.
-    fn unrank(&mut self, index: NodeIndex) {
+    /// Must be called before a node's `Rank` changes, and be followed by `add_to_ranking`.
+    fn remove_from_ranking(&mut self, index: NodeIndex) {
         if let Some(rank) = self.rank_of(index) {
             self.ranking.remove(&rank);
         }
     }
 
-    fn rank(&mut self, index: NodeIndex) {
+    fn add_to_ranking(&mut self, index: NodeIndex) {
         if let Some(rank) = self.rank_of(index) {
             self.ranking.insert(rank);
         }

@@ -18,6 +18,7 @@ const REPLICAS: usize = 12;
 
 /// Starts twelve tasks on two nodes and adds an empty third node.
 fn start_world(update: Option<UpdateConfig>) -> World {
+    // The second argument is the task history limit.
     let mut world = World::with_nodes(&["n1", "n2"], 5);
     let mut service = service("web");
     let spec = service.spec.get_or_insert_default();
@@ -54,8 +55,8 @@ fn request_rebalance(world: &World, parallelism_max: u32, dry_run: bool) -> Reba
     response.unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Requests a rebalance before each turn until done, changing leaders at the given turns. Returns
-/// the minimum and maximum running task counts and the number of turns.
+/// Requests a rebalance before each turn (one step of the simulation) until done, changing leaders
+/// at the given turns. Returns the minimum and maximum running task counts and the number of turns.
 fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, usize, usize) {
     let (mut fewest, mut most) = (REPLICAS, REPLICAS);
     for turn in 0..10_000 {
@@ -91,7 +92,7 @@ fn a_new_node_gets_its_share() {
         parallelism: 0,
         ..update_config()
     };
-    // Two concurrent moves add up to two tasks, or with stop-first take away up to two.
+    // Two concurrent moves run at most two extra tasks, or with stop-first at most two too few.
     for (update, fewest_allowed, most_allowed) in [(None, 12, 14), (Some(stop_first), 10, 12)] {
         let mut world = start_world(update);
         let plan = request_rebalance(&world, 2, true);
@@ -115,7 +116,7 @@ fn a_new_node_gets_its_share() {
         let status = world
             .get::<Service>("web")
             .and_then(|service| service.update_status);
-        assert_eq!(status, None, "no update was made");
+        assert_eq!(status, None, "a rebalance must not start a service update");
 
         // Repeat with two successive leader changes, starting at every other turn to save time.
         for first in (0..turns).step_by(2) {
@@ -165,7 +166,7 @@ fn failed_move_keeps_old_task() {
         .tasks()
         .into_iter()
         .find(|task| task.node_id == "n3" && task::is_runnable(task));
-    let new = new.expect("a new task");
+    let new = new.expect("the move created a task on n3");
     world.report(&new.id, task::FAILED, "no such image");
     world.agents = Agents::Obedient;
     world.advance(Duration::from_secs(30));

@@ -35,8 +35,10 @@ struct Simulation {
     start_first: bool,
     /// Tasks that the manager has told to run.
     started: HashSet<String>,
-    /// The slot and generation (`force_update`) of each task that has run for the monitor period.
+    /// The slot and `force_update` value of each task that has run for the monitor period. That
+    /// value identifies the update that created the task.
     passed_monitoring: HashSet<(SlotKey, u64)>,
+    /// Whether the update or rollback had completed at the previous invariant check.
     was_complete: bool,
     /// Nodes that have changed since the leader services were last idle. The updater may have
     /// decided to complete the update before it saw these changes.
@@ -66,6 +68,7 @@ impl Simulation {
         if rng.random_bool(0.3) {
             spec.mode = Some(Mode::Global(GlobalService {}));
         }
+        // The second argument is the task history limit.
         let mut world = World::with_nodes(&NODES, rng.random_range(0..4));
         world.interleave = true;
         world.agents = Agents::Silent;
@@ -92,9 +95,9 @@ impl Simulation {
 
     fn update(&mut self) {
         self.log("update");
-        let generation = self.rng.random();
+        let update_id = self.rng.random();
         self.world.revise("web", |spec| {
-            spec.task.get_or_insert_default().force_update = generation
+            spec.task.get_or_insert_default().force_update = update_id
         });
     }
 
@@ -118,6 +121,8 @@ impl Simulation {
                 .is_some_and(|node| !task::is_down(&node))
     }
 
+    /// Performs one random action and lets the leader services run. The width of each match arm is
+    /// the action's weight.
     fn step(&mut self) {
         let node = NODES[self.rng.random_range(0..NODES.len())];
         match self.rng.random_range(0..34) {
@@ -236,11 +241,11 @@ impl Simulation {
                         "task started before its predecessor stopped",
                     );
                 }
-                let slot_generation = (key.clone(), task.spec.as_ref().unwrap().force_update);
+                let slot_and_update = (key.clone(), task.spec.as_ref().unwrap().force_update);
                 if task::observed_state(task) == RUNNING
                     && task::time_in_state(task, self.world.now().wall) >= MONITOR_PERIOD
                 {
-                    self.passed_monitoring.insert(slot_generation.clone());
+                    self.passed_monitoring.insert(slot_and_update.clone());
                 }
                 self.require(
                     task::observed_state(task) != ASSIGNED
@@ -253,7 +258,7 @@ impl Simulation {
                         "completed with an outdated task",
                     );
                     self.require(
-                        self.passed_monitoring.contains(&slot_generation),
+                        self.passed_monitoring.contains(&slot_and_update),
                         "completed before the monitor period",
                     );
                 }
@@ -261,6 +266,7 @@ impl Simulation {
         }
     }
 
+    /// Returns whether an update may complete without this slot of a global service.
     fn updater_may_skip(&self, slot: &SlotKey) -> bool {
         self.changed_nodes.contains(&slot.node_id)
             || self

@@ -13,11 +13,11 @@ use crate::storage::state_dir::StateDirError;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DbError {
     #[error("cannot {operation} the database {path}: {reason}; {advice}")]
-    Engine {
+    RocksDb {
         operation: String,
         path: String,
         reason: String,
-        /// The remedy.
+        /// The remedy to suggest to the operator.
         advice: &'static str,
         kind: FailureKind,
     },
@@ -60,7 +60,7 @@ impl DbError {
 
     pub(crate) fn kind(&self) -> FailureKind {
         match self {
-            DbError::Engine { kind, .. } => *kind,
+            DbError::RocksDb { kind, .. } => *kind,
             DbError::Record { error, .. } => error.kind(),
             DbError::Sealed { .. } | DbError::Unusable { .. } => FailureKind::Corruption,
             DbError::UnsupportedVersion { .. } | DbError::Files(_) => FailureKind::Inaccessible,
@@ -81,7 +81,7 @@ const ADVICE_IO: &str = "check the disk and the file permissions";
 const ADVICE_RETRY: &str = "try again";
 
 /// Wraps a RocksDB error with the operation, path and remedy.
-pub(super) fn engine_error(operation: &str, path: &Path, error: rocksdb::Error) -> DbError {
+pub(super) fn rocksdb_error(operation: &str, path: &Path, error: rocksdb::Error) -> DbError {
     let kind = FailureKind::of_rocksdb(&error);
     let advice = match kind {
         FailureKind::NoSpace => ADVICE_FULL,
@@ -89,7 +89,7 @@ pub(super) fn engine_error(operation: &str, path: &Path, error: rocksdb::Error) 
         FailureKind::Corruption => ADVICE_CORRUPT,
         FailureKind::Inaccessible => ADVICE_RETRY,
     };
-    DbError::Engine {
+    DbError::RocksDb {
         operation: operation.to_owned(),
         path: path.display().to_string(),
         reason: error.into_string(),

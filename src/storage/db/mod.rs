@@ -30,7 +30,7 @@ use super::codec::{self, Record};
 use super::crypto::seal::{DekRing, IndexHasher, SealError, Sealer, new_salt};
 use super::failure::FailureKind;
 use super::{files, state_dir};
-use error::{ADVICE_CORRUPT, engine_error};
+use error::{ADVICE_CORRUPT, rocksdb_error};
 use lease::PathLease;
 use options::{database_options, family_descriptors, new_cache, range_options};
 
@@ -197,7 +197,7 @@ impl Db {
         rocksdb_options.set_error_if_exists(true);
         let db =
             DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
-                .map_err(|error| engine_error("create", path, error))?;
+                .map_err(|error| rocksdb_error("create", path, error))?;
 
         let salt = new_salt().map_err(|error| seal_error(path, meta::SALT, error))?;
         let sealer = rows_sealer(path, ring, &salt)?;
@@ -240,7 +240,7 @@ impl Db {
         let rocksdb_options = database_options(path, options)?;
         let db =
             DB::open_cf_descriptors(&rocksdb_options, path, family_descriptors(options, &cache))
-                .map_err(|error| engine_error("open", path, error))?;
+                .map_err(|error| rocksdb_error("open", path, error))?;
         Db::from_open(lease, db, path, ring, cache, options, false)
     }
 
@@ -261,7 +261,7 @@ impl Db {
             family_descriptors(options, &cache),
             false,
         )
-        .map_err(|error| engine_error("open", path, error))?;
+        .map_err(|error| rocksdb_error("open", path, error))?;
         Db::from_open(None, db, path, ring, cache, options, true)
     }
 
@@ -357,7 +357,7 @@ impl Db {
         {
             tracing::error!(%error, "database is corrupt");
         }
-        engine_error(operation, &self.path, error)
+        rocksdb_error(operation, &self.path, error)
     }
 
     pub fn options(&self) -> DbOptions {
@@ -466,7 +466,7 @@ impl Db {
         self.check_wal()?;
         self.db
             .flush_wal(true)
-            .map_err(|error| engine_error("sync", &self.path, error))
+            .map_err(|error| rocksdb_error("sync", &self.path, error))
     }
 
     /// Writes all unflushed changes of all families to SST files.
@@ -478,7 +478,7 @@ impl Db {
             let handle = self.family(family)?;
             self.db
                 .flush_cf(handle)
-                .map_err(|error| engine_error("flush", &self.path, error))?;
+                .map_err(|error| rocksdb_error("flush", &self.path, error))?;
         }
         Ok(())
     }
@@ -489,7 +489,7 @@ impl Db {
         self.check_wal()?;
         Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(target))
-            .map_err(|error| engine_error("copy", &self.path, error))
+            .map_err(|error| rocksdb_error("copy", &self.path, error))
     }
 
     /// Returns an integer property, such as `rocksdb.estimate-num-keys`.
@@ -497,13 +497,13 @@ impl Db {
         let family = self.family(family)?;
         self.db
             .property_int_value_cf(family, name)
-            .map_err(|error| engine_error("query", &self.path, error))
+            .map_err(|error| rocksdb_error("query", &self.path, error))
     }
 
     /// Lists the live SST files.
     pub fn table_files(&self) -> Result<Vec<TableFile>, DbError> {
         let files = self.db.live_files();
-        let files = files.map_err(|error| engine_error("list the files of", &self.path, error))?;
+        let files = files.map_err(|error| rocksdb_error("list the files of", &self.path, error))?;
         Ok(files
             .into_iter()
             .filter_map(|file| {
@@ -656,7 +656,7 @@ impl Changes<'_> {
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
             let in_wal = error.as_ref().contains(".log: ");
-            let error = engine_error("write to", &self.db.path, error);
+            let error = rocksdb_error("write to", &self.db.path, error);
             if in_wal {
                 self.db.wal_error.get_or_init(|| error.clone());
             }
@@ -676,7 +676,7 @@ fn required_meta(db: &DB, path: &Path, key: &[u8]) -> Result<Vec<u8>, DbError> {
     };
     let family = db.cf_handle(ColumnFamily::Meta.name());
     db.get_cf(family.ok_or_else(missing)?, key)
-        .map_err(|error| engine_error("read from", path, error))?
+        .map_err(|error| rocksdb_error("read from", path, error))?
         .ok_or_else(missing)
 }
 

@@ -9,7 +9,7 @@ use rocksdb::{
 };
 
 use super::ColumnFamily;
-use super::error::{DbError, engine_error};
+use super::error::{DbError, rocksdb_error};
 
 /// Memory and disk limits. Nothing is allocated up front.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Default for DbOptions {
 
 pub(super) fn new_cache(path: &Path, options: &DbOptions) -> Result<Cache, DbError> {
     Cache::new_lru_cache(options.block_cache_bytes)
-        .map_err(|error| engine_error("create the block cache of", path, error))
+        .map_err(|error| rocksdb_error("create the block cache of", path, error))
 }
 
 /// RocksDB's default of 4 MiB suits larger databases.
@@ -92,7 +92,7 @@ fn wal_tracking_options(path: &Path) -> Result<Options, DbError> {
     };
     let dir = tempfile::tempdir().map_err(io_error)?;
     std::fs::write(dir.path().join("OPTIONS-000001"), WAL_TRACKING_OPTIONS).map_err(io_error)?;
-    let load_error = |error| engine_error("set the options of", path, error);
+    let load_error = |error| rocksdb_error("set the options of", path, error);
     let env = Env::new().map_err(load_error)?;
     let cache = Cache::new_lru_cache(0).map_err(load_error)?;
     let (options, _) = Options::load_latest(dir.path(), env, true, cache).map_err(load_error)?;

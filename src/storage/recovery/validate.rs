@@ -1,7 +1,7 @@
-//! The consistency check between the database, the log and the watermark, a file that records the
+//! The consistency check between RocksDB, the raft log and the watermark, a file that records the
 //! durable end of the log. It performs no I/O.
 //!
-//! With A = applied index, T = truncated index, L = last index and C = commit index:
+//! With A = applied index, T = last compacted index, L = last index and C = commit index:
 //!
 //! | Condition | Result |
 //! |---|---|
@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    fn rejection(change: impl FnOnce(&mut DiskState)) -> ValidationError {
+    fn error_after(change: impl FnOnce(&mut DiskState)) -> ValidationError {
         let mut disk = healthy();
         change(&mut disk);
         match validate(&disk) {
@@ -254,26 +254,26 @@ mod tests {
 
     #[test]
     fn lost_tail_is_detected_from_any_source() {
-        let expected = |expected, evidence| ValidationError::TailLost {
+        let tail_lost = |expected, evidence| ValidationError::TailLost {
             last: 20,
             expected,
             evidence,
         };
         assert_eq!(
-            rejection(|disk| disk.applied.index = 21),
-            expected(21, "applied")
+            error_after(|disk| disk.applied.index = 21),
+            tail_lost(21, "applied")
         );
         assert_eq!(
-            rejection(|disk| disk.commit = 22),
-            expected(22, "committed")
+            error_after(|disk| disk.commit = 22),
+            tail_lost(22, "committed")
         );
-        let error = rejection(|disk| {
+        let error = error_after(|disk| {
             disk.watermark = Ok(Watermark {
                 last: position(23, 2),
                 hard_state_term: 3,
             });
         });
-        assert_eq!(error, expected(23, "written and synced"));
+        assert_eq!(error, tail_lost(23, "written and synced"));
         assert!(error.is_log_loss());
         assert!(error.to_string().contains("--accept-log-loss"));
     }
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn term_mismatch_lost_term_and_missing_watermark_are_rejected() {
         assert!(matches!(
-            rejection(|disk| disk.term_at_applied = Some(1)),
+            error_after(|disk| disk.term_at_applied = Some(1)),
             ValidationError::TermMismatch {
                 index: 15,
                 log_term: 1,
@@ -290,7 +290,7 @@ mod tests {
             }
         ));
         assert!(matches!(
-            rejection(|disk| disk.term_at_watermark = Some(3)),
+            error_after(|disk| disk.term_at_watermark = Some(3)),
             ValidationError::TermMismatch {
                 index: 19,
                 log_term: 3,
@@ -298,21 +298,21 @@ mod tests {
             }
         ));
         assert!(matches!(
-            rejection(|disk| disk.hard_state_term = 2),
+            error_after(|disk| disk.hard_state_term = 2),
             ValidationError::TermLost {
                 term: 2,
                 expected: 3
             }
         ));
         assert!(matches!(
-            rejection(|disk| disk.watermark = Err("gone".into())),
+            error_after(|disk| disk.watermark = Err("gone".into())),
             ValidationError::NoWatermark(_)
         ));
     }
 
     #[test]
     fn database_behind_compacted_log_is_unrecoverable() {
-        let rejection = rejection(|disk| disk.applied = Applied { index: 9, term: 1 });
+        let rejection = error_after(|disk| disk.applied = Applied { index: 9, term: 1 });
         assert_eq!(
             rejection,
             ValidationError::DatabaseBehind {

@@ -50,12 +50,15 @@ async fn rename_updates_name_index() {
         .update(|tx| {
             let a = tx.create(service("a", "one"))?;
             tx.create(service("b", "two"))?;
-            let mut taken = (*a).clone();
-            taken.spec.as_mut().unwrap().annotations = annotations("TWO");
-            assert!(matches!(tx.update(taken), Err(StoreError::NameConflict)));
-            let mut free = (*a).clone();
-            free.spec.as_mut().unwrap().annotations = annotations("Three");
-            tx.update(free)?;
+            let mut with_taken_name = (*a).clone();
+            with_taken_name.spec.as_mut().unwrap().annotations = annotations("TWO");
+            assert!(matches!(
+                tx.update(with_taken_name),
+                Err(StoreError::NameConflict)
+            ));
+            let mut with_free_name = (*a).clone();
+            with_free_name.spec.as_mut().unwrap().annotations = annotations("Three");
+            tx.update(with_free_name)?;
             let find = |name: &str| tx.find::<Service>(By::Name(name.into())).unwrap().len();
             assert_eq!((find("one"), find("three"), find("two")), (0, 1, 1));
             Ok(())
@@ -81,6 +84,7 @@ async fn duplicate_id_is_rejected_after_reopen() {
 async fn changing_creation_time_moves_name_record() {
     let store = TestStore::new();
     create(&store, service("1", "web")).await;
+    // A name record is the on-disk entry of the name index. Its key includes the creation time.
     let changed: Result<_> = store
         .update(|tx| {
             let mut service = (*tx.get::<Service>("1")?.ok_or(StoreError::NotExist)?).clone();

@@ -19,7 +19,7 @@ use swarm_manager::cli::output::{Format, Row, print_message, print_rows, print_t
 use swarm_manager::cli::passphrase::{PassphraseArgs, warn_if_ca_passphrase_missing};
 use swarm_manager::cli::progress::ByteProgress;
 use swarm_manager::cli::units::age;
-use swarm_manager::services::admin::listed_info;
+use swarm_manager::services::admin::to_backup_info;
 use swarm_manager::storage::backup::{self, Backup};
 
 #[derive(Subcommand)]
@@ -202,7 +202,7 @@ fn list_locally(dir: &Path, format: Format) -> anyhow::Result<()> {
     if !dir.is_dir() {
         bail!("there is no directory {}", dir.display());
     }
-    let backups: Vec<BackupInfo> = backup::list(&dir)?.iter().map(listed_info).collect();
+    let backups: Vec<BackupInfo> = backup::list(&dir)?.iter().map(to_backup_info).collect();
     let response = ListBackupsResponse {
         directory: dir.display().to_string(),
         backups,

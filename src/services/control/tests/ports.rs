@@ -55,8 +55,8 @@ async fn distinct_and_dynamic_ports_do_not_conflict() {
     };
     for (name, ports) in [
         ("other-protocol", vec![udp]),
-        ("unpublished", vec![port(0, Ingress)]),
-        ("unpublished-host", vec![port(0, Host)]),
+        ("dynamic", vec![port(0, Ingress)]),
+        ("dynamic-host", vec![port(0, Host)]),
         ("other-port", vec![port(8081, Ingress)]),
         ("none", vec![]),
     ] {
@@ -172,6 +172,7 @@ async fn removal_frees_ports_and_allocated_ports_conflict() {
 #[tokio::test]
 async fn only_one_concurrent_create_gets_the_port() {
     let env = setup().await;
+    // The port index is loaded on first use.
     env.try_create(spec_with_ports("warm-up", &[port(1, Ingress)]))
         .await;
     env.store.hold();
@@ -207,14 +208,14 @@ async fn wait_until_blocked(store: &TestStore, creates: usize) {
 }
 
 #[tokio::test]
-async fn index_reloads_after_lagging() {
+async fn port_index_reloads_after_missed_events() {
     let env = setup().await;
     env.create(spec_with_ports("first", &[port(8080, Ingress)]))
         .await;
     let second = env
         .create(spec_with_ports("second", &[port(8081, Ingress)]))
         .await;
-    // Write more events than the port index's subscription can queue.
+    // Write more events than the port index's subscription can queue (10,000).
     let mut service = (*env.get::<Service>(&second.id).unwrap()).clone();
     for _ in 0..10_100 {
         let written: Result<_, StoreError> = env

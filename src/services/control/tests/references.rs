@@ -32,7 +32,8 @@ fn config_runtime(id: &str, name: &str) -> ConfigReference {
     }
 }
 
-/// Creates secrets s1 and s2 and configs c1 and c2, named `secret-s1` and so on.
+/// Creates secrets s1 and s2 and configs c1 and c2, named `secret-s1` and so on. The IDs s9 and c9
+/// do not exist. A reference is found only if both its ID and its name match.
 async fn setup() -> Fixture {
     let env = Fixture::new();
     env.put(["s1", "s2"].map(|id| Secret {
@@ -229,16 +230,17 @@ async fn credential_spec_needs_a_runtime_reference_to_its_config() {
         });
     }
     let env = setup().await;
-    let missing = "InvalidArgument: CredentialSpec: config c1 is not among the config references";
+    let no_runtime_reference =
+        "InvalidArgument: CredentialSpec: config c1 is not among the config references";
     let cases: &[Case] = &[
-        (|s| set_refs(s, &[]), missing),
+        (|s| set_refs(s, &[]), no_runtime_reference),
         (
             |s| set_refs(s, &[config_file("c1", "config-c1", "f")]),
-            missing,
+            no_runtime_reference,
         ),
         (
             |s| set_refs(s, &[config_runtime("c2", "config-c2")]),
-            missing,
+            no_runtime_reference,
         ),
         (|s| set_refs(s, &[config_runtime("c1", "config-c1")]), "OK"),
     ];

@@ -49,14 +49,14 @@ impl StatusChange {
     /// Applies the transition. Returns `false` if nothing changed.
     pub fn apply(&self, service: &mut Service, now: Timestamp) -> bool {
         if *self == StatusChange::Begin {
-            let begins = service.update_status.is_none();
+            let had_no_status = service.update_status.is_none();
             service.update_status.get_or_insert_with(|| UpdateStatus {
                 state: UpdateState::Updating as i32,
                 message: "update in progress".to_owned(),
                 started_at: Some(now),
                 ..UpdateStatus::default()
             });
-            return begins;
+            return had_no_status;
         }
         if policy::is_paused(service) {
             return false;

@@ -23,7 +23,8 @@ fn scheduler_with(mut state: State) -> (SchedulerLoop, SchedulerView) {
     (scheduler, shared_view)
 }
 
-/// Returns nodes with 1 to 8 CPUs. Even-numbered nodes have one CPU reserved; n8 is drained.
+/// Returns nodes n1 to n8, with 1 to 8 CPUs. Even-numbered nodes have one CPU reserved; n8 is
+/// drained.
 fn cluster() -> State {
     let mut nodes: Vec<Node> = (1..=8)
         .map(|cpus| node(&format!("n{cpus}"), cpus, &[]))
@@ -39,6 +40,7 @@ fn cluster() -> State {
 #[test]
 fn survey_evaluates_each_node_once_and_reports_shortages() {
     let (scheduler, shared_view) = scheduler_with(cluster());
+    // The task reserves 4 CPUs, so it can run only on n5, n6 and n7.
     let pending = task("new", "web", 4, &[]);
     let requirements = Requirements::of(&pending);
     let survey = shared_view
@@ -77,6 +79,7 @@ fn trial_matches_scheduler_without_side_effects() {
     let (_scheduler, shared_view) = scheduler_with(cluster());
     let before = shared_view.counts();
     let service = objects::service("web");
+    // At 2 CPUs each, these are more tasks than the cluster can hold.
     let tasks: Vec<_> = (0..30)
         .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
         .collect();
