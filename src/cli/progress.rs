@@ -29,13 +29,8 @@ impl ByteProgress {
 
     /// Reports the progress of the current step, whose name is `step`.
     pub fn show(&self, step: &str, bytes_done: u64, bytes_total: u64) {
-        if self.bar.is_hidden() && self.bar.elapsed() >= self.next_line_at.get() {
-            self.next_line_at.set(self.bar.elapsed() + LINE_INTERVAL);
-            eprintln!(
-                "{step}: {} of {}",
-                HumanBytes(bytes_done),
-                HumanBytes(bytes_total)
-            );
+        if let Some(line) = self.due_line(self.bar.elapsed(), step, bytes_done, bytes_total) {
+            eprintln!("{line}");
         }
         if self.bar.message() != step {
             self.bar.set_message(step.to_owned());
@@ -44,7 +39,33 @@ impl ByteProgress {
         self.bar.set_position(bytes_done);
     }
 
+    /// Returns a progress line if one is due, and schedules the next.
+    fn due_line(&self, elapsed: Duration, step: &str, done: u64, total: u64) -> Option<String> {
+        (self.bar.is_hidden() && elapsed >= self.next_line_at.get()).then(|| {
+            self.next_line_at.set(elapsed + LINE_INTERVAL);
+            format!("{step}: {} of {}", HumanBytes(done), HumanBytes(total))
+        })
+    }
+
     pub fn finish(&self) {
         self.bar.finish_and_clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_is_due_every_five_seconds_without_a_terminal() {
+        let progress = ByteProgress {
+            bar: ProgressBar::hidden(),
+            ..ByteProgress::start()
+        };
+        let line_at = |seconds| progress.due_line(Duration::from_secs(seconds), "writing", 1, 2048);
+        assert_eq!(line_at(4), None);
+        assert_eq!(line_at(5).unwrap(), "writing: 1 B of 2.00 KiB");
+        assert_eq!(line_at(9), None);
+        assert!(line_at(10).is_some());
     }
 }
