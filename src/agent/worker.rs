@@ -292,8 +292,8 @@ impl Actor {
         }
     }
 
-    /// Stops the tasks that a failed write would have stopped or removed. They are removed only
-    /// once an assignment set can be stored; an agent that restarts earlier finds them exited.
+    /// After a failed database write, stops the tasks that the message stops or removes. Removal
+    /// waits for a successful write; an agent that restarts before then finds the tasks exited.
     fn stop_without_storing(&mut self, updates: &[Arc<Task>], removals: &BTreeSet<String>) {
         let shutdown = TaskState::Shutdown as i32;
         for task in updates.iter().filter(|task| task.desired_state >= shutdown) {
@@ -596,7 +596,8 @@ mod tests {
             .collect()
     }
 
-    fn assign_running(id: &str) -> AssignmentChange {
+    /// Returns a change that assigns a new task with desired state RUNNING.
+    fn put_running(id: &str) -> AssignmentChange {
         put(task(id, TaskState::Running, TaskState::Assigned))
     }
 
@@ -626,8 +627,8 @@ mod tests {
         let fixture = Fixture::start(dir.path());
         fixture
             .assign_complete(vec![
-                assign_running("a"),
-                assign_running("b"),
+                put_running("a"),
+                put_running("b"),
                 secret("s1", Update),
                 config("c1", Update),
             ])
@@ -635,8 +636,8 @@ mod tests {
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
             .assign_complete(vec![
-                assign_running("b"),
-                assign_running("c"),
+                put_running("b"),
+                put_running("c"),
                 secret("s2", Update),
             ])
             .await;
@@ -665,8 +666,8 @@ mod tests {
         fixture.assign_complete(vec![]).await;
         fixture
             .assign_incremental(vec![
-                assign_running("a"),
-                assign_running("b"),
+                put_running("a"),
+                put_running("b"),
                 remove("unknown"),
                 secret("s1", Update),
                 secret("unknown", Remove),
@@ -679,8 +680,8 @@ mod tests {
                 remove("b"),
                 // Within a list the last change wins.
                 remove("c"),
-                assign_running("c"),
-                assign_running("d"),
+                put_running("c"),
+                put_running("d"),
                 remove("d"),
                 secret("s1", Remove),
                 config("c1", Update),
@@ -710,7 +711,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .assign_complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![put_running("a"), put_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture.executor.exit("b");
@@ -724,10 +725,11 @@ mod tests {
             "nothing is started twice"
         );
         fixture
-            .assign_complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![put_running("a"), put_running("b")])
             .await;
         fixture.executor.exit("a");
         fixture.wait_for_states(&["a Complete", "b Complete"]).await;
+        // The only executor call is `retain`, which follows every complete set.
         assert_eq!(fixture.executor.take_log(), ["retain a b"]);
         fixture.stop().await;
     }
@@ -736,7 +738,7 @@ mod tests {
     async fn removal_survives_restart_and_reassignment() {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
-        fixture.assign_complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![put_running("a")]).await;
         fixture.wait_for_states(&["a Running"]).await;
         fixture
             .executor
@@ -751,7 +753,7 @@ mod tests {
         executor.removals_hang.store(true, Ordering::Release);
         let fixture = Fixture::start_with(dir.path(), executor);
         fixture.wait_for_states(&[]).await;
-        fixture.assign_complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![put_running("a")]).await;
         assert_eq!(fixture.executor.take_log(), ["retain a"]);
         let path = fixture.stop().await;
         assert_eq!(
@@ -763,7 +765,7 @@ mod tests {
         let fixture = Fixture::start(dir.path());
         fixture.assign_complete(vec![]).await;
         fixture.wait_for_states(&[]).await;
-        fixture.assign_complete(vec![assign_running("a")]).await;
+        fixture.assign_complete(vec![put_running("a")]).await;
         fixture.wait_for_states(&["a Running"]).await;
         fixture.stop().await;
     }
@@ -773,14 +775,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .assign_complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![put_running("a"), put_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
         assert_eq!(outcome, LeaveOutcome::Clean);
         let rejected = fixture
             .worker
-            .assign(AssignmentKind::Complete, vec![assign_running("c")])
+            .assign(AssignmentKind::Complete, vec![put_running("c")])
             .await;
         assert!(rejected.is_err(), "a leaving node accepts no assignments");
         fixture.stop().await;
@@ -791,7 +793,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Fixture::start(dir.path());
         fixture
-            .assign_complete(vec![assign_running("a"), assign_running("b")])
+            .assign_complete(vec![put_running("a"), put_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
         fixture
@@ -810,7 +812,7 @@ mod tests {
         *executor.panicking_task.lock() = Some("bad".to_owned());
         let fixture = Fixture::start_with(dir.path(), executor);
         fixture
-            .assign_complete(vec![assign_running("bad"), assign_running("good")])
+            .assign_complete(vec![put_running("bad"), put_running("good")])
             .await;
         // The driver is restarted a few times and then dropped.
         fixture.wait_for_states(&["good Running"]).await;
@@ -831,18 +833,14 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let fixture = Fixture::start(dir.path());
             fixture
-                .assign_complete(vec![
-                    assign_running("a"),
-                    assign_running("b"),
-                    assign_running("c"),
-                ])
+                .assign_complete(vec![put_running("a"), put_running("b"), put_running("c")])
                 .await;
             fixture
                 .wait_for_states(&["a Running", "b Running", "c Running"])
                 .await;
             fail::cfg("tasks::write", "return").unwrap();
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
-            let changes = vec![stopped, remove("b"), assign_running("d")];
+            let changes = vec![stopped, remove("b"), put_running("d")];
             let result = fixture
                 .worker
                 .assign(AssignmentKind::Incremental, changes)
@@ -855,7 +853,7 @@ mod tests {
             fail::remove("tasks::write");
             let stopped = put(task("a", TaskState::Shutdown, TaskState::Running));
             fixture
-                .assign_complete(vec![stopped, assign_running("c")])
+                .assign_complete(vec![stopped, put_running("c")])
                 .await;
             fixture.wait_for_states(&["a Shutdown", "c Running"]).await;
             let (_, stored) = open_db(&fixture.stop().await);

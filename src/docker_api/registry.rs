@@ -68,7 +68,7 @@ impl Repository {
         let (host, name) = (reference.resolve_registry(), reference.repository());
         // A token realm or a redirect must not send credentials in plaintext.
         let builder = Client::builder().https_only(!is_loopback(host));
-        // Building a client reads the system's roots from disk.
+        // Building a client reads the system's root certificates from disk.
         let build = blocking(|| builder.user_agent("swarmd").build());
         let client = build.await.map_err(internal_error)?;
 

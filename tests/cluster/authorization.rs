@@ -163,8 +163,9 @@ async fn every_method_rejects_unauthorized_callers() {
             assert_denied(call(&worker, method.path).await, &text, method.path);
         }
     }
+    // Guards against a method table so short that the loop tests nothing.
     assert!(protected.len() > 50, "only {} methods", protected.len());
-    // The log records the caller, method, address and reason.
+    // The manager's log output records the caller, method, address and reason.
     manager.node.wait_line("RPC denied");
     let line = manager.node.log_lines.last().expect("non-empty log");
     for part in [protected[0].path, "127.0.0.1", NO_CERTIFICATE] {
@@ -191,7 +192,7 @@ async fn every_method_rejects_unauthorized_callers() {
     let root = CaClient::new(anonymous)
         .get_root_ca_certificate(GetRootCaCertificateRequest {})
         .await
-        .expect("the root certificate");
+        .expect("get the root certificate");
     assert!(root.into_inner().certificate.starts_with(b"-----BEGIN"));
     manager.assert_undisturbed().await;
 }
@@ -269,7 +270,7 @@ async fn bad_certificates_fail_the_handshake() {
         let refused = manager.handshake(&valid, &http1).await;
         assert_eq!(refused, Err(AlertDescription::NoApplicationProtocol));
     }
-    // The same ClientHello is accepted as TLS 1.2 and rejected as TLS 1.1.
+    // The same ClientHello is accepted as TLS 1.2 (`[3, 3]`) and rejected as TLS 1.1 (`[3, 2]`).
     let remote = manager.node.remote();
     assert_eq!(send_client_hello(&remote, [3, 3]).first(), Some(&HANDSHAKE));
     let alert = send_client_hello(&remote, [3, 2]);
@@ -359,7 +360,7 @@ async fn removed_node_is_denied() {
     manager.assert_undisturbed().await;
 }
 
-/// Requests a certificate with a join token, as a new node does.
+/// Requests a certificate with a join token, as a new node does. Returns the node ID and the CSR.
 async fn join(manager: &Manager, token: &str) -> Result<(String, Vec<u8>), Status> {
     let key = PrivateKey::generate().expect("generate a key");
     let csr = signing_request(&key).expect("create a CSR");
@@ -440,7 +441,7 @@ async fn idle_connections_time_out_without_delaying_others() {
         .map(|number| {
             let mut stream = TcpStream::connect(manager.node.remote()).expect("connect");
             if number % 2 == 0 {
-                // Half of the clients stall in mid-handshake.
+                // Half of the clients stall after the first byte of a ClientHello.
                 stream.write_all(&[22, 3, 1, 1, 0, 1]).expect("write");
             }
             stream

@@ -1,5 +1,5 @@
 //! A joining manager votes only after it has caught up, whatever happens to it or to the leader's
-//! log in the meantime.
+//! raft log in the meantime.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -137,6 +137,7 @@ async fn snapshot_transfer_resumes_after_a_broken_connection() {
     group.nodes[0].wait_line("resumed snapshot transfer");
     group.nodes.push(joiner);
     group.wait_converged().await;
+    // The 25 large configs and "during-transfer".
     assert_eq!(status(&group.nodes[1])["objectCounts"]["config"], 26);
     let log = group.nodes[0].read_log();
     assert_eq!(

@@ -11,7 +11,7 @@ use swarm_manager::storage::{CommittedEntry, Membership, Payload};
 
 /// Creates a stopped member of a five-member group, whose log ends at `last_index`.
 fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
-    let dir = StateDir::open(dir).expect("a directory");
+    let dir = StateDir::open(dir).expect("open the state directory");
     let ring = create_node_key(&dir, None);
     let mut member = Member::open(dir, &ring);
     member.create_service();
@@ -48,6 +48,7 @@ fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
         .store
         .apply(vec![entry])
         .expect("apply the membership");
+    // Each service takes one log entry, whose index is returned.
     while member.create_service() < last_index {}
     member
         .stores
@@ -58,7 +59,7 @@ fn create_survivor(dir: &Path, raft_id: u64, last_index: u64, cluster: &str) {
 
 #[test]
 fn plan_recommends_longest_log_and_rejects_mismatched_directories() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = |name: &str| temp.path().join(name);
     let path_of = |name: &str| path_text(&dir(name)).to_owned();
     for (name, raft_id, last_index, cluster) in [

@@ -147,7 +147,8 @@ async fn concurrent_writers_share_fsyncs() {
     let manager = Manager::start(dir.path());
     manager.wait_until_leader().await;
     let (rounds, count) = (4, 50u32);
-    // Alternate, and take the best round of each, because the machine is shared.
+    // Alternate sequential and concurrent writes, and take the best round of each, because the
+    // machine is shared.
     let (mut sequential, mut concurrent) = (Duration::MAX, Duration::MAX);
     for round in 0..rounds {
         let started = Instant::now();
@@ -189,8 +190,9 @@ fn bytes_on_disk(path: &Path) -> u64 {
     sizes.sum()
 }
 
-/// A thousand objects updated a million times use at most three times their size plus 256 MiB.
-/// Scaled runs shrink the stores' files and the allowance alike.
+/// A thousand objects updated a million times use at most three times their size plus 256 MiB. A
+/// scaled-down run shrinks the raft log's and RocksDB's size limits, and the 256 MiB, in
+/// proportion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_directory_stays_small() {
     const OBJECTS: u32 = 1000;
@@ -285,7 +287,7 @@ async fn history_reads_race_safely_with_purges() {
             let (mut read, mut compacted) = (0, 0);
             while !done.load(Ordering::Relaxed) {
                 let to = manager.store.applied();
-                // Include the entries that are about to be compacted.
+                // The log holds 100 to 150 entries, so some reads reach those being compacted.
                 let from = to.saturating_sub(rand::rng().random_range(1..160));
                 match manager.member.changes_between(from, to) {
                     Ok(changes) => {
@@ -334,7 +336,7 @@ fn sample_threads() -> Vec<(String, u64, u64)> {
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 #[test]
-fn no_worker_thread_waits_for_the_disk() {
+fn no_tokio_worker_waits_for_the_disk() {
     const WRITES: [u64; 4] = [1, 18, 20, 296]; // write, pwrite64, writev, pwritev
     const SYNCS: [u64; 3] = [74, 75, 277]; // fsync, fdatasync, sync_file_range
     let dir = tempfile::tempdir().unwrap();
@@ -392,7 +394,8 @@ const CHILD_DIR: &str = "SWARM_TEST_RAFT_CHILD_DIR";
 /// Entries that a child writes unless it is killed first.
 const CHILD_ENTRIES: u32 = 10_000;
 
-/// The child process of the next test. Prints `ok NAME` for each acknowledged write.
+/// The child process of `acknowledged_writes_survive_sigkill`; does nothing when run on its own.
+/// Prints `ok NAME` for each acknowledged write.
 #[test]
 fn child_that_writes_until_it_is_killed() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else {

@@ -14,6 +14,7 @@ use crate::storage::store::proposal::{HistoryError, MAX_REQUEST_BYTES};
 fn new_leader_has_applied_its_log() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
+    // Bootstrap writes entry 1 in raft term 1. The election begins term 2 with an empty entry 2.
     assert_eq!(term, 2);
     let status = node.member.status();
     assert!(status.is_leader);
@@ -77,6 +78,7 @@ fn queued_proposals_share_one_log_write() {
         log.blocked = false;
     });
     node.machine.wait_for(&499u16.to_be_bytes());
+    // The number of entries in each log write.
     assert_eq!(node.log.0.with(|log| log.writes.clone()), [1, 500]);
     node.stop();
 }
@@ -89,7 +91,7 @@ fn queued_entries_are_applied_in_batches() {
     for number in 0..300u16 {
         node.propose(term, &number.to_be_bytes()).unwrap();
     }
-    // Commits do not wait for the applier.
+    // Commits do not wait for the applier. The 300 entries follow the two initial ones.
     while node.member.position().unwrap().commit < 302 {
         std::thread::yield_now();
     }
@@ -200,13 +202,13 @@ fn restarted_member_leads_again_without_reapplying_entries() {
     let index = node.write(term, b"kept");
     let started = Instant::now();
     let node = node.restart();
-    let next = node.wait_until_leader();
+    let next_term = node.wait_until_leader();
     assert!(started.elapsed() < TIMEOUT / 2);
-    assert_eq!(next, term + 1);
+    assert_eq!(next_term, term + 1);
     // The new term's empty entry takes `index + 1`.
-    assert_eq!(node.write(next, b"new"), index + 2);
-    let requests = node.machine.calls();
-    let kept = requests
+    assert_eq!(node.write(next_term, b"new"), index + 2);
+    let calls = node.machine.calls();
+    let kept = calls
         .iter()
         .filter(|call| matches!(call, Call::Request(_, d) if d == b"kept"));
     assert_eq!(kept.count(), 1, "nothing is applied twice");
@@ -251,6 +253,7 @@ fn unknown_peer_cannot_depose_a_sole_voter() {
     ] {
         let mut message = Message::default();
         message.set_msg_type(kind);
+        // Raft ID 9 is not a member.
         (message.from, message.to, message.term) = (9, 1, term + 5);
         node.member.step(message);
     }
@@ -263,6 +266,7 @@ fn unknown_peer_cannot_depose_a_sole_voter() {
 fn history_returns_the_requests_in_a_range() {
     let node = TestMember::bootstrap();
     let term = node.wait_until_leader();
+    // Four of these exceed `HISTORY_PART_BYTES`, so the history is read in several parts.
     let large = vec![1; 700_000];
     for _ in 0..4 {
         node.propose(term, &large).unwrap();
@@ -308,6 +312,7 @@ fn log_is_compacted_after_the_state_is_synced() {
         (log.truncated.0 >= 180).then_some(log.truncated)
     });
     let calls = node.machine.calls();
+    // One sync per compaction.
     assert!(calls.iter().filter(|call| **call == Call::Sync).count() <= 2);
     let synced = calls.iter().rposition(|call| *call == Call::Sync).unwrap();
     let before = calls[..synced].iter().filter_map(|call| match call {
@@ -323,8 +328,8 @@ fn log_is_compacted_after_the_state_is_synced() {
     );
 
     let node = node.restart();
-    let next = node.wait_until_leader();
-    node.write(next, b"after");
+    let next_term = node.wait_until_leader();
+    node.write(next_term, b"after");
     node.stop();
 }
 

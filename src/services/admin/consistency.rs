@@ -27,8 +27,8 @@ use crate::services::leader::{LeaderService, Ready, Term};
 use crate::storage::Store;
 use crate::storage::inspect::state_hash::{StateHash, StateHashes};
 
-/// Delay before a term's first check, and before a retry. It avoids the busy start of the term but
-/// still reports a corrupt previous leader promptly.
+/// Delay before the first check of a leadership term, and before a retry. It avoids the busy start
+/// of the term, yet soon reveals whether the previous leader's state is corrupt.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 /// Interval between checks. Each reads every object, which takes seconds per million objects.
 const INTERVAL: Duration = Duration::from_secs(3600);
@@ -359,7 +359,7 @@ mod tests {
             (vec![hash(1), corrupt(), hash(1)], majority),
             (vec![hash(1), hash(2), hash(3)], Comparison::NoMajority),
             (vec![hash(1), hash(2)], Comparison::NoMajority),
-            // One of three is not a majority, even if uncontested.
+            // One hash among three members is not a majority, even if no other hash is known.
             (vec![hash(1), corrupt(), unknown()], Comparison::NoMajority),
             (
                 vec![corrupt(), unknown(), unknown()],

@@ -115,7 +115,7 @@ fn admission_status(error: AdmissionError, node_id: &str) -> Status {
     }
 }
 
-/// Stores a renewal request and returns the node's membership.
+/// Stores a renewal request and returns the node's `Membership` (pending or accepted).
 fn renew_in_tx(tx: &mut Tx, node_id: &str, csr: Vec<u8>) -> Result<i32, AdmissionError> {
     let stored = tx
         .get::<Node>(node_id)?

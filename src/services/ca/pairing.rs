@@ -47,7 +47,7 @@ impl Aliases {
         Ok(alias)
     }
 
-    /// Consumes the alias in `token`, if any: writes back the original and returns the worker's ID.
+    /// If `token` is an alias, consumes it, sets `token` to the original and returns the worker ID.
     pub fn redeem(&self, token: &mut String) -> Option<String> {
         let mut entries = self.0.lock();
         let index = entries

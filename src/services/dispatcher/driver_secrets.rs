@@ -1,7 +1,7 @@
 //! Resolution of driver secrets, whose values come from a plugin, in outgoing assignment messages.
 //!
 //! A reusable value is fetched once per stream and sent under the secret's ID. A task-specific one
-//! is fetched per task, sent as `SECRET.TASK`, and removed when the task releases the secret. If a
+//! is fetched per task, sent as `SECRET.TASK`, and removed once the task no longer uses it. If a
 //! fetch fails, the task is sent without the secret and fails on the node.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -74,7 +74,7 @@ impl DriverSecrets {
                     Ok(value) => resolved.push(secret.record_delivery(id, &task.id, value)),
                     Err(error) => {
                         tracing::warn!(secret = id, task = task.id, %error, "cannot fetch secret");
-                        // A hung plugin delays the node's other assignments once, not once per task.
+                        // Skip the other tasks, so that a hung plugin costs only one timeout.
                         if matches!(error, DriverError::Timeout) {
                             break;
                         }

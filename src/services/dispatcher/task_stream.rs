@@ -126,7 +126,7 @@ impl TaskStream {
         if !is_on_node || state < TaskState::Assigned as i32 {
             return sent.is_some();
         }
-        // Fingerprints omit the status, which the agent reports itself, except for `ASSIGNED`.
+        // Fingerprints omit the status, as the agent reports it. `ASSIGNED` is set by the manager.
         sent != Some(&fingerprint(&task.encode_to_vec())) || state == TaskState::Assigned as i32
     }
 }

@@ -1,4 +1,4 @@
-//! Detection of lines that a node sends again on a new gRPC stream.
+//! Detection of task log lines that a node sends again on a new gRPC stream.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;

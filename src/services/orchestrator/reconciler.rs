@@ -252,8 +252,7 @@ impl<M: ServiceMode> Orchestrator<M> {
             self.pending.tasks.remove(&task.id);
             return;
         }
-        // A restart schedules its own delay. Any other task created as READY starts as soon as it
-        // can.
+        // A restart schedules its own delay. Other new tasks with desired state READY get none.
         if action == Action::Create
             && task.desired_state == READY
             && !self.delayed_starts.has_due_time(&task.id)
@@ -266,7 +265,7 @@ impl<M: ServiceMode> Orchestrator<M> {
         }
         if M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task) {
             self.pending.tasks.insert(task.id.clone());
-            // If the old task was restarted meanwhile, the slot has a surplus task.
+            // If the task being moved was restarted meanwhile, the slot has a surplus task.
             self.pending.services.insert(task.service_id.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! Read-only queries on the scheduler's model, for explanations and dry runs.
+//! Read-only queries on the scheduler's model of the cluster, for explanations and dry runs.
 //!
 //! [`SchedulerView::survey`] runs the filters on every node and groups the rejections.
 //! [`SchedulerView::trial`] copies the model to run a real pass on it. Both hold the scheduler's

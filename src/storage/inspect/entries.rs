@@ -285,6 +285,7 @@ mod tests {
             ControlFlow::Continue(())
         });
         assert_eq!((intact, corrupt), (999, vec![700]));
+        // The batch that contains the entry, then the entry alone.
         assert_eq!(failures.get(), 2);
     }
 }

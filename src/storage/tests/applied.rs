@@ -1,4 +1,5 @@
-//! Replay of committed entries, and transactions across leadership changes.
+//! Replay of committed entries, and transactions across leadership changes. The first transaction
+//! on a `TestStore` gets log index 3.
 
 use std::sync::Arc;
 
@@ -100,13 +101,13 @@ async fn invalid_entry_is_discarded_atomically() {
             (CREATE, Target::Service(service("c", "TAKEN"))),
         ],
     );
-    let unset = StoreAction {
+    let without_target = StoreAction {
         action: CREATE as i32,
         target: None,
     };
     let request = InternalRaftRequest {
         id: 5,
-        action: vec![unset],
+        action: vec![without_target],
     };
     let mut unknown = entry(5, []);
     unknown.payload = Payload::Request(request.encode_to_vec().into());
@@ -175,9 +176,11 @@ fn raw_update_entry(
 ) -> crate::storage::CommittedEntry {
     use prost::encoding::{bytes, uint64};
     let mut action = Vec::new();
+    // Field 1 of `StoreAction` is the kind of action, and 2 means update.
     uint64::encode(1, &2, &mut action);
     bytes::encode(field, &object.to_vec(), &mut action);
     let mut request = Vec::new();
+    // Fields 1 and 2 of `InternalRaftRequest` are the ID and the actions.
     uint64::encode(1, &id, &mut request);
     bytes::encode(2, &action, &mut request);
     let mut committed_entry = entry(index, []);

@@ -282,7 +282,7 @@ impl Registry {
             if index <= queue.skip_through {
                 continue;
             }
-            // An empty queue accepts even an oversized batch, which the proposal limit bounds.
+            // An empty queue accepts any batch; the maximum size of a log entry bounds it.
             if queue.changes > 0 && queue.changes + changes.len() > QUEUE_CHANGES_MAX {
                 queue.close(RecvError::Lagged(index));
                 subscribers.queues.remove(&subscriber_id);

@@ -114,7 +114,8 @@ pub fn networks(networks: Vec<Network>, objects: &mut LastObjects) -> String {
     join_sorted(networks.iter().map(&mut describe).collect())
 }
 
-/// Summarizes clusters, including their redacted fields and whether the tokens changed.
+/// Summarizes clusters, with the lengths of the fields that must be redacted and whether the join
+/// tokens changed since the previous summary.
 pub fn clusters(clusters: Vec<Cluster>, objects: &mut LastObjects) -> String {
     let describe = |cluster: &Cluster| {
         let tokens = |cluster: &Cluster| {

@@ -111,7 +111,7 @@ fn read_if_overflowed(resource: &Resource) -> Option<RemovedNode> {
 /// Returns a predicate that tests whether a node is revoked. It runs for every request, so it
 /// caches the cluster object, which can be too large for the store's cache.
 ///
-/// A read error is reported as `UNAVAILABLE`, because a node treats a revocation as final.
+/// A read error yields `UNAVAILABLE` rather than a denial, which the node would treat as final.
 pub(crate) fn removed_node_predicate(
     store: &Store,
 ) -> impl Fn(&str) -> Result<bool, Status> + Send + Sync + use<> {

@@ -46,7 +46,7 @@ fn jobs_need_ready_nodes_but_services_accept_any_that_are_not_down() {
 #[test]
 fn a_node_needs_an_executor_for_the_image() {
     let mut global = service(Mode::Global(GlobalService {}));
-    let containers = NodeRequirements::of(&global);
+    let container_service = NodeRequirements::of(&global);
     let task = global
         .spec
         .get_or_insert_default()
@@ -56,7 +56,7 @@ fn a_node_needs_an_executor_for_the_image() {
         image: "host".to_owned(),
         ..ContainerSpec::default()
     }));
-    let processes = NodeRequirements::of(&global);
+    let process_service = NodeRequirements::of(&global);
     let engine = node(node_status::State::Ready, Availability::Active);
     let mut swarmd = engine.clone();
     let description = swarmd.description.get_or_insert_default();
@@ -64,6 +64,6 @@ fn a_node_needs_an_executor_for_the_image() {
         r#type: "Executor".to_owned(),
         name: "process".to_owned(),
     }];
-    assert!(containers.can_create_on(&engine) && !containers.can_create_on(&swarmd));
-    assert!(processes.can_create_on(&swarmd) && !processes.can_create_on(&engine));
+    assert!(container_service.can_create_on(&engine) && !container_service.can_create_on(&swarmd));
+    assert!(process_service.can_create_on(&swarmd) && !process_service.can_create_on(&engine));
 }

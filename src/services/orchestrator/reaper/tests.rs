@@ -78,6 +78,7 @@ fn exceeding_the_batch_limit_starts_a_pass_immediately() {
     }
     assert_eq!(reaper.next_due(), Some(start + BATCH_INTERVAL));
     let now = at(start, Duration::from_millis(1));
+    // One more slot exceeds the limit.
     reaper.observe(&create_event(task(9999, RUNNING, RUNNING)), now);
     assert_eq!(reaper.next_due(), Some(now.instant));
     let pass = reaper.plan(now).expect("a pass is due");
@@ -111,7 +112,7 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
                     tx.create(task(1, state as i32, desired)).map(|_| ())
                 })
                 .await;
-            stored.expect("create");
+            stored.expect("create the service and task");
             // The history limit is 0 until the cluster object is loaded.
             let mut reaper = Reaper::default();
             let now = Now::system();
@@ -126,7 +127,9 @@ async fn zero_history_limit_deletes_exactly_the_finished_tasks() {
 
             let ended = state as i32 > RUNNING;
             let never_runs = desired == SHUTDOWN && (state as i32) < TaskState::Assigned as i32;
-            let remaining = store.view(|view| view.get::<Task>("task1")).expect("read");
+            let remaining = store
+                .view(|view| view.get::<Task>("task1"))
+                .expect("read the task");
             assert_eq!(
                 remaining.is_none(),
                 ended || never_runs,

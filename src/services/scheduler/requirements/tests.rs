@@ -51,7 +51,7 @@ fn rejecting_filter(task: &Task, node: &Node) -> Option<Filter> {
 }
 
 #[test]
-fn platforms() {
+fn platform_filter_accepts_architecture_aliases_and_empty_fields() {
     let platform = |os: &str, architecture: &str| Platform {
         architecture: architecture.to_owned(),
         os: os.to_owned(),
@@ -83,6 +83,7 @@ fn platforms() {
             node_with("linux", "arm64"),
             Some(Filter::Platform),
         ),
+        // This node reports no platform.
         (needs("", ""), objects::node("n"), Some(Filter::Platform)),
         (Task::default(), objects::node("n"), None),
     ];
@@ -92,7 +93,7 @@ fn platforms() {
 }
 
 #[test]
-fn executors() {
+fn executor_must_match_the_image() {
     let image = |image: &str| {
         task_with_container(ContainerSpec {
             image: image.to_owned(),
@@ -140,7 +141,7 @@ fn volume_and_log_plugins() {
             ..ContainerSpec::default()
         })
     };
-    let log = |name: &str| Task {
+    let log_driver_task = |name: &str| Task {
         spec: Some(TaskSpec {
             log_driver: Some(Driver {
                 name: name.to_owned(),
@@ -161,10 +162,10 @@ fn volume_and_log_plugins() {
         (volume(mount::Type::Bind, "vol"), [None, None, None]),
         (volume(mount::Type::Volume, "local"), [None, None, None]),
         (volume(mount::Type::Volume, "vol"), [None, missing, missing]),
-        (log("none"), [None, None, None]),
-        (log(""), [None, None, None]),
+        (log_driver_task("none"), [None, None, None]),
+        (log_driver_task(""), [None, None, None]),
         // A node that lists no log plugins is assumed to have them all.
-        (log("syslog"), [None, missing, None]),
+        (log_driver_task("syslog"), [None, missing, None]),
     ];
     for (number, (task, expected)) in cases.iter().enumerate() {
         let actual = [0, 1, 2].map(|node| rejecting_filter(task, &nodes[node]));
@@ -194,16 +195,16 @@ fn host_ports_and_replicas_per_node() {
         ..Task::default()
     };
     // Protocol 0 is TCP, and 1 is UDP.
-    let holder = task(vec![port(0, PublishMode::Host, 58)]);
+    let port_holder = task(vec![port(0, PublishMode::Host, 58)]);
     let mut nodes = Nodes::default();
     let index = nodes.set_node(&Arc::new(objects::node("n")));
-    let usage = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &holder);
-    nodes.add_task(index, &"holder".into(), &usage, &[]);
+    let usage = crate::services::scheduler::nodes::TaskUsage::of("web".into(), &port_holder);
+    nodes.add_task(index, &"port_holder".into(), &usage, &[]);
     let evaluate = |task: &Task, service_tasks: u32| {
-        let (node, info) = nodes.node_and_info(index).expect("the node");
+        let (node, info) = nodes.node_and_info(index).expect("the node exists");
         Requirements::of(task).rejected_by(node, info, service_tasks)
     };
-    assert_eq!(evaluate(&holder, 0), Some(Filter::HostPort));
+    assert_eq!(evaluate(&port_holder, 0), Some(Filter::HostPort));
     assert_eq!(
         evaluate(&task(vec![port(1, PublishMode::Host, 58)]), 0),
         None
@@ -249,7 +250,7 @@ fn invalid_constraint_disables_all_constraints() {
 }
 
 #[test]
-fn spread_labels() {
+fn spread_labels_are_validated_deduplicated_and_limited() {
     let preference = |descriptor: &str| PlacementPreference {
         preference: Some(Preference::Spread(SpreadOver {
             spread_descriptor: descriptor.to_owned(),
@@ -289,7 +290,7 @@ fn spread_labels() {
 }
 
 #[test]
-fn explanations() {
+fn explanation_lists_the_most_frequent_filter_first() {
     let text = |filters: &[Filter]| {
         let mut filter_counts = FilterCounts::default();
         filters.iter().for_each(|filter| filter_counts.add(*filter));
