@@ -19,7 +19,6 @@ use crate::storage::state_dir::StateDir;
 pub struct ManagerConfig {
     /// The state directory, locked exclusively while the manager runs.
     pub state_dir: Arc<StateDir>,
-    /// The node's credentials.
     pub security: Arc<SecurityConfig>,
     /// The listener for other nodes (the remote port), already bound.
     pub remote: Listener,
@@ -27,7 +26,7 @@ pub struct ManagerConfig {
     pub advertise: SocketAddr,
     /// The path of the control socket.
     pub control_socket: PathBuf,
-    /// The numeric ID of the group that may use the control socket.
+    /// The numeric ID of the Unix group that may use the control socket.
     pub control_group: Option<u32>,
     /// The address of the metrics endpoint.
     pub metrics: Option<SocketAddr>,
@@ -54,9 +53,9 @@ pub struct ManagerConfig {
     pub force_new_cluster: bool,
     /// Whether a forced recovery drops entries beyond the known commit index.
     pub discard_uncommitted: bool,
-    /// Whether to move the raft data aside and join under a new raft ID. A one-shot flag.
+    /// Whether to quarantine the raft data and join under a new raft ID. A one-shot flag.
     pub rejoin: bool,
-    /// Whether a sole manager may start although its log lost entries. A one-shot flag.
+    /// Whether a sole manager may start although its raft log lost entries. A one-shot flag.
     pub accept_log_loss: bool,
     /// The backup schedule.
     pub backups: BackupOptions,

@@ -37,7 +37,7 @@ pub struct Config {
     /// The directory whose file system is checked for free space.
     pub state_dir: PathBuf,
     /// Free bytes below which only deletions are accepted; 0 disables the check. The default fits
-    /// two log files and one memtable.
+    /// two raft log files and one RocksDB memtable.
     pub reserve_bytes: u64,
     /// Log size in bytes above which the log is compacted early.
     pub log_bytes_max: u64,
@@ -45,7 +45,7 @@ pub struct Config {
     pub wedge_timeout: Duration,
     /// How long a learner may make no progress before the leader removes it.
     pub learner_timeout: Duration,
-    /// The spool for received snapshots. Without one, snapshots are dropped.
+    /// The on-disk staging area for received snapshots. Without one, snapshots are dropped.
     pub incoming: Option<Arc<Incoming>>,
     /// Called after the raft or apply thread failed and the cause was logged. It should not return.
     pub on_fatal: OnFatal,

@@ -3,16 +3,16 @@
 //! New data is sealed with the new key immediately; existing data is resealed in the background:
 //!
 //! 1. The new key is durably recorded as *pending* in the key file.
-//! 2. The database and log switch to it, and the retained log entries are rewritten in one batch.
+//! 2. The database and raft log switch to it, and the retained entries are rewritten in one batch.
 //! 3. Every sealed row and record is rewritten, a few at a time.
-//! 4. The database is compacted so that no table file holds an old version.
+//! 4. The database is compacted so that no SST file holds an old version.
 //! 5. The pending key becomes the only key in the key file.
 //!
 //! After a crash, the manager reads with both keys and [`rotate`] resumes at step 2, skipping rows
 //! that already use the new key.
 //!
 //! The old key stays in memory until the next rotation or restart, because older views may still
-//! need it. Log files with overwritten entries are purged at the next start. A corrupt row is
+//! need it. Raft log files with overwritten entries are purged at the next start. A corrupt row is
 //! reported and skipped; it does not block the rotation.
 
 use std::ops::ControlFlow;
@@ -31,12 +31,12 @@ use crate::storage::{StoreError, files};
 const STEP_RESEALED_MAX: usize = 256;
 /// Maximum bytes resealed per step.
 const STEP_BYTES_MAX: usize = 1 << 20;
-/// Maximum rows scanned per step. A resumed rotation mostly scans.
+/// Maximum rows scanned per step. It bounds the steps in which few rows need resealing.
 const STEP_ROWS_MAX: usize = 4096;
 /// Minimum delay between steps. The delay is also at least as long as the step, so the apply
 /// thread is blocked at most half of the time.
 const STEP_DELAY_MIN: Duration = Duration::from_millis(1);
-/// Maximum attempts to reseal the log.
+/// Maximum attempts to reseal the raft log.
 const LOG_ATTEMPTS_MAX: usize = 600;
 const LOG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space to preserve. Exceeds the threshold at which the manager rejects writes.
@@ -94,7 +94,7 @@ pub enum Phase {
     Idle,
     /// The pending key is in the key file.
     Pending,
-    /// Database and log write with the pending key.
+    /// The database and the raft log seal new data with the pending key.
     Switched,
     /// Rows are being resealed.
     Rows,
@@ -118,7 +118,7 @@ pub struct RotationProgress {
     pub phase: Phase,
     /// The new key.
     pub key: Option<KeyId>,
-    /// Log entries resealed.
+    /// Raft log entries resealed.
     pub entries: u64,
     /// Rows and records scanned.
     pub rows_seen: u64,
@@ -354,7 +354,7 @@ fn reseal_step(
     Ok(scan.range_index < scan.ranges.len())
 }
 
-/// Republishes the state on a new RocksDB snapshot, so that compaction can drop old rows.
+/// Moves the store's readers to a new RocksDB snapshot, so that compaction can drop old rows.
 fn refresh_view(store: &Store) {
     let _applier = store.inner.applier.lock();
     let state = store.inner.state.load_full();

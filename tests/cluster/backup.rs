@@ -42,7 +42,7 @@ async fn try_create_config(
 async fn config_names(node: &Swarmd) -> BTreeSet<String> {
     let mut client = node.control().await;
     let configs = client.list_configs(ListConfigsRequest::default()).await;
-    let configs = configs.expect("a list").into_inner().configs;
+    let configs = configs.expect("list the configs").into_inner().configs;
     configs
         .into_iter()
         .filter_map(|config| Some(config.spec?.annotations?.name))
@@ -167,7 +167,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     load.wait_for_writes(50).await;
     let attempted = load.stop().await;
-    let backup = info["path"].as_str().expect("a path").to_owned();
+    let backup = info["path"].as_str().expect("path is a string").to_owned();
     let status = node.ctl_json(&["cluster", "status"]);
 
     // Restore while the original cluster is still running.
@@ -223,7 +223,7 @@ async fn backup_under_load_restores_as_separate_cluster() {
     assert!(check.status.success(), "{}", output_text(&check));
 }
 
-// A backup must capture keys and tables at the same instant.
+// A backup must capture the data keys and the database at the same instant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_stay_readable_during_data_key_rotation() {
     let node = Swarmd::start(&["--executor", "none"]);
@@ -236,15 +236,15 @@ async fn backups_stay_readable_during_data_key_rotation() {
     }
     load.stop().await;
     let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(&backups)]);
-    let listed = listed["backups"].as_array().expect("a list");
+    let listed = listed["backups"].as_array().expect("backups is an array");
     assert_eq!(listed.len(), short_or_full(3, 50));
     for info in listed {
-        let backup = info["path"].as_str().expect("a path");
+        let backup = info["path"].as_str().expect("path is a string");
         let check = swarm_db(&["check", backup]);
         assert!(check.status.success(), "{backup}: {}", output_text(&check));
     }
     // A backup can be inspected like a state directory.
-    let backup = listed[0]["path"].as_str().expect("a path");
+    let backup = listed[0]["path"].as_str().expect("path is a string");
     let shown = swarm_db(&["inspect", backup, "--limit", "1"]);
     assert!(shown.status.success(), "{}", output_text(&shown));
     assert!(
@@ -264,7 +264,7 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
             .await
             .expect("create a config");
     }
-    let mut reported = BTreeSet::new();
+    let mut succeeded = BTreeSet::new();
     for round in 0..scaled(20) {
         let (socket, dir) = (node.socket(), path_text(&backups).to_owned());
         let request = tokio::task::spawn_blocking(move || {
@@ -279,18 +279,22 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
         let output = request.await.expect("swarmctl ends");
         if output.status.success() {
             let info: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            reported.insert(PathBuf::from(info["path"].as_str().expect("a path")));
+            succeeded.insert(PathBuf::from(
+                info["path"].as_str().expect("path is a string"),
+            ));
         }
         node.restart();
         if backups.is_dir() {
-            verify_all(&node, &backups, &reported);
+            verify_all(&node, &backups, &succeeded);
         }
     }
     let last = create_backup(&node, &backups);
-    reported.insert(PathBuf::from(last["path"].as_str().expect("a path")));
-    verify_all(&node, &backups, &reported);
+    succeeded.insert(PathBuf::from(
+        last["path"].as_str().expect("path is a string"),
+    ));
+    verify_all(&node, &backups, &succeeded);
     let partial: Vec<String> = std::fs::read_dir(&backups)
-        .expect("a directory")
+        .expect("list the directory")
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
         .filter(|name| name.ends_with(".partial"))
         .collect();
@@ -298,12 +302,12 @@ async fn crash_during_backup_keeps_complete_and_removes_partial_backups() {
     assert!(!node.state_dir().join("raft/backup").exists());
 }
 
-/// Asserts that every reported backup exists, complete backups verify, and partial ones fail.
-fn verify_all(node: &Swarmd, backups: &Path, reported: &BTreeSet<PathBuf>) {
+/// Asserts that every backup in `succeeded` exists, complete backups verify, and partial ones fail.
+fn verify_all(node: &Swarmd, backups: &Path, succeeded: &BTreeSet<PathBuf>) {
     let listed = node.ctl_json(&["backup", "ls", "--dir", path_text(backups)]);
     let mut complete = BTreeSet::new();
     for info in listed["backups"].as_array().into_iter().flatten() {
-        let path = info["path"].as_str().expect("a path");
+        let path = info["path"].as_str().expect("path is a string");
         let verified = node.ctl_output(&["backup", "verify", path]);
         let is_complete = info["state"] == "complete";
         assert_eq!(
@@ -316,7 +320,10 @@ fn verify_all(node: &Swarmd, backups: &Path, reported: &BTreeSet<PathBuf>) {
             complete.insert(PathBuf::from(path));
         }
     }
-    assert!(complete.is_superset(reported), "{complete:?} {reported:?}");
+    assert!(
+        complete.is_superset(succeeded),
+        "{complete:?} {succeeded:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -339,12 +346,21 @@ async fn full_backup_disk_is_reported_and_harmless() {
         "{}",
         output_text(&failed)
     );
-    assert_eq!(std::fs::read_dir(&small).expect("a directory").count(), 0);
+    assert_eq!(
+        std::fs::read_dir(&small)
+            .expect("list the directory")
+            .count(),
+        0
+    );
     // A backup to another file system succeeds if there is space.
     let large = node.dir.path().join("roomy");
-    let _large = SmallDisk::mount(&large, "64m").expect("a mount");
+    let _large = SmallDisk::mount(&large, "64m").expect("mount the disk");
     let info = create_backup(&node, &large);
-    let verified = node.ctl_output(&["backup", "verify", info["path"].as_str().expect("a path")]);
+    let verified = node.ctl_output(&[
+        "backup",
+        "verify",
+        info["path"].as_str().expect("path is a string"),
+    ]);
     assert!(verified.status.success(), "{}", output_text(&verified));
     try_create_config(&mut client, "afterwards")
         .await
@@ -358,9 +374,9 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     let mut node = Swarmd::prepare(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let passphrase = node.dir.path().join("passphrase");
-    std::fs::write(&passphrase, "correct horse battery\n").expect("a file");
-    std::fs::create_dir(&backups).expect("a directory");
-    std::fs::write(backups.join("notes.txt"), "mine").expect("a file");
+    std::fs::write(&passphrase, "correct horse battery\n").expect("write the file");
+    std::fs::create_dir(&backups).expect("create the directory");
+    std::fs::write(backups.join("notes.txt"), "mine").expect("write the file");
     for (flag, value) in [
         ("--backup-dir", path_text(&backups)),
         ("--backup-interval", "1s"),
@@ -375,7 +391,7 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         let all = listed["backups"].as_array().cloned().unwrap_or_default();
         all.iter()
             .filter(|info| info["state"] == "complete")
-            .map(|info| info["path"].as_str().expect("a path").to_owned())
+            .map(|info| info["path"].as_str().expect("path is a string").to_owned())
             .collect()
     };
     let mut seen = BTreeSet::new();
@@ -395,9 +411,11 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
         .iter()
         .position(|flag| flag == "--backup-interval");
     node.flags
-        .insert(interval.expect("a flag") + 1, "1h".to_owned());
+        .insert(interval.expect("the flag is set") + 1, "1h".to_owned());
     node.stop();
-    let entry_count = std::fs::read_dir(&backups).expect("a directory").count();
+    let entry_count = std::fs::read_dir(&backups)
+        .expect("list the directory")
+        .count();
     node.restart();
     let schedule = wait_for("the schedule", TIMEOUT, || {
         let status = node.ctl_json(&["cluster", "status"]);
@@ -407,21 +425,23 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
             None => Err(status.to_string()),
         }
     });
-    let time_of = |key: &str| schedule[key].as_i64().expect("a time");
+    let time_of = |key: &str| schedule[key].as_i64().expect("the time is an integer");
     assert_eq!(
         time_of("nextUnixSeconds") - time_of("lastUnixSeconds"),
         3600,
         "{schedule}"
     );
     assert_eq!(
-        std::fs::read_dir(&backups).expect("a directory").count(),
+        std::fs::read_dir(&backups)
+            .expect("list the directory")
+            .count(),
         entry_count
     );
 
     // A manual backup is also encrypted, and restoring it needs the passphrase.
     let info = node.ctl_json(&["backup", "create"]);
     assert_eq!(info["sealed"], true, "{info}");
-    let backup = info["path"].as_str().expect("a path");
+    let backup = info["path"].as_str().expect("path is a string");
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
     let no_passphrase = swarm_db(&["restore", backup, path_text(&restored.state_dir())]);
     assert!(
@@ -438,9 +458,9 @@ async fn schedule_creates_encrypts_prunes_and_reports_failures() {
     restored.restart();
     restored.stop();
 
-    // Failures appear in both the status and the log.
-    std::fs::remove_dir_all(&backups).expect("removed");
-    std::fs::write(&backups, "a file in its place").expect("a file");
+    // Failures appear in both `cluster status` and the log output.
+    std::fs::remove_dir_all(&backups).expect("remove the backups");
+    std::fs::write(&backups, "a file in its place").expect("write the file");
     let failed = node.ctl_output(&["backup", "create"]);
     assert!(!failed.status.success());
     let status = node.ctl(&["cluster", "status"]);
@@ -481,12 +501,13 @@ fn restored_manager_retries_force_new_cluster_after_crash() {
     let node = Swarmd::start(&["--executor", "none"]);
     let backups = node.dir.path().join("backups");
     let backup = create_backup(&node, &backups);
-    let backup = backup["path"].as_str().expect("a path");
+    let backup = backup["path"].as_str().expect("path is a string");
     let old = node.ctl_json(&["cluster", "status"])["raftId"].clone();
     let mut ids = BTreeSet::from([old.to_string()]);
     for round in 0..scaled(20) {
         let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
         restore(backup, &restored, &[]);
+        // Kill the manager at varying times within the first 200 ms of its start.
         for attempt in 0..3 {
             restored.spawn();
             std::thread::sleep(Duration::from_millis(
@@ -554,7 +575,11 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     );
     let backup = create_backup(&second, &second.dir.path().join("backups"));
     let mut restored = Swarmd::prepare(&["--executor", "none", "--force-new-cluster"]);
-    restore(backup["path"].as_str().expect("a path"), &restored, &[]);
+    restore(
+        backup["path"].as_str().expect("path is a string"),
+        &restored,
+        &[],
+    );
     restored.restart();
     assert_eq!(
         config_names(&restored).await,
@@ -592,6 +617,7 @@ async fn managers_join_cluster_restored_from_follower_backup() {
     for _ in 0..2 {
         third.kill();
         third.restart();
+        // `before` and the 40 later configs.
         assert_eq!(config_names(&third).await.len(), 41);
     }
     // Stop the follower first, so that nothing commits before the leader stops.
@@ -658,6 +684,7 @@ async fn deleted_object_is_recovered_from_checkpoint() {
     restore(&backup, &restored, &[]);
     restored.restart();
     let restored_names = config_names(&restored).await;
+    // `1-0` is the first config that was created after the removal.
     assert!(restored_names.contains("deleted") && !restored_names.contains("1-0"));
 }
 
@@ -670,8 +697,8 @@ async fn backup_without_raft_log_requires_flag() {
         .expect("create a config");
     node.stop();
     let (dir, to) = (node.state_dir(), node.dir.path().join("backups"));
-    for entry in std::fs::read_dir(dir.join("raft/log")).expect("a directory") {
-        std::fs::remove_file(entry.expect("an entry").path()).expect("a file");
+    for entry in std::fs::read_dir(dir.join("raft/log")).expect("list the directory") {
+        std::fs::remove_file(entry.expect("an entry").path()).expect("remove the file");
     }
     let refused = swarm_db(&["backup", path_text(&dir), path_text(&to)]);
     assert!(

@@ -20,7 +20,7 @@ fn start_and_wait_notified(node: &mut Swarmd) -> String {
     node.spawn();
     loop {
         let mut buffer = [0; 4096];
-        let length = socket.recv(&mut buffer).expect("a notification");
+        let length = socket.recv(&mut buffer).expect("receive a notification");
         if let Some(status) = buffer[..length].strip_prefix(b"READY=1\n") {
             return String::from_utf8_lossy(status).into_owned();
         }
@@ -52,6 +52,7 @@ fn inherited_socket_serves_requests_sent_before_the_start() {
     let mut node = Swarmd::prepare(NO_EXECUTOR);
     configure_wait_for_init(&mut node);
     let listener = UnixListener::bind(api_socket(&node)).unwrap();
+    // Clear close-on-exec, so that `swarmd` inherits the socket.
     rustix::io::fcntl_setfd(&listener, rustix::io::FdFlags::empty()).unwrap();
     node.env.extend([
         ("LISTEN_FDS".into(), "1".into()),

@@ -183,10 +183,12 @@ fn traffic_survives_leader_kill_and_key_rotations() {
     start_client(&client_engine);
     create_web_service(&managers[0], "web", &hosts[1], "vip");
     assert_serves(&client_engine, "tasks.web", "web");
+    // The task's address and the service's VIP.
     let addresses = || ["tasks.web", "web"].map(|name| resolve(&client_engine, name));
     let (before, containers) = (addresses(), server_engine.running());
 
-    // Advances all clocks and sends requests until the keys rotate. Returns the leader's index.
+    // Sets all clocks `hours` ahead and sends requests until the keys rotate. Returns the leader's
+    // index.
     let rotate = |managers: &mut [Swarmd], hours: i64| {
         managers
             .iter()

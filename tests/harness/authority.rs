@@ -37,7 +37,7 @@ pub struct Identity {
 impl Authority {
     pub fn new() -> Authority {
         Authority {
-            root: RootCa::generate(SystemTime::now()).expect("a root CA"),
+            root: RootCa::generate(SystemTime::now()).expect("generate a root CA"),
             cluster_id: new_id(),
         }
     }
@@ -54,16 +54,16 @@ impl Authority {
         organization: &str,
         now: SystemTime,
     ) -> Identity {
-        let key = PrivateKey::generate().expect("a key");
+        let key = PrivateKey::generate().expect("generate a key");
         let names = NodeNames {
             node_id,
             role,
             organization,
         };
-        let public_key = key.public_key_info().expect("a public key");
+        let public_key = key.public_key_info().expect("encode the public key");
         let certificates_pem = self.root.issue_for_key(&public_key, names, now);
         Identity {
-            certificates_pem: certificates_pem.expect("a certificate"),
+            certificates_pem: certificates_pem.expect("issue a certificate"),
             key,
         }
     }
@@ -71,14 +71,14 @@ impl Authority {
     /// Puts the identity of a first manager, and the CA's key, into a state directory.
     pub fn install(&self, state_dir: &Path) {
         let dir = certificates_dir(state_dir);
-        std::fs::create_dir_all(&dir).expect("a directory");
-        tls::save_root(&dir, self.root.roots_pem()).expect("a root certificate");
-        let (_, key) = self.root.signing_pem().expect("a CA key");
-        std::fs::write(dir.join(ROOT_KEY_NAME), key).expect("a CA key");
+        std::fs::create_dir_all(&dir).expect("create the directory");
+        tls::save_root(&dir, self.root.roots_pem()).expect("write the root certificate");
+        let (_, key) = self.root.signing_pem().expect("the root has a key");
+        std::fs::write(dir.join(ROOT_KEY_NAME), key).expect("write the CA key");
         let manager = self.issue(Role::Manager);
         KeyFile::new(&dir, Kek::default())
             .write(&manager.certificates_pem, &manager.key, None)
-            .expect("a certificate and key");
+            .expect("write the certificate and key");
     }
 
     /// Creates a TLS client configuration that trusts this CA.
@@ -116,7 +116,7 @@ impl Identity {
     }
 
     fn key(&self) -> PrivateKeyDer<'static> {
-        let key = self.key.to_pkcs8().expect("a PKCS#8 key");
+        let key = self.key.to_pkcs8().expect("convert the key to PKCS#8");
         PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.der().to_vec()))
     }
 }
@@ -140,14 +140,14 @@ impl Default for TlsOptions {
 /// Connects and waits for the server's first byte or TLS alert.
 pub async fn handshake(remote: &str, config: Arc<ClientConfig>) -> Result<(), AlertDescription> {
     let connecting = async {
-        let stream = TcpStream::connect(remote).await.expect("a connection");
+        let stream = TcpStream::connect(remote).await.expect("connect");
         let name = ServerName::try_from("swarm-manager").expect("a valid server name");
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
         // In TLS 1.3 the client finishes before the server has verified the client certificate.
         stream.read_u8().await
     };
     let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
-    match result.expect("a response in time") {
+    match result.expect("the server responds in time") {
         Ok(_) => Ok(()),
         Err(error) => {
             let inner = error.get_ref().and_then(|inner| inner.downcast_ref());

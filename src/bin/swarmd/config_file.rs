@@ -62,7 +62,7 @@ fn load(explicit: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
         let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n');
         format!("{}:{}", path.display(), newlines.count() + 1)
     };
-    // The parser's own rendering quotes the line, which may hold a token.
+    // Print only the message: the parser's full error quotes the line, which may hold a token.
     let table = DeTable::parse(&text).map_err(|error| {
         let offset = error.span().unwrap_or_default().start;
         anyhow!("{}: {}", location(offset), error.message())
@@ -166,6 +166,7 @@ mod tests {
 
     #[test]
     fn required_flag_may_come_from_the_file_or_the_command_line() {
+        // `--backup-keep` requires `--backup-dir`.
         assert!(parse("--backup-keep 3", "backup-dir = '/b'").is_ok());
         assert!(parse("--backup-dir /b", "backup-keep = 3").is_ok());
         assert!(parse("", "backup-keep = 3").is_err());

@@ -85,8 +85,8 @@ impl RaftRpc {
         }
     }
 
-    /// Sets the directory that handshakes are checked against. The default has recovery epoch 0;
-    /// see the `handshake` module.
+    /// Sets the peer directory that handshakes are checked against. The default has recovery epoch
+    /// 0; see the `handshake` module.
     pub fn with_directory(self, directory: Arc<PeerDirectory>) -> RaftRpc {
         RaftRpc { directory, ..self }
     }
@@ -223,9 +223,9 @@ impl RaftRpc {
         Ok(())
     }
 
-    /// Steps a vote request once the candidate is known to be reachable. A candidate that can only
-    /// send could disrupt the group but not lead it. Without recent contact, the candidate is
-    /// dialed in the background.
+    /// Passes a vote request to raft-rs once the candidate is known to be reachable. A candidate
+    /// that can only send could disrupt the group but not lead it. Without recent contact, the
+    /// candidate is dialed in the background.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
         if self.member.is_reachable(message.from) {
             return self.member.step(message);
@@ -240,7 +240,7 @@ impl RaftRpc {
             return tracing::debug!("vote request dropped: too many dial-backs in flight");
         };
         let (member, dial_back) = (self.member.clone(), self.dial_back.clone());
-        // A later vote would miss the election.
+        // A vote that is sent after this timeout would miss the election.
         let timeout = member.shared.election_timeout / 2;
         tokio::spawn(async move {
             let _permit = permit;

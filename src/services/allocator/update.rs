@@ -49,7 +49,7 @@ impl ServiceInput {
 pub(super) struct TaskInput {
     pub service_id: String,
     pub networks: Vec<NetworkAttachmentConfig>,
-    /// Attachments that a SwarmKit leader recorded without advancing the task.
+    /// Attachments that a SwarmKit leader stored without moving the task to `PENDING`.
     pub recorded: Vec<NetworkAttachment>,
 }
 
@@ -84,7 +84,7 @@ pub(super) fn attachment_key(attachment: &NetworkAttachment) -> AttachmentKey {
     (attachment.network().id.clone(), address.unwrap_or_default())
 }
 
-/// A planned attachment. It shares the network until it is written, which keeps plans small.
+/// A planned attachment. To keep plans small, the network is cloned only when it is written.
 #[derive(Debug)]
 pub(super) struct Attachment {
     pub network: Arc<Network>,
@@ -126,6 +126,7 @@ pub(super) enum Update {
         id: String,
         error: String,
     },
+    /// Sets the desired state of a standalone container's task to `RUNNING`.
     StartTask {
         id: String,
     },

@@ -22,7 +22,7 @@ pub struct History {
     /// certificate stays valid, and may outlive its successor if the lifetime was shortened.
     #[prost(int64, tag = "1")]
     pub latest_replaced_expiry: i64,
-    /// Rotated join tokens, oldest first.
+    /// Hashes of the join tokens that rotations have replaced, oldest first.
     #[prost(message, repeated, tag = "2")]
     tokens: Vec<RotatedToken>,
 }

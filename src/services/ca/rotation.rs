@@ -307,7 +307,7 @@ fn earliest_expiry(roots: &[u8]) -> Option<i64> {
     roots.iter().map(|root| root.not_after).min()
 }
 
-/// Returns whether the node is not already renewing or asked to renew.
+/// Returns false if the node is already renewing its certificate or has been asked to.
 fn can_renew(node: &Node) -> bool {
     let state = node.certificate().status().state();
     !matches!(state, State::Renew | State::Pending | State::Rotate)
@@ -335,7 +335,7 @@ pub fn request_renewal(tx: &mut Tx, node_id: &str) -> Result<bool, StoreError> {
     Ok(true)
 }
 
-/// Deletes the scoped tokens of earlier roots, then replaces the root with the new one.
+/// Deletes the scoped join tokens of earlier roots, then replaces the root with the new one.
 async fn finish(
     store: Store,
     cluster_id: String,

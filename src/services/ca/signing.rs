@@ -46,7 +46,7 @@ pub(super) struct SigningLoop {
     signer: Option<Arc<Signer>>,
     /// A configuration that failed to load. It is retried in case a passphrase or clock is fixed.
     failed_config: Option<SignerConfig>,
-    /// Nodes with a pending request.
+    /// Nodes whose request can be signed now.
     waiting: BTreeSet<String>,
     /// Round-robin cursor, so that a repeatedly failing node cannot starve the others.
     cursor: String,
@@ -68,7 +68,7 @@ pub(super) struct Work {
 /// The nodes of a batch that failed transiently.
 pub(super) struct Postponed {
     nodes: BTreeSet<String>,
-    /// Whether the entire batch failed, in which case the other requests are deferred too.
+    /// Whether no request of the batch completed, in which case all waiting ones are deferred too.
     all_failed: bool,
     signer: Arc<Signer>,
 }

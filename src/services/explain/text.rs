@@ -9,7 +9,7 @@ use crate::api::types::{Node, Service, TaskSpec};
 use crate::services::scheduler::requirements::rejection::{Reason, Resource, Shortage};
 use crate::services::scheduler::survey::{Example, RejectionGroup};
 
-/// Maximum number of reasons listed per task. Each of a task's constraints can add one.
+/// Maximum number of reasons listed per task. Each placement constraint can add a reason.
 const REASONS_MAX: usize = 20;
 
 const SUGGESTED_NODES_MAX: usize = 3;

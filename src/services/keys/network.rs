@@ -27,7 +27,7 @@ pub const SUBSYSTEM_IPSEC: &str = "networking:ipsec";
 pub const KEYS_PER_SUBSYSTEM: usize = 3;
 
 const ROTATION_PERIOD: Duration = Duration::from_secs(12 * 3600);
-/// Minimum time between two rotations by one leader, even if its clock jumps.
+/// Minimum time between two rotations by the same leader, even if its clock jumps.
 const ROTATION_GAP_MIN: Duration = Duration::from_secs(3600);
 /// Interval between checks. It also lets nodes reconnect to a new leader before it rotates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -226,7 +226,9 @@ mod tests {
         let store = test.store();
         store.update(|tx| tx.create(cluster())).await.unwrap();
         let created = time::now().seconds;
-        // At 9000 the clock jumps ahead; it is corrected at 26, and jumps again at 9001.
+        // The hours count from the cluster's creation, and no monotonic time passes, as if each
+        // check ran on a new leader. The clock jumps to 9000, is corrected to 26, and jumps to
+        // 9001.
         let mut rotations = Vec::new();
         for hour in [0, 11, 13, 13, 24, 25, 9000, 26, 9001] {
             let rotated = store
@@ -235,6 +237,7 @@ mod tests {
             rotations.extend(rotated.unwrap().map(|_| hour));
         }
         assert_eq!(rotations, [13, 25, 9000]);
+        // The recorded rotation is now in the future, so only monotonic time can trigger the next.
         let overdue = store.update(|tx| rotate_if_due(tx, "c", created, ROTATION_PERIOD));
         assert!(overdue.await.unwrap().is_some());
     }

@@ -74,7 +74,7 @@ pub struct Pending {
     pub tasks: BTreeSet<String>,
     /// Nodes that have changed.
     pub nodes: BTreeSet<String>,
-    /// Job slots to recount, by service ID.
+    /// Job slots whose state must be recomputed, by service ID.
     pub slots: BTreeMap<String, BTreeSet<u64>>,
 }
 

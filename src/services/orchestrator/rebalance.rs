@@ -60,12 +60,12 @@ pub fn begin(
     Ok(true)
 }
 
-/// Returns true for the new task of a move that is not running yet.
+/// Returns true if `task` is the new task of a move and is not running yet.
 pub fn is_in_progress(task: &Task) -> bool {
     task::is_runnable(task) && task::observed_state(task) < RUNNING && moved_task_id(task).is_some()
 }
 
-/// Returns true for the new task of a move that is running, terminated or unschedulable.
+/// Returns true if `task` is the new task of a move and is running, terminated or unschedulable.
 pub fn is_ready_to_finish(task: &Task) -> bool {
     let state = task::observed_state(task);
     let unschedulable = state == PENDING && !task.status().err.is_empty();
@@ -83,8 +83,8 @@ pub fn finish(tx: &mut Tx, new: &Task) -> Result<bool, StoreError> {
         return Ok(false);
     };
     let node = tx.get::<Node>(&new.node_id)?;
-    let misplaced = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
-    if task::observed_state(new) == RUNNING && !misplaced {
+    let must_leave_node = !new.node_id.is_empty() && task::must_leave(new, node.as_deref());
+    if task::observed_state(new) == RUNNING && !must_leave_node {
         task::raise_desired(tx, &old.id, SHUTDOWN, &StopReason::Rebalance)?;
     } else {
         let reason = match new.node_id.as_str() {

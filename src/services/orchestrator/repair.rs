@@ -27,7 +27,7 @@ pub struct UnfinishedWork {
     pub ownerless: BTreeSet<String>,
     /// Tasks that have terminated, must leave their node or can finish a rebalance move.
     pub to_repair: BTreeSet<String>,
-    /// Replacements that wait for their start.
+    /// Replacement tasks that are held in the desired state `READY`.
     pub waiting: Vec<DelayedStart>,
     pub history: RestartHistory,
 }

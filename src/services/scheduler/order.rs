@@ -78,11 +78,11 @@ mod tests {
         let renumbered = (0..100).filter(|_| {
             id.push('a');
             // Each ID sorts between the previous one and "b".
-            let full = order.insert(&id.as_str().into()).is_none();
-            if full {
+            let gap_exhausted = order.insert(&id.as_str().into()).is_none();
+            if gap_exhausted {
                 order.renumber().for_each(drop);
             }
-            full
+            gap_exhausted
         });
         // Each insert halves a gap of 2^32, so 100 inserts exhaust it about three times.
         assert!((2..6).contains(&renumbered.count()));

@@ -1,4 +1,4 @@
-//! The cost of an update is linear in its task count.
+//! The cost of a service update is linear in its task count.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn cpu_time() -> Duration {
 /// Measures the CPU time to replace all tasks of a service at once.
 fn cost_of_update(replicas: u64) -> Duration {
     let nodes: [String; NODES] = std::array::from_fn(|number| format!("n{number}"));
-    let mut world = World::with_nodes(&nodes, 1);
+    let mut world = World::with_nodes(&nodes, /* history_limit */ 1);
     let mut web = service("web");
     let spec = web.spec.get_or_insert_default();
     spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }));
@@ -53,6 +53,6 @@ fn cost_of_update(replicas: u64) -> Duration {
 fn update_cost_is_linear() {
     let small = cost_of_update(300);
     let large = cost_of_update(1_200);
-    // Quadratic growth would give a factor of 16.
+    // Linear growth gives a factor of 4, and quadratic growth 16.
     assert!(large < small * 8, "{small:?}, {large:?}");
 }

@@ -290,7 +290,7 @@ fn restart_policy_mut(task: &mut TaskSpec) -> &mut RestartPolicy {
     })
 }
 
-/// Applies a placement or resource argument.
+/// Applies an argument that limits the eligible nodes: placement, reservation or plugin driver.
 fn set_requirement_key(task: &mut TaskSpec, key: &str, value: &str) -> ScriptResult<()> {
     let placement = task.placement.get_or_insert_with(Placement::default);
     let resources = task

@@ -49,7 +49,7 @@ impl Schema for Node {
     }
 
     fn add_extra_index_keys(&self, keys: &mut KeySink) -> Result<(), StoreError> {
-        // Index the effective role, not the desired one.
+        // Index the current role, not the desired one.
         keys.number(Index::Role, self.role);
 
         keys.number(Index::Membership, self.spec().membership);
@@ -61,7 +61,7 @@ impl Schema for Node {
     }
 }
 
-/// Resource names are unique across all kinds.
+/// The names of `Resource` objects are unique across all kinds.
 impl Schema for Resource {
     fn annotations(&self) -> Option<&Annotations> {
         self.annotations.as_ref()

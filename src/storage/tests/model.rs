@@ -2,8 +2,8 @@
 //!
 //! Several writers run random transactions and batches while the fake proposer holds proposals,
 //! commits them in groups or loses leadership, after which any prefix of the lost entries may still
-//! commit. The log gives the serial order. Replaying it into a plain map must produce the store's
-//! state, and each writer's results must agree with the log.
+//! commit. The raft log gives the serial order. Replaying it into a plain map must produce the
+//! store's state, and each writer's results must agree with the log.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -54,7 +54,7 @@ impl Model {
         true
     }
 
-    /// Applies an entry. Returns false if it is discarded.
+    /// Applies an entry. Returns false if an action is invalid, which discards the whole entry.
     fn apply(&mut self, data: &[u8]) -> bool {
         let request = InternalRaftRequest::decode(data).unwrap();
         let mut next = self.clone();
@@ -143,14 +143,14 @@ async fn writer(store: Store, seed: u64, number: u64, transactions: u64) -> Outc
             continue;
         }
         let mut batch = store.batch();
-        let mut parts = Vec::new();
-        for part in 0..random.random_range(1..4) {
-            let tag = format!("{tag}-{part}");
+        let mut batch_outcomes = Vec::new();
+        for position in 0..random.random_range(1..4) {
+            let tag = format!("{tag}-{position}");
             let outcome = batch.update(|tx| transaction(tx, &mut random, &tag)).await;
-            parts.push((tag, outcome));
+            batch_outcomes.push((tag, outcome));
         }
         let commit_result = batch.commit().await;
-        for (tag, outcome) in parts {
+        for (tag, outcome) in batch_outcomes {
             outcomes.push((
                 tag,
                 outcome.and_then(|wrote| commit_result.clone().map(|()| wrote)),
@@ -284,6 +284,6 @@ async fn run_seed(seed: u64, transactions: u64) {
 #[tokio::test]
 async fn random_transactions_agree_with_a_plain_map() {
     for seed in 0..scaled(200) {
-        run_seed(seed, 40).await;
+        run_seed(seed, /* transactions per writer */ 40).await;
     }
 }

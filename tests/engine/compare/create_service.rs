@@ -115,6 +115,7 @@ fn task_templates() -> Vec<Case> {
     ]
 }
 
+/// Builds a service with a restart policy. `condition` is a raw `RestartCondition`; 0 is `NONE`.
 fn with_restart(
     name: &str,
     condition: i32,

@@ -39,7 +39,7 @@ fn content_lines(file: &str) -> impl Iterator<Item = &str> {
 #[test]
 #[ignore = "needs a current Docker CLI; runs in make test-compat"]
 fn cli_sees_the_same_behaviour_as_on_an_engine() {
-    // Separate networks give both hosts the same name and address.
+    // Each host has its own LAN, so that both get the same name and address.
     let reference = std::thread::spawn(|| {
         let mut engine = Engine::start_on(&Lan::new().host());
         engine.docker(&["tag", IMAGE, STACK_IMAGE]);

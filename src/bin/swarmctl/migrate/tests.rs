@@ -62,6 +62,7 @@ fn demote(node: &mut Node) {
     node.manager_status = None;
 }
 
+/// Returns a service that publishes the port on which the `swarmd` managers listen.
 fn service_on_port_2378() -> Service {
     let mut service = Service::default();
     let spec = service.spec.get_or_insert_default();
@@ -77,6 +78,7 @@ fn next_step(state: &State, direction: Direction) -> String {
     state.steps(direction)[0].to_string()
 }
 
+/// Returns the first line of each finding.
 fn finding_summaries(direction: Direction, state: &State, inventory: &Inventory) -> Vec<String> {
     let findings = check(direction, state, inventory).into_iter();
     findings
@@ -227,13 +229,14 @@ fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
 #[test]
 fn revert_finds_revocations_that_engines_would_ignore() {
     let mut inventory = Inventory {
-        removed_nodes: vec!["listed".into(), "overflow".into()],
+        removed_nodes: vec!["listed".into(), "unlisted".into()],
         ..Default::default()
     };
+    // Engines know only the revocations in the cluster object.
     let listed = &mut inventory.cluster.blacklisted_certificates;
     listed.insert("listed".into(), BlacklistedCertificate::default());
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
-        ["Risk: Engines would accept the certificates of removed nodes: overflow"]
+        ["Risk: Engines would accept the certificates of removed nodes: unlisted"]
     );
 }

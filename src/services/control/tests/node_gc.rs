@@ -53,7 +53,7 @@ async fn unregistered_nodes_expire_unless_raft_members() {
     assert!(cluster.blacklisted_certificates.contains_key("abandoned"));
 }
 
-// Managers and workers with runnable tasks are kept.
+// Managers are always kept, and workers are kept while they have a runnable task.
 #[tokio::test]
 async fn down_workers_expire_if_retention_is_set() {
     let env = Fixture::new();
@@ -84,9 +84,11 @@ async fn down_workers_expire_if_retention_is_set() {
         task("waits", "with-task", TaskState::Running),
     ])
     .await;
-    let mut later = time::now();
-    later.seconds += 61 * 60;
-    sweep(&env.store, &*env.group, later).await.unwrap();
+    let mut after_retention = time::now();
+    after_retention.seconds += 61 * 60;
+    sweep(&env.store, &*env.group, after_retention)
+        .await
+        .unwrap();
     assert_eq!(env.all::<Node>().len(), 4, "retention is not set");
 
     let spec = cluster.spec.get_or_insert_default();
@@ -95,11 +97,15 @@ async fn down_workers_expire_if_retention_is_set() {
     cluster.meta.clone_from(&stored.meta);
     let updated: Result<_, StoreError> = env.store.update(|tx: &mut Tx| tx.update(cluster)).await;
     updated.unwrap();
-    let mut sooner = later;
-    sooner.seconds -= 2 * 60;
-    sweep(&env.store, &*env.group, sooner).await.unwrap();
+    let mut within_retention = after_retention;
+    within_retention.seconds -= 2 * 60;
+    sweep(&env.store, &*env.group, within_retention)
+        .await
+        .unwrap();
     assert_eq!(env.all::<Node>().len(), 4, "not an hour yet");
-    sweep(&env.store, &*env.group, later).await.unwrap();
+    sweep(&env.store, &*env.group, after_retention)
+        .await
+        .unwrap();
     let mut remaining: Vec<String> = env
         .all::<Node>()
         .iter()

@@ -16,7 +16,7 @@ const DEFAULT_MAX_REPLICAS: u64 = 100_000;
 /// completed tasks.
 const COMPLETIONS_PER_REPLICA: u64 = 10;
 
-/// The limit on the total size of a service's tasks, as a multiple of the replica limit. Every task
+/// The total size of a service's tasks is limited to this times the replica limit. Every task
 /// holds a copy of the spec.
 const BYTES_PER_REPLICA: u64 = 16 << 10;
 

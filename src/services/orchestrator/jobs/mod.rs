@@ -47,7 +47,7 @@ impl ServiceMode for JobMode {
         matches!(task::mode(service), Some(Mode::ReplicatedJob(_)))
     }
 
-    /// Queues the task's slot for `recount`, unless the change is an update of an unfinished task.
+    /// Queues the task's slot for `refresh_slots`, unless an unfinished task was only updated.
     fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
         let in_progress = task::is_runnable(task) && !task::is_terminal(task);
         if task.job_iteration.is_some() && !(action == Action::Update && in_progress) {
@@ -79,7 +79,7 @@ impl ServiceMode for JobMode {
         let iteration = task::iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
             Some(mut progress) => {
-                recount(store, pass, &service, &mut progress, changed).await?;
+                refresh_slots(store, pass, &service, &mut progress, changed).await?;
                 progress
             }
             None => load_iteration(store, pass, &service).await?,
@@ -115,7 +115,7 @@ async fn load_iteration(
         .await?;
     }
     let undecided = progress.take_undecided();
-    recount(store, pass, service, &mut progress, undecided).await?;
+    refresh_slots(store, pass, service, &mut progress, undecided).await?;
     Ok(progress)
 }
 
@@ -138,7 +138,7 @@ fn scan(
 }
 
 /// Recomputes the state of `slots` from their tasks.
-async fn recount(
+async fn refresh_slots(
     store: &Store,
     pass: &mut Pass<JobMode>,
     service: &Arc<Service>,

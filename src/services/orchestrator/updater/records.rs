@@ -1,7 +1,7 @@
 //! The update history of a service, which outlives the tasks involved.
 //!
-//! It is stored as a resource with the service's ID, written by the transaction that ends an update
-//! and removed with the service.
+//! It is stored as a `Resource` object with the service's ID, written by the transaction that ends
+//! an update and removed with the service.
 
 use prost_types::Timestamp;
 
@@ -75,7 +75,7 @@ pub fn delete_history(tx: &mut Tx, service_id: &str) -> Result<(), StoreError> {
     records::delete::<StoredUpdates>(tx, service_id)
 }
 
-/// Returns the updates in a resource, oldest first.
+/// Returns the updates stored in a `Resource` object, oldest first.
 pub fn read(resource: &Resource) -> Vec<UpdateRecord> {
     let stored = records::read::<StoredUpdates>(resource);
     stored.unwrap_or_default().updates

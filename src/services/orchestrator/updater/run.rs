@@ -36,9 +36,9 @@ pub enum Step {
     Status(StatusChange),
     /// Starts or continues the update of a slot, counted towards parallelism.
     Slot(SlotKey),
-    /// A slot whose task is unschedulable.
+    /// Updates a slot whose task is unschedulable, without counting it towards parallelism.
     Unplaced(SlotKey),
-    /// A slot whose new task terminated and may have been restarted.
+    /// Rechecks a slot whose new task terminated and may have been restarted.
     FollowRestart(SlotKey),
 }
 
@@ -72,7 +72,7 @@ pub struct Run {
     exited: HashMap<String, SlotKey>,
     /// Slots whose new task terminated and has since been restarted or denied a restart.
     restarts_to_follow: VecDeque<SlotKey>,
-    /// Expiry times of the delays after finished slots, ascending.
+    /// The end of the update delay of each finished slot, ascending.
     delays: VecDeque<Instant>,
     monitor: Monitor,
     /// The final status. Once it is set, no further slots are updated.
@@ -167,7 +167,7 @@ impl Run {
         }
     }
 
-    /// Records an exit. Fails the run above the failure ratio, unless the action is `continue`.
+    /// Records an exit. Exceeding the failure ratio fails the run, unless the action is `continue`.
     fn task_exited(&mut self, task_id: &str) {
         if !self.monitor.record_exit(task_id) || self.outcome.is_some() {
             return;
@@ -186,7 +186,7 @@ impl Run {
         policy::same_target(&self.service, service)
     }
 
-    /// Queues the `UPDATING` status again, since an update with an identical spec clears it.
+    /// Queues the `UPDATING` status again, since `UpdateService` clears it even for the same spec.
     pub(crate) fn requeue_begin_status(&mut self) {
         self.begin_status_pending = true;
         self.writes_status = true;
@@ -216,7 +216,7 @@ impl Run {
         self.finished = true;
     }
 
-    /// Returns the time at which [`Run::take_steps`] next has work.
+    /// Returns when [`Run::take_steps`] next has work. `None` while steps are in flight.
     pub fn next_due(&self, now: Instant) -> Option<Instant> {
         if !self.in_flight.is_empty() {
             return None;
@@ -241,7 +241,7 @@ impl Run {
         delay_expiry.into_iter().chain(end).chain(stall).min()
     }
 
-    /// Takes at most `steps_max` due steps.
+    /// Returns up to `steps_max` steps to execute now, and marks the slot steps as in flight.
     pub fn take_steps(&mut self, steps_max: usize, now: Instant) -> Vec<Step> {
         self.tick(now);
         if let Some(outcome) = &self.outcome {

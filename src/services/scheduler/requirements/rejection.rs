@@ -6,7 +6,7 @@ use super::{
 use crate::api::types::{Node, Platform};
 use crate::services::scheduler::nodes::NodeInfo;
 
-/// A countable resource.
+/// A node resource that tasks can reserve.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
     /// In nano-CPUs.
