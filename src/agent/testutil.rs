@@ -167,7 +167,7 @@ struct State {
     session: Behavior,
     heartbeat: Behavior,
     statuses: Behavior,
-    /// `None`: the log broker is not implemented.
+    /// The response to `ListenSubscriptions`. With `None`, it fails as `UNIMPLEMENTED`.
     logs: Option<Behavior>,
     period: Option<prost_types::Duration>,
     /// The open streams, newest last.
@@ -190,7 +190,7 @@ pub(crate) struct FakeManager {
 }
 
 impl FakeManager {
-    /// Starts a manager with no assignments and no log broker, and returns its call log.
+    /// Starts a manager with no assignments and no log broker, and returns a receiver of its calls.
     pub(crate) fn start() -> (FakeManager, mpsc::UnboundedReceiver<Call>) {
         let (calls, received) = mpsc::unbounded_channel();
         let (connections, incoming) = mpsc::channel(1);

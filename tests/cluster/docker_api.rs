@@ -408,8 +408,8 @@ fn event_stream_continues_across_a_manager_restart() {
     }
 }
 
-/// Serves a registry with token authentication. The repository `token` gets an endless token
-/// response, and the repository `manifest` an endless manifest.
+/// Serves an image registry with token authentication. The repository named `token` gets an endless
+/// token response, and the repository `manifest` an endless manifest.
 async fn registry(request: Request<Body>) -> Response<Body> {
     let header = |name| {
         request
@@ -425,6 +425,7 @@ async fn registry(request: Request<Body>) -> Response<Body> {
     let uri = request.uri().to_string();
     let (status, body) = match (request.uri().path(), header("authorization")) {
         ("/auth", _) if uri.contains("repository%3Atoken") => (200, Body::from_stream(chunks)),
+        // "YTpi" is "a:b" in base64.
         ("/auth", "Basic YTpi") if uri.contains("service=s") => (200, r#"{"token":"t"}"#.into()),
         ("/v2/manifest/manifests/latest", "Bearer t") => (200, Body::from_stream(chunks)),
         (path, "Bearer t") if path.starts_with("/v2/app/") => {

@@ -253,6 +253,7 @@ fn quorum_loss_error_lists_missing_members() {
             "does not have a leader",
             "1 of 3 managers reachable, 2 needed",
         ];
+        // `swarmctl` exits with code 3 if there is no leader.
         if !report.iter().all(|part| text.contains(part)) {
             Err(text.clone())
         } else if output.status.code() == Some(3) {
@@ -285,7 +286,8 @@ fn quorum_loss_error_lists_missing_members() {
     );
 }
 
-// The survivor keeps its state, workers reconnect, and the flag takes effect only once.
+// The survivor keeps its state, workers reconnect, and `--force-new-cluster` takes effect only
+// once.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_survivor_forces_new_cluster() {
     let mut nodes = three_managers();
@@ -345,7 +347,7 @@ async fn last_survivor_forces_new_cluster() {
             up => Err(up.to_string()),
         }
     });
-    // A lost manager returns. It was removed, so it rejoins as if its disk were empty.
+    // One of the killed managers returns. The recovery removed it, so it rejoins as a new member.
     nodes[0].restart_manager();
     wait_for("three managers", TIMEOUT, || {
         match reachable_voters(&survivor) {

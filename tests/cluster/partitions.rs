@@ -49,7 +49,7 @@ async fn write(group: &Group, index: usize, name: &str) {
     }
 }
 
-async fn term(group: &Group, index: usize) -> u64 {
+async fn raft_term(group: &Group, index: usize) -> u64 {
     group.wait_status(index).await.term
 }
 
@@ -154,7 +154,7 @@ async fn leader_with_one_way_links_steps_down() {
 async fn network_stalls_cause_no_election() {
     let group = Group::start_with_slow_elections(3).await;
     let leader = group.wait_leader().await;
-    let before = term(&group, leader).await;
+    let before = raft_term(&group, leader).await;
     for round in 0..scaled(10) {
         for member in 0..3 {
             group.network().set_links_of(member, Link::Lost);
@@ -165,7 +165,7 @@ async fn network_stalls_cause_no_election() {
         group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
-    assert_eq!(term(&group, leader).await, before);
+    assert_eq!(raft_term(&group, leader).await, before);
 }
 
 /// Covers a follower's one-way link in each direction, and slow links.
@@ -179,7 +179,7 @@ async fn degraded_links_cause_no_election() {
 
 async fn check_one_way_links(group: &Group, leader: usize) {
     let [follower, _] = others(leader);
-    let before = term(group, leader).await;
+    let before = raft_term(group, leader).await;
     for (index, (from, to)) in [(leader, follower), (follower, leader)]
         .into_iter()
         .enumerate()
@@ -196,11 +196,11 @@ async fn check_one_way_links(group: &Group, leader: usize) {
         group.wait_converged().await;
     }
     assert_eq!(group.leader().await, Some(leader));
-    assert_eq!(term(group, leader).await, before);
+    assert_eq!(raft_term(group, leader).await, before);
 }
 
 async fn check_slow_links(group: &Group, leader: usize) {
-    let before = term(group, leader).await;
+    let before = raft_term(group, leader).await;
     let slow = Link::Slow(Duration::from_millis(100));
     group.network().set_links_of(leader, slow);
     let [follower, _] = others(leader);
@@ -211,7 +211,7 @@ async fn check_slow_links(group: &Group, leader: usize) {
         assert!(started.elapsed() >= Duration::from_millis(400));
         assert_within(started.elapsed(), FAILOVER_WITHIN);
     }
-    // Concurrent reads share a quorum round.
+    // Concurrent reads share a round trip to the quorum. Forty separate ones would take 8 s.
     let started = Instant::now();
     let lists = (0..40).map(|_| list_configs(group, follower, TIMEOUT));
     for list in futures::future::join_all(lists).await {
@@ -219,7 +219,7 @@ async fn check_slow_links(group: &Group, leader: usize) {
         assert!(list.expect("list configs").len() > 10);
     }
     assert_within(started.elapsed(), Duration::from_secs(3));
-    assert_eq!(term(group, leader).await, before);
+    assert_eq!(raft_term(group, leader).await, before);
     group.network().heal();
     group.wait_converged().await;
 }
@@ -230,7 +230,7 @@ async fn a_flapping_follower_causes_no_election() {
     let group = Group::start_with_proxies(3).await;
     let leader = group.wait_leader().await;
     let [flapping, _] = others(leader);
-    let before = term(&group, leader).await;
+    let before = raft_term(&group, leader).await;
     let rounds = scaled(30);
     for round in 0..rounds {
         group.network().set_links_of(flapping, Link::Lost);
@@ -243,7 +243,7 @@ async fn a_flapping_follower_causes_no_election() {
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     group.wait_converged().await;
-    assert_eq!(term(&group, leader).await, before, "the term changed");
+    assert_eq!(raft_term(&group, leader).await, before, "the term changed");
     for node in &group.nodes {
         assert_eq!(config_names(node).await.len(), rounds * 2);
     }

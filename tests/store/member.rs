@@ -1,4 +1,4 @@
-//! A test member that drives the log and store directly, without raft.
+//! A test member that writes to the raft log and the store directly, without running raft.
 
 use prost::Message;
 use raft::eraftpb::{Entry, HardState};

@@ -221,7 +221,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn numbers_round_trip(number: [u8; 32]) {
+        fn base36_round_trips(number: [u8; 32]) {
             proptest::prop_assert_eq!(from_base36(&to_base36(&number, DIGEST_LEN)), Some(number));
         }
     }

@@ -1,4 +1,4 @@
-//! Node start parameters, built from `init` and `join` requests. A rejected one changes nothing.
+//! Node start parameters, from `docker swarm init` or `join`. A rejected request changes nothing.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl Launch {
                 .map(parse)
                 .collect::<Result<_>>()?;
         }
-        // The CLI always sends a size; its default must not override the daemon's flag.
+        // The Docker CLI always sends a size; its default must not override the daemon's flag.
         if !cluster.address_pools.is_empty()
             || !matches!(cluster.subnet_size, 0 | DEFAULT_SUBNET_SIZE)
         {

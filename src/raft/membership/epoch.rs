@@ -12,8 +12,8 @@ use crate::storage::log::LogPosition;
 
 pub use crate::api::admin::Epoch;
 
-/// Fork points kept per epoch. Each is the last entry that a recovery kept. A member that missed
-/// more recoveries needs `--rejoin`.
+/// Maximum fork points per epoch. Each is the last entry that a recovery kept. A member that missed
+/// more recoveries than this needs `--rejoin`.
 const FORKS_MAX: usize = 16;
 /// Former members kept per epoch.
 const FORMER_MEMBERS_MAX: usize = 16;
@@ -38,8 +38,8 @@ impl Epoch {
     #[must_use]
     pub fn fork(&self, id: u64, at: LogPosition, commit: u64, former: &[RaftMember]) -> Epoch {
         let mut forks = self.forks.clone();
-        // A learner inherits the fork points before it has their entries. Drop those beyond its
-        // log.
+        // This member may be a learner that knows the fork points but has not yet received their
+        // entries. Drop those beyond its log.
         forks.retain(|fork| fork.index <= at.index);
         forks.push(ForkPoint {
             epoch: self.id,
@@ -98,6 +98,7 @@ mod tests {
 
     #[test]
     fn successor_covers_logs_up_to_the_fork_point() {
+        // Epoch 2 keeps the log of epoch 1 up to index 10 (term 3), with commit index 4.
         let second = Epoch::new(1).fork(2, at(10, 3), 4, &[]);
         let third = second.fork(3, at(20, 5), 20, &[]);
         for epoch in [&second, &third] {

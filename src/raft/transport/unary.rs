@@ -1,4 +1,4 @@
-//! SwarmKit's unary message call and its size limit.
+//! SwarmKit's unary `ProcessRaftMessage` RPC and its size limit.
 
 use tonic::Status;
 use tonic::transport::Channel;
@@ -7,7 +7,7 @@ use crate::api::raftpb;
 use crate::api::types::ProcessRaftMessageRequest;
 use crate::api::types::raft_client::RaftClient;
 
-/// The largest message or chunk, as in SwarmKit.
+/// The maximum size of a raft message or snapshot chunk, as in SwarmKit.
 pub const MESSAGE_BYTES_MAX: usize = 4_194_304;
 
 /// Sends one message in a unary call.

@@ -51,7 +51,7 @@ impl PendingDelete {
     }
 }
 
-/// The set of marked objects.
+/// A tracker of the objects that are marked with `pending_delete`.
 #[derive(Debug, Default)]
 pub(super) struct Deallocator {
     marked: BTreeSet<PendingDelete>,

@@ -40,8 +40,8 @@ pub(super) struct Unallocated {
     pub error: Option<AllocError>,
 }
 
-/// A planner for one object. Chosen resources are inserted into the ledger as tentative claims, so
-/// that they are not chosen twice. The caller must get them with `into_claims` and remove them.
+/// A planner for one object. Chosen addresses and ports enter the ledger as tentative claims, so
+/// that none is chosen twice. The caller must remove those claims (see `into_claims`) afterwards.
 pub(super) struct Planner<'a> {
     ledger: &'a mut Ledger,
     unallocated: &'a BTreeMap<String, Unallocated>,

@@ -1,8 +1,8 @@
 //! The SWIM membership protocol as a state machine without I/O.
 //!
 //! The caller feeds [`Swim`] with messages and ticks and sends the packets that it queues. Besides
-//! the members, it tracks and relays the networks that each has joined: Engines exchange endpoints
-//! directly with the other members of a network.
+//! the members, it tracks and relays the overlay networks that each has joined: Engines exchange
+//! endpoints directly with the other members of a network.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -49,11 +49,11 @@ struct Member {
     addr: SocketAddr,
     health: Health,
     changed_at: Instant,
-    /// Lamport time of the member's latest event that names no network.
+    /// Lamport time of the member's latest event about itself rather than about a network.
     event_time: u64,
 }
 
-/// A member's presence in one network.
+/// A member's presence in one overlay network.
 struct Participation {
     lamport_time: u64,
     left_at: Option<Instant>,
@@ -441,7 +441,7 @@ impl Swim {
         );
     }
 
-    /// Records an event and relays it if it is new.
+    /// Records that a member joined or left the cluster or an overlay network. Relays it if new.
     fn on_event(&mut self, event: Event, now: Instant) {
         let Some(member) = self.members.get_mut(&event.node_name) else {
             return;

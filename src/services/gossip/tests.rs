@@ -27,6 +27,14 @@ fn keyrings() -> [Keyring; 3] {
     })
 }
 
+fn all_links_cut(_: SocketAddr, _: SocketAddr) -> bool {
+    true
+}
+
+fn no_link_cut(_: SocketAddr, _: SocketAddr) -> bool {
+    false
+}
+
 fn checksummed(message: &[u8]) -> Vec<u8> {
     [
         &[wire::CHECKSUMMED][..],
@@ -100,8 +108,8 @@ impl Sim {
             .collect()
     }
 
-    /// Delivers a network event of host 2 to host 1.
-    fn deliver_event(&mut self, kind: i32, lamport_time: u64) {
+    /// Tells host 1 that host 2 has joined or left the overlay network "net".
+    fn deliver_overlay_event(&mut self, kind: i32, lamport_time: u64) {
         let (node_name, now) = (self.host(2).state().networks.node_name, self.now);
         let event = Event {
             kind,
@@ -130,9 +138,9 @@ fn broken_link_is_bridged_by_indirect_probes() {
 #[test]
 fn suspected_member_refutes_with_higher_incarnation() {
     let mut sim = Sim::new(2);
-    sim.run(3, |_, _| true);
+    sim.run(3, all_links_cut);
     sim.push_pull(1, 2);
-    sim.run(60, |_, _| false);
+    sim.run(60, no_link_cut);
     assert_eq!(sim.peer_counts(), [1, 1]);
     assert!(
         sim.host(1)
@@ -146,26 +154,27 @@ fn suspected_member_refutes_with_higher_incarnation() {
 #[test]
 fn dead_member_is_forgotten_and_can_rejoin() {
     let mut sim = Sim::new(4);
-    sim.deliver_event(wire::EVENT_JOIN, 5);
+    sim.deliver_overlay_event(wire::EVENT_JOIN, 5);
     sim.run(180, |from, _| from == addr(2));
     assert_eq!(sim.peer_counts(), [2, 0, 2, 2]);
     let state = sim.host(3).state();
     assert_eq!((state.members.len(), state.networks.entries.len()), (3, 0));
     sim.push_pull(2, 1);
-    sim.run(2, |_, _| false);
+    sim.run(2, no_link_cut);
     assert_eq!(sim.peer_counts(), [3; 4]);
 }
 
 #[test]
-fn latest_network_event_is_relayed() {
+fn latest_overlay_join_or_leave_is_relayed() {
     let mut sim = Sim::new(3);
     for (kind, time, leaving) in [
         (wire::EVENT_JOIN, 5, false),
         (wire::EVENT_LEAVE, 7, true),
+        // Ignored, because its Lamport time is before that of the leave.
         (wire::EVENT_JOIN, 6, true),
     ] {
-        sim.deliver_event(kind, time);
-        sim.run(2, |_, _| false);
+        sim.deliver_overlay_event(kind, time);
+        sim.run(2, no_link_cut);
         assert_eq!(sim.host(3).state().networks.entries[0].leaving, leaving);
     }
 }
@@ -236,6 +245,7 @@ fn legacy_padding_is_accepted_and_plaintext_is_not() {
 #[test]
 fn oversized_input_is_rejected() {
     assert_eq!(
+        // A frame header that announces 16 MiB.
         wire::frame_length([wire::ENCRYPTED, 1, 0, 0, 0]),
         Err(WireError::Oversized)
     );
@@ -256,7 +266,7 @@ fn oversized_input_is_rejected() {
 #[test]
 fn mutated_packets_never_panic() {
     let mut sim = Sim::new(3);
-    sim.deliver_event(wire::EVENT_JOIN, 5);
+    sim.deliver_overlay_event(wire::EVENT_JOIN, 5);
     let now = sim.now;
     let member = sim.host(1);
     let state = Message::PushPull(member.state()).encode();
@@ -290,6 +300,7 @@ fn mutated_packets_never_panic() {
 
 #[test]
 fn small_input_cannot_decode_to_many_objects() {
+    // Each part is a ping without fields: type 0 and an empty MessagePack map.
     let pings = wire::compound(&vec![b"\0\x80".to_vec(); 255]);
     assert_eq!(wire::decode_packet(&pings).unwrap().len(), 255);
     assert_eq!(wire::decode_frame(&pings), Err(WireError::Oversized));

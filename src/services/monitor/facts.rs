@@ -1,4 +1,4 @@
-//! The input of all checks, gauges and the status page.
+//! The cluster state that `swarmctl doctor`, the Prometheus gauges and the status page report on.
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ impl Facts {
     }
 
     /// Returns whether the leader's last consistency check failed. The result is ignored once a
-    /// checked member has left, because replacing the diverged member is the remedy.
+    /// checked member is removed, because replacing the diverged member is the remedy.
     pub fn consistency_check_failed(&self) -> bool {
         let report = self
             .leader()

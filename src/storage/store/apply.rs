@@ -1,12 +1,11 @@
-//! Application of committed log entries.
+//! Application of committed raft log entries.
 //!
 //! A batch of entries becomes one atomic RocksDB write of rows, index entries and the applied
 //! index. The applier (the apply thread) then publishes the new state, emits events in order,
 //! retires the applied transactions from the pipeline and wakes their callers.
 //!
 //! A locally proposed entry reuses the changes prepared by its transaction. Any other entry is
-//! decoded and replayed. If one of its actions violates a rule, every manager discards the entire
-//! entry.
+//! decoded and replayed. If one of its actions is invalid, every manager discards the entire entry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +45,7 @@ pub struct CommittedEntry {
     pub payload: Payload,
 }
 
-/// Counters for committed entries that were discarded for violating a rule.
+/// Counters for committed entries that were discarded as invalid.
 #[derive(Debug, Default)]
 pub struct ApplyErrors {
     count: AtomicU64,
@@ -92,7 +91,7 @@ struct ApplyBatch {
     overlay: Arc<Overlay>,
     commits_in_overlay: usize,
     summary: Summary,
-    /// Auxiliary records that must be written with the changes.
+    /// The records of `summary` that the changes affect, which are written with them.
     dirty: Dirty,
     discarded: Vec<u64>,
     applied: u64,
@@ -220,7 +219,7 @@ impl Store {
     /// call this.
     ///
     /// An error means that the database could not be read or written. The same entries may then be
-    /// retried, even after the term has ended.
+    /// retried, even after leadership is lost.
     pub fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), StoreError> {
         let _applier = self.inner.applier.lock();
         let result = metrics::timed(&metrics::APPLIES, || self.apply_entries(entries));
@@ -242,7 +241,7 @@ impl Store {
                 Payload::Request(data) if !data.is_empty() => {
                     self.apply_request(&mut batch, entry.index, entry.term, data)?;
                 }
-                // Every empty entry is a hash marker, except the first entry of a term.
+                // Every empty entry is a hash marker, except the first entry of a raft term.
                 Payload::Empty | Payload::Request(_) => is_hash_marker = entry.term == batch.term,
             }
             batch.applied = entry.index;

@@ -41,7 +41,7 @@ pub(crate) struct Summary {
     /// (lower-cased service name, service ID) for tasks with derived names. May contain stale
     /// entries.
     service_names: OrdSet<(Id, Id)>,
-    /// Services with too many names to track. Every prefix lookup must check their tasks.
+    /// Services whose tasks carry too many service names to track. Every prefix lookup checks them.
     names_overflowed: OrdSet<Id>,
     service_tasks: OrdMap<Id, Arc<ServiceTasks>>,
     task_totals: TaskCounts,
@@ -99,7 +99,7 @@ impl Summary {
             .unwrap_or_default()
     }
 
-    /// Returns the IDs of the nodes that are down. Calls `read` if they are not known.
+    /// Returns the IDs of the nodes that are down. Calls `read` if they are not cached.
     pub(super) fn down_node_ids(
         &self,
         read: impl FnOnce() -> Result<Vec<String>, StoreError>,

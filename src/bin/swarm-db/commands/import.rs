@@ -51,7 +51,7 @@ pub struct Arguments {
     /// With --takeover: use this address instead of the Engine's
     #[arg(long, value_name = "IP:PORT", conflicts_with = "in_place")]
     advertise_addr: Option<SocketAddr>,
-    /// With --takeover: import the intact part of a corrupt log. Later writes are lost
+    /// With --takeover: import the intact part of a corrupt raft log. Later writes are lost
     #[arg(long, conflicts_with = "in_place")]
     accept_log_loss: bool,
     #[command(flatten)]
@@ -141,7 +141,7 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
     };
     let mut summary = if arguments.dry_run {
         let mut summary = Scratch::create(&mut source, mode)?.1.summary;
-        if let Err(error) = check_managers(&summary, mode) {
+        if let Err(error) = check_running_managers(&summary, mode) {
             summary
                 .warnings
                 .push(format!("an import would fail now: {error}"));
@@ -159,7 +159,7 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
         )?;
         write_atomic(&tls::root_path(&certificates), &roots, FILE_MODE)?;
         let summary = docker::convert(&mut source, &dir, &key_file.data_keys()?, mode)?.1;
-        check_managers(&summary, mode)?;
+        check_running_managers(&summary, mode)?;
 
         let settings = engine.node_settings(&source.identity.address, arguments.advertise_addr);
         write_atomic(
@@ -243,7 +243,7 @@ fn check_arguments(arguments: &Arguments) -> anyhow::Result<()> {
 
 /// Rejects an import that would duplicate a running member or split a working cluster. Probes the
 /// managers' addresses, because the source may be a copy that no running Engine has locked.
-fn check_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
+fn check_running_managers(summary: &Summary, mode: Mode) -> anyhow::Result<()> {
     let own_addr = summary.managers.get(&summary.node_id).with_context(|| {
         format!(
             "node {} is not a raft member; use the directory of another manager",

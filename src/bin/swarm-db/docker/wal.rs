@@ -1,4 +1,4 @@
-//! A reader for etcd's write-ahead log.
+//! A reader for a Docker Engine's raft log, which has the format of etcd's write-ahead log.
 //!
 //! A segment, named `SEQUENCE-INDEX.wal`, is a series of 8-byte aligned frames: a length word, a
 //! `walpb.Record` and padding. One CRC-32C runs over the data of all records. An entry replaces any
@@ -68,7 +68,7 @@ pub(super) struct Scan {
     pub entries: Vec<EntryLocation>,
     /// The corruption at which the scan ended.
     pub corruption: Option<Corruption>,
-    /// An anomaly at the end of the log that a crash explains.
+    /// A torn final write, or a sign that a later segment may be missing.
     pub warning: Option<String>,
     /// The last hard state record.
     state: raftpb::HardState,

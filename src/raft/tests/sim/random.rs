@@ -40,7 +40,7 @@ const BASE_ACTIONS: [(Action, u32); 3] = [
     (Action::Heal, 3),
     (Action::CheckLiveness, 5),
 ];
-/// Each seed uses a random subset of these, so that rare combinations are not drowned out.
+/// Each seed uses a random subset of these, so that frequent faults do not mask rare ones.
 const FAULT_ACTIONS: [(Action, u32); 15] = [
     (Action::Kill, 4),
     (Action::CutPower, 4),
@@ -127,6 +127,8 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
     perform(cluster, Action::Heal, 0)?;
     let mut leaderless_seconds = 0;
     let mut surviving_epoch = None;
+    // For up to two simulated minutes. Every 5 s, hosts of other epochs are told to rejoin and
+    // stopped hosts are started.
     for second in 0..120 {
         let leader = cluster.leader_for(0, surviving_epoch);
         leaderless_seconds = leader.map_or(leaderless_seconds + 1, |_| 0);
@@ -167,7 +169,8 @@ fn repair(cluster: &mut Cluster, hosts: usize, may_need_force: bool) -> Result {
     Err(Violation::NotConverged)
 }
 
-/// Runs one seed, and returns its result and a report of what happened.
+/// Runs one seed, optionally with a safety mechanism `disabled`, and returns its result and a
+/// report of what happened.
 fn run(seed: u64, disabled: Option<Mechanism>) -> (Result, String) {
     let mut cluster = Cluster::new(seed, disabled);
     let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut cluster)));

@@ -8,7 +8,8 @@ use crate::identity::Caller;
 use NodeRole::{Manager, Worker};
 use node_status::State::Ready;
 
-/// Creates managers `m1` and `m2` and workers `e1` and `e2`, and pairs `m1` with `e1`.
+/// Creates `swarmd` managers `m1` and `m2` and Engine workers `e1` and `e2`, and pairs `m1` with
+/// `e1`.
 async fn paired_cluster() -> Fixture {
     let env = Fixture::new();
     env.put([default_cluster()]).await;
@@ -42,6 +43,7 @@ async fn pair_with_join_addr(env: &Fixture, caller: &str, engine: &str, addr: &s
     status_text(&Nodes::pair_engine(&env.control, request).await)
 }
 
+/// Returns a request that asks for each pair to be treated as one node.
 fn merged_request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
@@ -79,6 +81,7 @@ async fn pairs_are_one_to_one() {
     let env = paired_cluster().await;
     assert_eq!(merged_node_ids(&env, Manager).await, ["e1", "m2"]);
     assert_eq!(merged_node_ids(&env, Worker).await, ["e2"]);
+    // A new pairing dissolves the earlier pair of either node.
     assert_eq!(pair_engine(&env, "m1", "e2").await, "OK");
     assert_eq!(merged_node_ids(&env, Manager).await, ["e2", "m2"]);
     assert_eq!(pair_engine(&env, "m2", "e2").await, "OK");
@@ -110,6 +113,7 @@ async fn engine_manager_pairs_without_losing_its_role() {
 #[tokio::test]
 async fn node_update_cannot_forge_or_drop_a_pair() {
     let env = paired_cluster().await;
+    // Copy the spec of the paired `e1` to `e2`, and clear that of `e1`.
     let forged = update_request(&env, "e2", stored_spec(&env, "e1"));
     for request in [forged, update_request(&env, "e1", NodeSpec::default())] {
         ok(Control::update_node(&env.control, Request::new(request)).await);

@@ -9,7 +9,7 @@
 //! - A call is retried only if it was not executed or is idempotent. Otherwise the caller is told
 //!   that the outcome is unknown.
 //! - A forwarded stream fails as soon as another leader is known.
-//! - Waiting for a leader is bounded, and quorum loss fails immediately.
+//! - Waiting for a leader is bounded, and ends early if the quorum is lost.
 //! - In-flight calls and buffered bytes are bounded, including incomplete requests on the leader.
 
 mod body;
@@ -64,8 +64,8 @@ pub const READ_LOCAL: &str = ReadFrom::Local.as_str();
 pub struct Proxy {
     leader: LeaderLookup,
     link: LeaderLink,
-    /// A separate connection for log streams, which stall when their client does. On `link` they
-    /// would exhaust the HTTP/2 window and block heartbeats.
+    /// A separate connection for task log streams, which stall when their client does. On `link`
+    /// they would exhaust the HTTP/2 window and block heartbeats.
     log_link: LeaderLink,
     /// A separate connection for `List*` calls, whose large responses would delay heartbeats.
     list_link: LeaderLink,

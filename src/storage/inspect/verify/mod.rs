@@ -1,9 +1,9 @@
-//! Offline verification of every checksum and authentication tag: log files, WALs, the manifest,
-//! SST files, entries, rows and records.
+//! Offline verification of every checksum and authentication tag: the raft log's files and entries;
+//! RocksDB's WALs, manifest and SST files; and the store's rows and records.
 //!
 //! This covers data that startup never reads, such as compacted entries, filter blocks and WAL
 //! records after a corrupt one. It continues past errors, modifies nothing and holds at most one
-//! log file in memory. [`super::check`] compares indexes with objects.
+//! raft log file in memory. [`super::check`] compares indexes with objects.
 
 mod record_file;
 mod table_file;
@@ -121,7 +121,7 @@ impl Verification {
         self.fault_count == 0
     }
 
-    /// Counts a fault and lists it, unless the list is full.
+    /// Counts a fault and lists it, unless the list is full. `NodeFiles` faults are always listed.
     pub fn add_fault(
         &mut self,
         part: Part,
@@ -350,7 +350,7 @@ fn verify_wals(
     Ok(())
 }
 
-/// Verifies the current manifest. A torn tail is a fault here, because it loses SST files.
+/// Verifies RocksDB's current manifest. A torn tail is a fault here, because it loses SST files.
 fn verify_manifest(path: &Path, report: &mut Verification) -> io::Result<()> {
     let current = path.join("CURRENT");
     let name = match fs::read_to_string(&current) {
