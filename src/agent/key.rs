@@ -96,7 +96,7 @@ impl WorkerKey {
             Some(_) => WRAPPING_KEK,
         };
         if !record.more.is_empty() || record.first.wrapping != expected {
-            // Finish an interrupted unlock key change.
+            // Finish an interrupted change of the unlock key.
             key.write(path, &[kek])?;
         }
         Ok(key)
@@ -140,7 +140,7 @@ impl WorkerKey {
         Sealer::new(DekRing::single(self.0.clone()), salt, "worker rows")
     }
 
-    /// Derives the key of one task's log. It opens nothing else, so it can be given to the shim.
+    /// Derives the key of one task's output log. It opens nothing else, so the shim may have it.
     pub(crate) fn log_key(&self, task_id: &str) -> Result<Dek, SealError> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.expose());
         let mut context = hmac::Context::with_key(&key);
@@ -260,6 +260,7 @@ mod tests {
     fn invalid_file_is_rejected_and_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
+        // Not JSON, not sealed with this KEK, an unknown wrapping, and a key that is too short.
         for content in [
             "",
             r#"{"version":1,"wrapping":"kek","key":"AAAA"}"#,

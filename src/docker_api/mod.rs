@@ -67,7 +67,6 @@ impl Api {
         self.context.node.borrow().state.clone()
     }
 
-    /// Returns a router that passes every request to [`Api::handle`].
     pub fn router(self) -> Router {
         Router::new().fallback(move |request: Request| async move { self.handle(request).await })
     }

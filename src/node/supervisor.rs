@@ -37,7 +37,7 @@ use crate::storage::quarantine::{self, Kind};
 use crate::storage::safety::EpochHistory;
 use crate::storage::state_dir::StateDir;
 
-/// The time to wait for each of two certificate renewals after removal from the group.
+/// The timeout of each renewal by which a removed member checks whether it was demoted.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(16);
 /// The delay after a renewal that failed or kept the old role, which may be about to change.
 const ROLE_SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ enum StopReason {
 
 impl Supervisor {
     /// On a worker, quarantines leftover raft data and erases the data key, the epoch history and
-    /// superseded quarantines. Data is left over if the group never confirmed this member's
+    /// `Superseded` copies. Data is left over if the group never confirmed this member's
     /// removal; it is kept because the group may lack some of it.
     pub async fn quarantine_raft_data_if_worker(&self) -> Result<(), NodeError> {
         if self.security.current().role() != Role::Worker {
@@ -234,11 +234,11 @@ impl Supervisor {
     }
 
     /// Starts and stops the manager as the role changes, until the node stops or the manager fails.
-    pub async fn run(self, mut first: Option<Manager>) -> Result<(), NodeError> {
+    pub async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         let mut recovered_addr = None;
         while self.wait_for_role(Role::Manager).await {
-            let manager = match first.take() {
+            let manager = match initial.take() {
                 Some(manager) => manager,
                 None => match self
                     .start_handling_removal(false, recovered_addr.take())
@@ -296,8 +296,8 @@ impl Supervisor {
                 }
             }
         }
-        // The node may stop before the loop has taken over the first manager.
-        if let Some(manager) = first {
+        // The node may stop before the loop has taken over the initial manager.
+        if let Some(manager) = initial {
             self.running.send_replace(None);
             manager.stop().await?;
         }

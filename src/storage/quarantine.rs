@@ -24,7 +24,7 @@ use super::state_dir::{StateDir, StateDirError, create_dir, sync_dir};
 pub const COPIES_MAX: usize = 3;
 /// The suffix of a copy that is still being filled.
 const PARTIAL_SUFFIX: &str = ".partial";
-/// The name prefix of the log copies that `--accept-log-loss` leaves in `raft/`.
+/// The name prefix of the raft log copies that `--accept-log-loss` leaves in `raft/`.
 pub(super) const CORRUPT_LOG_PREFIX: &str = "log-damaged-";
 /// The other entries of `raft/` that this program creates.
 const RAFT_ENTRIES: [&str; 7] = [
@@ -46,7 +46,7 @@ pub enum Kind {
     Raft,
     /// The identity and raft data of a removed node. The agent keeps its task records.
     Removed,
-    /// All state of a node that left while locked, or of a manager that left by force.
+    /// All state of a node that left its cluster while locked, or of a manager forced to leave.
     Node,
 }
 
@@ -344,6 +344,7 @@ mod tests {
         let copies = [Kind::Raft; COPIES_MAX + 1].map(|kind| create(&dir, kind).unwrap());
         assert_eq!(list(&dir, Kind::Raft).unwrap(), copies);
         evict_oldest(&dir, Kind::Raft).unwrap();
+        // Two copies go: the one over the limit, and one to make room for a new copy.
         assert_eq!(list(&dir, Kind::Raft).unwrap(), copies[2..]);
     }
 

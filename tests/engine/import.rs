@@ -32,7 +32,8 @@ fn wait_output(engine: &Engine, script: &str, expected: &str) {
 }
 
 /// Replaces an Engine manager with a pair (`swarmd` in front of that Engine), as the migration
-/// guide does. Also checks that the import fails while the Engine runs.
+/// guide does. Also checks that the import fails while the Engine runs. `mode` is a flag of
+/// `import-docker`, and `flags` are for `swarmd`.
 fn import(host: &Host, mut engine: Engine, mode: &str, flags: &[&str]) -> Pair {
     let mut swarmd = Swarmd::prepare_on(host, flags);
     swarmd
@@ -153,11 +154,13 @@ fn in_place_import_replaces_one_of_three_managers() {
     let pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
     // Even under an Engine leader, the host's tasks must go to its Engine instead of `swarmd`.
+    // Two lines match: the active Engine, and `swarmd`, which is drained unless it leads.
     let nodes = "docker node ls -f node.label=disk=ssd \
         --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
         grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
     wait_output(&first, nodes, "2");
-    // Only the imported member can acknowledge this write, and then only it can be elected.
+    // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
+    // down instead, only the imported member has the write and can be elected.
     second.stop();
     let list = "docker config ls --format '{{.Name}}'";
     wait_output(

@@ -45,9 +45,11 @@ impl Namespace {
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare starts");
-        let stdout = holder.stdout.as_mut().expect("a pipe");
+        let stdout = holder.stdout.as_mut().expect("stdout is piped");
         // The output of `echo` signals that the namespace exists.
-        stdout.read_exact(&mut [0]).expect("a new namespace");
+        stdout
+            .read_exact(&mut [0])
+            .expect("the namespace is created");
         Arc::new(Namespace(holder))
     }
 
@@ -87,7 +89,7 @@ impl Lan {
         }
     }
 
-    /// Attaches a new host.
+    /// Attaches a new host. The Nth is named `hostN` and has the address 192.0.2.N.
     pub fn host(&self) -> Host {
         let number = self.next_host.fetch_add(1, Ordering::Relaxed);
         let (name, ip) = (format!("host{number}"), Ipv4Addr::new(192, 0, 2, number));

@@ -9,7 +9,7 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The comment that names the following block.
 const NAME_MARKER: &str = "<!-- recipe: ";
 
-/// Extracts a document's named command blocks, in order.
+/// Extracts a document's recipes as (name, commands), in order.
 pub fn recipes(document: &str) -> Vec<(String, String)> {
     let marked = document.split(NAME_MARKER).skip(1);
     marked
@@ -38,22 +38,25 @@ pub struct BackgroundJobs {
 pub fn run(commands: &str, dir: &Path, variables: &[(&str, String)]) -> BackgroundJobs {
     use std::os::unix::process::CommandExt as _;
     let programs = Path::new(env!("CARGO_BIN_EXE_swarmd"));
-    let programs = programs.parent().expect("a directory").to_owned();
+    let programs = programs
+        .parent()
+        .expect("swarmd is in a directory")
+        .to_owned();
     let mut path: Vec<PathBuf> = vec![programs];
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     path.extend(std::env::split_paths(&inherited));
     // Use a file, because background processes would hold a pipe open.
     let log = dir.join(format!("recipe-{}.log", swarm_manager::api::ids::new_id()));
-    let file = std::fs::File::create(&log).expect("a log file");
+    let file = std::fs::File::create(&log).expect("the log file is created");
     let mut child = Command::new("bash")
         .args(["-e", "-o", "pipefail", "-c", commands])
         .current_dir(dir)
         // Lets cleanup identify the background processes.
         .env("PWD", dir)
-        .env("PATH", std::env::join_paths(path).expect("a path"))
+        .env("PATH", std::env::join_paths(path).expect("PATH is valid"))
         .envs(variables.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())
-        .stdout(file.try_clone().expect("a log file"))
+        .stdout(file.try_clone().expect("the file handle is cloned"))
         .stderr(file)
         .process_group(0)
         .spawn()

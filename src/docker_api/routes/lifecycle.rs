@@ -130,6 +130,7 @@ async fn leave(cx: &Context, force: bool) -> Result<Outcome> {
              message.",
         ));
     }
+    // Only a manager has a client.
     if !force && let Ok(client) = cx.client() {
         let (nodes, _) = client.managers_and_node_count().await.unwrap_or_default();
         let managers = nodes.iter().filter_map(|node| node.manager_status.as_ref());

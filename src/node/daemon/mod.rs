@@ -57,7 +57,6 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub struct DaemonConfig {
     /// Wait for `init` or `join` if the state directory is empty, and retry after a failure.
     pub wait_for_init: bool,
-    /// The socket of the Docker API.
     pub api_socket: Option<ApiSocket>,
     /// The socket of the Docker Engine to pair with, so that clients see the two as one node.
     pub engine_socket: Option<PathBuf>,
@@ -72,7 +71,7 @@ pub struct ApiSocket {
     pub inherited: Option<UnixListener>,
 }
 
-/// A state of the main loop; see the module's diagram. `Running` is part of `Starting` here.
+/// A state of the main loop; see the module's diagram. `Starting` also covers its `Running`.
 enum Phase {
     Inactive,
     Locked(Box<Launch>),
@@ -488,7 +487,7 @@ impl Daemon {
     }
 
     /// Serves commands until the node must stop. `on_started` is answered at once, and `on_ready`
-    /// when the node has registered and is paired.
+    /// when the node has registered and is paired with its Engine, if it has one.
     async fn while_running(
         &self,
         node: Node,
@@ -619,18 +618,15 @@ impl Daemon {
         self.finish_leave(reply, erased.map(|_| 0).map_err(Into::into))
     }
 
-    fn finish_leave(
-        &self,
-        reply: Reply,
-        tasks_left: anyhow::Result<usize>,
-    ) -> anyhow::Result<Phase> {
+    /// Answers a `leave`. `result` holds the number of tasks that could not be stopped.
+    fn finish_leave(&self, reply: Reply, result: anyhow::Result<usize>) -> anyhow::Result<Phase> {
         let node_id = self.status.send_replace(LocalNode::default()).id;
-        let outcome = tasks_left.as_ref().map(|&tasks_left| Outcome {
+        let outcome = result.as_ref().map(|&tasks_left| Outcome {
             node_id,
             tasks_left,
         });
         let _ = reply.send(outcome.map_err(|error| Error::internal(error.to_string())));
-        tasks_left?;
+        result?;
         tracing::info!("left the cluster");
         Ok(Phase::Inactive)
     }

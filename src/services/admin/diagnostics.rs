@@ -23,7 +23,7 @@ pub struct Diagnostics {
     pub member: Handle,
     /// The local store, for the autolock setting.
     pub store: Store,
-    /// The source of the split-brain alarm.
+    /// The handshake results of other managers, which reveal a split brain.
     pub directory: Arc<PeerDirectory>,
     /// `--force-new-cluster` acts only once. If it is set and has acted, this is the command that
     /// enables it again.

@@ -36,7 +36,7 @@ struct Block {
     subnet: IpNet,
     /// The part of the subnet from which addresses are assigned (`--ip-range`).
     range: IpNet,
-    owner: String,
+    owner: String, // The network's name.
 }
 
 /// The subnets and VXLAN IDs of a set of networks.
@@ -71,7 +71,7 @@ impl Usage {
 pub struct AddressSpace {
     config: NetworkConfig,
     taken: Usage,
-    /// See [`AddressSpace::avoid`].
+    /// Subnets and VXLAN IDs that may be requested, but that automatic allocation avoids.
     avoided: Usage,
     /// Name of the ingress network.
     ingress: Option<String>,
@@ -335,6 +335,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    /// Generates subnets within the last 1,024 IPv4 addresses, to provoke overlaps and overflows.
     fn subnet() -> impl Strategy<Value = Ipv4Net> {
         (0..1024_u32, 23..30_u8).prop_map(|(offset, len)| {
             Ipv4Net::new((u32::MAX - offset).into(), len)

@@ -1,12 +1,12 @@
 //! Scoped join tokens: tokens with an expiry, a use limit and node labels.
 //!
-//! Each token is a resource with a [`StoredJoinToken`] payload, so Docker Engine managers replicate
+//! Each token is a `Resource` with a [`StoredJoinToken`] payload, so Engine managers replicate
 //! it like any other object. Its text has the standard `SWMTKN` format, so unmodified nodes can
 //! join with it. The store keeps a hash of the secret and derives the resource ID from that hash,
 //! so checking a token is one lookup.
 //!
 //! A use is counted in the transaction that creates the node, so the limit is exact. Tokens become
-//! invalid when the root CA is rotated. Secrets are never stored or logged.
+//! invalid when the root CA is rotated. A token's secret is never stored or logged.
 
 use std::sync::Arc;
 
@@ -103,7 +103,6 @@ pub fn read(resource: &Resource) -> Option<StoredJoinToken> {
     records::read(resource).filter(|stored: &StoredJoinToken| stored.token.is_some())
 }
 
-/// Builds the resource for a new token.
 pub fn resource(stored: &StoredJoinToken) -> Resource {
     let id = stored.token.as_ref().map_or("", |token| &token.id);
     records::resource(id, stored)
@@ -186,7 +185,7 @@ pub(super) fn find(
     }
 }
 
-/// Deletes unreadable tokens, and those of earlier root CAs, which rotating back would revive.
+/// Deletes unreadable tokens and those of earlier root CAs, so that a rotation back revives none.
 pub(super) async fn delete_stale(store: &Store, root_hash: &str) -> Result<(), StoreError> {
     let all = store.view(|view| view.find::<Resource>(By::Kind(KIND.to_owned())))?;
     let is_stale =

@@ -33,7 +33,7 @@ struct TaskScan {
     /// Slots with a task that is running or has yet to run.
     active: HashSet<SlotKey>,
     running: HashSet<SlotKey>,
-    /// Slots in which a job has completed.
+    /// Slots with a job task that has completed.
     completed: HashSet<SlotKey>,
     /// Each group of waiting tasks: its size, and its task with the lowest slot as an example.
     waiting: HashMap<GroupKey, (u64, Arc<Task>)>,

@@ -1,4 +1,4 @@
-//! The subscriptions and listening nodes of one leadership term.
+//! Clients' subscriptions to task logs, and the agents that serve them, for one leadership term.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl Broker {
         Ok(stream)
     }
 
-    /// Runs a subscription to its end, then closes it on its nodes.
+    /// Waits for a subscription to end, then tells its nodes to stop sending logs.
     async fn supervise(self: Arc<Self>, subscription: Arc<Subscription>, selector: LogSelector) {
         let follows = subscription.follows();
         let result = tokio::select! {
@@ -262,7 +262,7 @@ impl Broker {
         Ok(messages.boxed())
     }
 
-    /// Forwards a node's batches to the subscription that the first of them names.
+    /// Forwards a node's batches of log messages to the subscription named in the first batch.
     pub async fn publish(
         &self,
         node_id: &str,
@@ -390,7 +390,7 @@ impl Drop for Listener {
     }
 }
 
-/// A node's publishing stream. Dropping it before its end marks the node as failed.
+/// A node's publishing stream. Dropping it before `close` reports the node's logs as incomplete.
 struct Publisher<'a> {
     subscription: &'a Subscription,
     node_id: &'a str,

@@ -61,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// Calls an echo service with a request whose first field has `value` in its field 99.
+    /// Calls an echo service with a request whose spec (field 1) has `value` in unknown field 99.
     async fn call(method: &str, value: u32) -> Result<(), Status> {
         let (mut spec, mut frame) = (Vec::new(), vec![0; PREFIX_BYTES]);
         uint32::encode(99, &value, &mut spec);

@@ -28,8 +28,8 @@ const LAG_ENTRIES_MAX: u64 = 5000;
 const DISK_WARNING_BYTES: u64 = 1 << 30;
 /// Backups fail below this much free space. Writes fail below 96 MiB.
 const DISK_CRITICAL_BYTES: u64 = 256 << 20;
-/// A certificate is reported once less than this share of its lifetime is left. Nodes renew while
-/// at least 20% is left.
+/// A certificate is reported once less than this share of its lifetime is left. A healthy node
+/// renews before it falls below 20%.
 const CERTIFICATE_LEFT_PERCENT: i64 = 15;
 /// Maximum advance notice of an expiry, which matters for long-lived certificates such as the root.
 const CERTIFICATE_NOTICE_SECS_MAX: i64 = 90 * DAY;

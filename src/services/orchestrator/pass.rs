@@ -1,8 +1,9 @@
 //! One pass of an orchestrator.
 //!
-//! A pass handles removed services, due starts, update steps, changed nodes, task repairs and then
-//! whole services, so that replicas are counted after failed tasks have been replaced. Each change
-//! is its own transaction within a batch, and rereads the task and service it depends on.
+//! A pass removes the tasks of deleted services, starts tasks whose delay has ended, advances
+//! updates, handles changed nodes and replaces failed tasks. It reconciles whole services last, so
+//! that the replacements count as replicas. Each change is its own transaction within a batch, and
+//! rereads the task and service it depends on.
 
 use tracing::{debug, info};
 
@@ -52,7 +53,7 @@ pub async fn run<M: ServiceMode>(
     })
 }
 
-/// Removes the tasks of deleted services.
+/// Removes the tasks of services that were just deleted, then any others found without a service.
 async fn remove_ownerless_tasks<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
@@ -205,12 +206,13 @@ impl AsRef<str> for VacantSlot<'_> {
 /// may have committed), the service is gone, or the job has started another iteration.
 pub fn create_in_slot(
     tx: &mut Tx,
-    planned: &Service,
+    earlier_copy: &Service,
     slot: u64,
     factory: &TaskFactory,
 ) -> Result<(), StoreError> {
-    let service = tx.get::<Service>(&planned.id)?;
-    let same_iteration = |service: &Service| task::iteration(service) == task::iteration(planned);
+    let service = tx.get::<Service>(&earlier_copy.id)?;
+    let same_iteration =
+        |service: &Service| task::iteration(service) == task::iteration(earlier_copy);
     let Some(service) = service.filter(|service| same_iteration(service)) else {
         return Ok(());
     };

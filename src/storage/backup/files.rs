@@ -89,7 +89,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Hashes `source` and copies it unless it is already linked. Returns its length and hash.
+    /// Hashes `source` and copies it unless it is hard-linked. Returns its length and hash.
     fn copy(
         &self,
         path: &str,

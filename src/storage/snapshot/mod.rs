@@ -43,7 +43,7 @@ use decode::Decoder;
 
 /// Target chunk size. A larger object gets a chunk of its own.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum accepted chunk size. An object fits in a log entry, so it is at most 1.5 MiB.
+/// Maximum accepted chunk size. An object fits in a raft entry, so it is at most 1.5 MiB.
 const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Free space to preserve while spooling.
 const RESERVE_BYTES: u64 = 96 * 1024 * 1024;
@@ -285,7 +285,7 @@ impl Incoming {
 
     /// Installs the accepted snapshot while reads continue. Returns its membership, or `None` if it
     /// is corrupt. Blocks until done or until `should_continue` returns false. Afterwards, reset
-    /// the log and call [`Store::finish_install`].
+    /// the raft log and call [`Store::finish_install`].
     pub fn install(
         &self,
         should_continue: &dyn Fn() -> bool,
@@ -379,7 +379,7 @@ fn rename(dir: &Path, from: &str, to: &str) -> Result<(), SnapshotError> {
 }
 
 /// Estimates the disk space needed to install the accepted snapshot, or 0 if there is none. Objects
-/// are written twice, to the WAL and to SST files, and barely compress individually.
+/// are written twice, to RocksDB's WAL and to SST files, and barely compress individually.
 pub(super) fn space_needed_to_install(dir: &StateDir) -> u64 {
     let Ok(file) = File::open(dir.raft_incoming().join(ACCEPTED)) else {
         return 0;
@@ -406,7 +406,7 @@ fn next_lengths(file: &mut impl Read) -> io::Result<Option<(u32, u32)>> {
 }
 
 /// Installs the accepted snapshot, if any, and returns its index. Call it before opening the
-/// database and log; recovery then resets the log. Blocks.
+/// database and raft log; recovery then resets that log. Blocks.
 pub fn install_at_startup(
     dir: &StateDir,
     open_active: impl FnOnce() -> Result<Option<(u64, Db)>, SnapshotError>,
@@ -569,7 +569,7 @@ fn build(
         }])?)
     };
     let mut decoder = Decoder::default();
-    // SwarmKit sends resources before the extensions that they need, so defer them. There are few.
+    // SwarmKit sends the few `Resource` objects before the extensions they need, so defer them.
     let mut resources = Vec::new();
     while let Some(chunk) = chunks.next()? {
         if !should_continue() {

@@ -7,12 +7,12 @@
 //! Index keys have two forms. The *plain* form is used in memory, by transaction overlays and for
 //! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
 //! cannot be read from the files; it supports only exact lookups. Here and in other modules, `T`
-//! stands for the table byte and `I` for the index byte.
+//! stands for the table byte and `I` for the index byte. `hash16` and `id25` give lengths in bytes.
 //!
 //! ```text
 //!                   disk form                      plain form, if different
 //! row               T id
-//! resource name     T I hash16(name) -> id         T I esc(name)
+//! Resource name     T I hash16(name) -> id         T I esc(name)
 //! string, custom    T I hash16(value) id           T I esc(value) id
 //! number            T I u32be id
 //! reference         T I (01 id25 | 02 hash16) id   T I esc(reference) id
@@ -126,7 +126,6 @@ impl Index {
     }
 }
 
-/// Encodes an object's row key.
 pub fn row(table: Table, id: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + id.len());
     key.push(table as u8);
@@ -166,7 +165,7 @@ impl KeyRef<'_> {
     }
 
     /// Returns whether the key itself is written to disk. Unique names and task names are only in
-    /// memory and in name records (see `records`). Resource names are the exception: resources can
+    /// memory and in name records (see `records`). `Resource` objects are the exception: they can
     /// end up sharing a name, so the index records which one owns it.
     pub fn has_disk_entry(&self) -> bool {
         if self.is_unique() {
@@ -403,6 +402,7 @@ mod tests {
     #[test]
     fn disk_form_hides_user_strings() {
         let disk = name("secret-host", "id1").as_ref().disk(&hasher());
+        // `T I`, the hash and the ID.
         assert_eq!(disk.len(), 2 + 16 + 3);
         assert!(disk.ends_with(b"id1"));
         assert!(!disk.windows(6).any(|w| w == b"secret"));
@@ -413,6 +413,7 @@ mod tests {
             key.as_ref().disk(&hasher())
         };
         assert!(reference(id).windows(25).any(|w| w == id.as_bytes()));
+        // `T I`, the tag, the hash and the ID.
         assert_eq!(reference("my-network").len(), 2 + 1 + 16 + 1);
         for target in [id, "my-network"] {
             assert_eq!(
@@ -446,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_ends() {
+    fn prefix_end_follows_all_keys_with_the_prefix() {
         assert_eq!(prefix_end(&[1, 2]), Some(vec![1, 3]));
         assert_eq!(prefix_end(&[1, 0xff]), Some(vec![2]));
         assert_eq!(prefix_end(&[0xff]), None);

@@ -16,7 +16,7 @@ use swarm_manager::cli::output::Row;
 use swarm_manager::cli::units::age;
 use swarm_manager::services::control::METADATA_OMIT_DATA;
 
-/// Input is truncated to this size, which the manager still rejects as too large.
+/// Reading stops at this size. It exceeds the manager's limit, so truncated data is never stored.
 const READ_BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Clone, Copy, PartialEq)]

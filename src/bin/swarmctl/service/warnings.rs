@@ -126,6 +126,7 @@ mod tests {
             order: UpdateOrder::StartFirst as i32,
             ..defaults::update_config()
         });
+        // At two per node, the six replicas fill three nodes, but not four.
         assert!(warnings(&spec, 3)[0].contains("max replicas 2"));
         assert_eq!(warnings(&spec, 4), [""; 0]);
     }

@@ -8,7 +8,7 @@ use super::*;
 use crate::identity::enroll::token::JoinToken;
 use crate::identity::pki::root_ca::RootCa as GeneratedRootCa;
 
-/// Returns a cluster with every secret field set.
+/// Returns a cluster with every confidential field set.
 fn cluster() -> Cluster {
     let root = GeneratedRootCa::generate(SystemTime::now()).unwrap();
     let key = EncryptionKey {
@@ -267,6 +267,7 @@ async fn join_tokens_rotate_independently() {
     let env = Fixture::new();
     env.put([cluster()]).await;
     let tokens = |cluster: Cluster| cluster.root_ca.unwrap().join_tokens.unwrap();
+    // Rotates the worker token, the manager token, both or neither, and returns both tokens.
     let rotate = async |worker_join_token, manager_join_token| {
         // Unlock key rotation has no effect while autolock is off.
         let rotation = KeyRotation {
@@ -311,8 +312,8 @@ async fn unlock_key_exists_only_with_autolock() {
         ..cluster()
     }])
     .await;
-    // Cases: autolock, rotation requested, new key expected.
     let mut previous_key = None;
+    // Successive updates: (autolock is on, rotation is requested, a new key is expected).
     for (autolock, manager_unlock_key, is_new) in [
         (false, true, false),
         (true, false, true),

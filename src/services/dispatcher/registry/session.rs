@@ -66,7 +66,6 @@ impl LiveSession {
         self.reason.get().copied().unwrap_or(EndReason::Stopped)
     }
 
-    /// Returns whether the session has an open stream.
     pub fn has_streams(&self) -> bool {
         self.streams.load(Ordering::Relaxed) > 0
     }
@@ -77,6 +76,7 @@ impl LiveSession {
         streams_max: usize,
     ) -> Result<OpenStream, DispatcherError> {
         let open = self.streams.fetch_add(1, Ordering::Relaxed);
+        // On failure, dropping this undoes the increment.
         let stream = OpenStream(Arc::clone(self));
         if open >= streams_max {
             return Err(DispatcherError::TooManyStreams {

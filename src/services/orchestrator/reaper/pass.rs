@@ -53,7 +53,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
         store.view(|view| -> Result<(), StoreError> {
             for (slot, plan) in plan_slots(view, slots, pass.history_limit)? {
                 over_limit.extend(plan.delete);
-                if plan.running > 1 {
+                if plan.unfinished > 1 {
                     overlapping.insert(slot.clone());
                 }
             }
@@ -117,7 +117,7 @@ fn delete_or_retain(tx: &mut Tx, id: &str, pass: &Pass) -> Result<Option<Duratio
 struct ReapPlan {
     delete: Vec<String>,
     /// Number of tasks that were skipped only because they have not finished.
-    running: usize,
+    unfinished: usize,
 }
 
 /// Plans the deletions for slots of one service.
@@ -218,7 +218,7 @@ fn plan_slot(mut tasks: Vec<Arc<Task>>, limit: usize, is_kept: impl Fn(&Task) ->
             plan.delete.push(task.id.clone());
             remaining -= 1;
         } else {
-            plan.running += 1;
+            plan.unfinished += 1;
         }
     }
     plan

@@ -271,7 +271,7 @@ fn is_ready_and_active(node: &Node) -> bool {
         && node.spec().availability == Availability::Active as i32
 }
 
-/// Merges reservations of the same kind, so that each can be checked independently.
+/// Sums generic resource reservations of the same kind, so that each can be checked independently.
 fn sum_by_kind(reservations: &[GenericResource]) -> Vec<GenericResource> {
     let mut sums: Vec<GenericResource> = Vec::new();
     for entry in reservations {

@@ -59,7 +59,7 @@ fn head_bytes(parts: &Parts) -> usize {
     uri.map_or(0, |uri| uri.as_str().len()) + headers.sum::<usize>()
 }
 
-/// Checks the declared and actual size, so an oversized message fails early.
+/// Checks the bytes received and the length in the gRPC prefix, which reveals an excess early.
 fn check_size(buffered: &[u8]) -> Result<(), Status> {
     let declared = buffered
         .get(1..PREFIX_BYTES)

@@ -209,7 +209,7 @@ fn set_mount_field(mount: &mut Mount, key: &str, value: &str) -> Option<()> {
     Some(())
 }
 
-/// Parses the name of a secret or config and the file that holds it in the task.
+/// Parses a `--secret` or `--config` value into the object's name and its file in the container.
 pub fn file_reference(text: &str) -> Result<(String, FileTarget)> {
     let mut source = String::new();
     let mut file = FileTarget {
