@@ -16,7 +16,6 @@ use super::remotes::{NoRemotes, Remote, SUCCESS_WEIGHT, SharedRemotes};
 /// Timeout for connecting, including the TLS handshake.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An error dialing a manager.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
     /// The manager's certificate is untrusted. This is fatal for a joining node, because it means

@@ -1,8 +1,8 @@
 //! The applier, the only writer of the state machine, and the bounded queue that feeds it.
 //!
-//! Entries that queued up during a write are applied as one batch. Other tasks, such as a sync, run
-//! in queue order between the entries. On a full disk the applier waits for space. Any other
-//! failure is fatal, because a member that skipped an entry would diverge from its peers.
+//! Entries that queued up during a write are applied as one batch. Other applier tasks, such as a
+//! sync, run in queue order between the entries. On a full disk the applier waits for space. Any
+//! other failure is fatal, because a member that skipped an entry would diverge from its peers.
 
 use super::config::Retention;
 use super::convert;
@@ -99,7 +99,7 @@ fn memory_bytes(entries: &[ApplyEntry]) -> u64 {
         .sum()
 }
 
-/// A unit of work for the applier; see the corresponding method of [`StateMachine`].
+/// A unit of work for the applier (not a swarm task); see the matching method of [`StateMachine`].
 pub enum Task {
     Entries(Vec<ApplyEntry>),
     BeginTerm(u64),
@@ -223,7 +223,6 @@ impl ApplyQueue {
         std::mem::replace(&mut self.applied, progress.applied) < progress.applied
     }
 
-    /// Queues committed entries.
     pub fn dispatch(&mut self, entries: Vec<ApplyEntry>) -> Result<(), Fatal> {
         let Some(last) = entries.last() else {
             return Ok(());
@@ -444,7 +443,7 @@ impl StateMachine for StoreMachine {
     }
 
     fn retention(&mut self) -> Retention {
-        // Reloading is correct both after an event and after an overflow, and both are rare.
+        // Reload if the cluster object changed or the subscription overflowed. Both are rare.
         if !matches!(self.cluster_events.try_recv(), Ok(None)) {
             (self.retention, self.cluster_events) = watch_retention(&self.store);
         }
@@ -481,7 +480,7 @@ impl StateMachine for StoreMachine {
 }
 
 /// Classifies a store error by its text, which is all that RocksDB provides. RocksDB resumes by
-/// itself after a failed flush, but not after a failed WAL append.
+/// itself after a failed flush, but not after a failed append to its WAL (a `.log` file).
 fn disk_error(error: impl ToString) -> DiskError {
     let text = error.to_string();
     if text.contains(".log: No space left") {

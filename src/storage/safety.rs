@@ -33,8 +33,8 @@ pub(crate) enum FlagState {
     Armed,
     /// The flag has acted and was given at every start since. It is ignored.
     Used,
-    /// The flag has acted and was omitted later, or a forced start has failed. A start with it is
-    /// refused, because a deliberate second use looks the same as restoring an old unit file.
+    /// The flag has acted and was omitted later, or a forced recovery failed. A start with the flag
+    /// is refused, because a deliberate second use looks the same as restoring an old unit file.
     Withdrawn,
 }
 
@@ -135,7 +135,7 @@ pub struct EpochHistory {
     epochs: Vec<u64>,
     /// The address through which the manager last joined.
     join_addr: Option<String>,
-    /// The raft ID under which the manager last ran. It must not be used with another log.
+    /// The raft ID under which the manager last ran. It must not be used with another raft log.
     last_raft_id: Option<u64>,
 }
 

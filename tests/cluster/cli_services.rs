@@ -35,6 +35,7 @@ fn misleading_input_is_rejected_or_warned_about() {
     assert_stderr(&node, typo, 0, "did you mean node.labels.zone?");
     let typo = "service update -d --constraint-add node.hostnme==a web";
     assert_stderr(&node, typo, 0, "did you mean node.hostname?");
+    // Exit code 2 is a usage error, and 1 is any other failure.
     for (line, code, expected) in [
         ("service update --env A=1 web", 2, "use --env-add"),
         ("service update -p 80 web", 2, "use --publish-add"),
@@ -217,12 +218,14 @@ fn rotation_switches_services_in_turn_and_stops_at_a_failure() {
                 &format!("service create --name {flags} --{kind} pw app"),
             );
         }
+        // `X` stands for `Secret` or `Config`.
         let template =
             "{{range .Spec.TaskTemplate.ContainerSpec.Xs}}{{.XName}}:{{.File.Name}}{{end}}";
         let inspect = format!(
             "service inspect -f '{}' a b c job",
             template.replace('X', capitalized)
         );
+        // Checks which version each of the services a, b, c and job mounts as the file `pw`.
         let assert_in_use = |versions: [&str; 4]| {
             assert_eq!(
                 run_ok(&node, &inspect),

@@ -17,9 +17,10 @@ use tonic::transport::Channel;
 const ROUNDS: usize = 200;
 /// Callers that create configs until the manager dies.
 const CALLERS: usize = 8;
-/// Per-caller limit, far more than any failpoint needs.
+/// The most configs that one caller creates, far more than any failpoint needs.
 const CREATES_MAX: usize = 5_000;
-/// A failpoint's name, the latest hit at which a round may crash, and its trigger.
+/// A failpoint's name, `max_hits` and trigger. A round crashes the Nth time that it reaches the
+/// failpoint, for an N in `1..=max_hits`.
 type Failpoint = (&'static str, usize, Trigger);
 const WRITE_POINTS: [Failpoint; 6] = [
     ("log::before_append", 150, Trigger::WritesOnly),
@@ -136,8 +137,8 @@ async fn crash_during_backup_keeps_acknowledged_writes() {
 
 /// Crashes at each of `points` in turn, with a new manager for each pass.
 async fn kill_at_each(points: &[Failpoint]) {
-    let all = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
-    let rounds = (short_or_full(all, ROUNDS) * points.len()).div_ceil(all);
+    let total_points = WRITE_POINTS.len() + ROTATION_POINTS.len() + BACKUP_POINTS.len();
+    let rounds = (short_or_full(total_points, ROUNDS) * points.len()).div_ceil(total_points);
     for first in (0..rounds).step_by(points.len()) {
         let mut target = CrashTarget::start().await;
         for (offset, point) in points.iter().enumerate() {
@@ -180,6 +181,7 @@ impl CrashTarget {
         let status = self.node.wait_exit();
         assert_eq!(
             status.signal(),
+            // SIGKILL.
             Some(9),
             "{context}: {:#?}",
             self.node.read_log()
@@ -261,7 +263,7 @@ async fn crash_during_snapshot_install_recovers() {
     }
 }
 
-/// Waits until the node has compacted its log.
+/// Waits until the node has compacted its raft log.
 fn wait_compacted(node: &Swarmd, context: &str) {
     wait_for("a compacted log", TIMEOUT, || {
         // Status is unavailable while the manager restarts.

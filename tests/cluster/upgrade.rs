@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use swarm_manager::api::types::ListNodesRequest;
 use swarm_manager::api::types::node_status::State;
 
-/// Releases, as `version:feature level`. The level rises with features that all managers must
-/// support.
+/// Releases, as `version:feature level`. A release raises the level when it adds a feature that all
+/// managers must support.
 const OLD: &str = "0.1.0:1";
 const NEW: &str = "0.2.0:2";
 const RELEASE_VARIABLE: &str = "SWARM_TEST_RELEASE";
@@ -50,6 +50,7 @@ async fn wait_for_agreement(group: &Group, levels: &mut BTreeSet<u32>) -> (u32, 
             views.extend(view(group, index).await);
         }
         levels.extend(views.iter().map(|(_, _, level)| *level));
+        // 0 means that the leader, or a member's feature level, is not known yet.
         let is_converged = |(leader, releases, _): &View| {
             *leader != 0 && releases.iter().all(|(_, _, level)| *level != 0)
         };

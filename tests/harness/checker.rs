@@ -12,7 +12,7 @@
 use super::history::{Call, Observed, Op, OpResult};
 use std::collections::{HashMap, HashSet};
 
-/// The effect of linearizing a call at some point.
+/// The effect of linearizing a call in a given state of the object.
 pub enum Effect {
     /// The call's result contradicts the state.
     Impossible,
@@ -126,7 +126,7 @@ impl Calls {
             .into_iter()
             .partition(|call| call.outcome == OpResult::Unknown);
         let mut indeterminate_writes: HashMap<Precondition, Vec<Call>> = HashMap::new();
-        let mut covered_preconditions = HashSet::new();
+        let mut preconditions_with_unobserved_write = HashSet::new();
         for call in indeterminate {
             let Some(required) = precondition(&call) else {
                 continue;
@@ -134,10 +134,11 @@ impl Calls {
             let is_relevant = match call.op {
                 Op::Create { value } | Op::Update { value, .. } => {
                     let was_observed = committed.contains(&value) || mentioned.contains(&value);
-                    was_observed || covered_preconditions.insert(required)
+                    was_observed || preconditions_with_unobserved_write.insert(required)
                 }
                 Op::Remove { incarnation } => {
-                    !removed.contains(&incarnation) && covered_preconditions.insert(required)
+                    !removed.contains(&incarnation)
+                        && preconditions_with_unobserved_write.insert(required)
                 }
                 Op::Read => false,
             };

@@ -15,7 +15,8 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts the Engine and configures `swarmd` with `--wait-for-init`, but does not start it.
+    /// Starts the Engine and configures `swarmd` with `--wait-for-init`, but does not start
+    /// `swarmd`.
     pub fn prepare(host: &Host) -> Pair {
         let engine = Engine::start_on(host);
         let mut swarmd =
@@ -75,7 +76,7 @@ pub fn spawn(node: &mut Swarmd) {
 
 /// Runs a shell script in which `docker` talks to `socket`.
 pub fn shell(socket: &Path, script: &str) -> Result<String, String> {
-    let cli = which("docker").expect("the Docker CLI");
+    let cli = which("docker").expect("the Docker CLI is installed");
     let script = format!(
         "docker() {{ timeout 120 {} \"$@\"; }}; {script}",
         cli.display()

@@ -193,7 +193,8 @@ fn work_is_bounded() {
     let context = Context::placeholder("s", labels);
     let mut expander = Expander::new(&context);
     let nested_ranges = "{{range .Service.Labels}}{{range $.Service.Labels}}{{end}}{{end}}";
-    // One expansion fits the work budget, but all share it, so a few of them exhaust it.
+    // One expansion fits the work budget, but an expander's expansions share it, so a few exhaust
+    // it.
     let mut expansions = 0;
     let error = loop {
         match expander.expand(nested_ranges) {
@@ -259,6 +260,7 @@ fn random_input_does_not_panic_or_hang() {
         "{{", "}}", " -}}", "{{- ", ".", "$", "x", "(", ")", "|", ":=", "\"", "'", "`", "\\",
         "if ", "else ", "end", "range ", "define ", "-", "0", "/*", "*/", ",", "é", "\n", " ",
     ];
+    // A linear congruential generator with a fixed seed.
     let mut rng_state = 1u64;
     for _ in 0..20_000 {
         let mut text = String::from("{{");

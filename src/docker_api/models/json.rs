@@ -152,7 +152,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Implements [`Fields`] from a table. The optional closure writes members that need code.
+/// Implements [`Fields`] from a table. The optional closure writes any further members.
 macro_rules! output {
     ($type:ty { $($key:literal => $field:ident $(: $codec:ident)?),* $(,)? }
      $(write |$this:ident, $w:ident| $write:block)?) => {
@@ -241,7 +241,7 @@ impl<T: ToJson> Codec<T> for Nullable {
     }
 }
 
-/// A message that is written with default values when absent.
+/// A protobuf message that is written with default values when absent.
 pub struct OrDefault;
 
 impl<T: ToJson + Default> Codec<Option<T>> for OrDefault {
@@ -253,7 +253,7 @@ impl<T: ToJson + Default> Codec<Option<T>> for OrDefault {
     }
 }
 
-/// A message whose members appear in the enclosing object. The key is unused.
+/// A protobuf message whose members appear in the enclosing object. The key is unused.
 pub struct Inline;
 
 impl<T: Fields + Default> Codec<Option<T>> for Inline {

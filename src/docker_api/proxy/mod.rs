@@ -49,7 +49,7 @@ async fn route(backends: &Backends, request: Request) -> Result<Response> {
         ("GET", "version", "") => system::version(backends, &uri.to_string()).await,
         ("GET", "info", "") => system::info(backends, &uri.to_string()).await,
         ("GET", "events", "") => events::stream(backends, request).await,
-        // Only a manager has a channel. On other nodes the Engine serves networks alone.
+        // Only a manager has a Control API channel. Elsewhere the Engine alone serves networks.
         (_, "networks", _) if backends.api.state().channel().is_ok() => {
             networks::route(backends, rest, request).await
         }

@@ -16,8 +16,8 @@ const DIVERGED: LogPosition = LogPosition {
     term: u64::MAX,
 };
 
-/// A filter that keeps a member which lost acknowledged entries from electing a leader without
-/// them.
+/// A message filter for a member that has lost acknowledged entries. It keeps the member from
+/// helping to elect a leader that lacks them.
 ///
 /// The member was part of the quorum for those entries. Together with members that never had them,
 /// it could now form a quorum that lacks them. The restriction survives restarts, and ends when the
@@ -73,7 +73,7 @@ impl RollbackGuard {
         }
     }
 
-    /// Adds the term starts to a snapshot message, in a field that raft leaves unused there.
+    /// Puts `term_starts` in a snapshot message's `context`, which raft leaves unused.
     pub fn attach_term_starts(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             message.context = serde_json::json!(*self.term_starts).to_string().into();
@@ -84,7 +84,7 @@ impl RollbackGuard {
         self.term_starts.clone()
     }
 
-    /// Isolates this member if a peer's term starts contradict its committed entries.
+    /// Isolates this member if a peer's `TermStarts` contradict its committed entries.
     pub fn check_history<L: LogStore>(&mut self, starts: &TermStarts, raft: &Raft<LogView<L>>) {
         if starts.iter().any(|(term, index)| {
             term_conflicts(raft, *index, *term) || self.rules_out(*index, *term)
@@ -93,7 +93,7 @@ impl RollbackGuard {
         }
     }
 
-    /// Returns whether the term starts, which outlive compaction, rule out a committed entry with
+    /// Returns whether `term_starts`, which outlives compaction, rules out a committed entry with
     /// this index and term. Terms never decrease along a log.
     fn rules_out(&self, index: u64, term: u64) -> bool {
         self.term_starts.iter().any(|(&local, &start)| {
@@ -116,7 +116,7 @@ impl RollbackGuard {
                 }
             }
             MessageType::MsgSnapshot => {
-                // Engines and version 0.1 send no term starts.
+                // Engines and version 0.1 send no `TermStarts`.
                 let mut starts: TermStarts =
                     serde_json::from_slice(&message.context).unwrap_or_default();
                 let metadata = message.get_snapshot().get_metadata();
@@ -259,6 +259,7 @@ mod tests {
             commit: 20,
             ..Message::default()
         };
+        // The member had acknowledged index 20, but its log now ends at 10.
         assert!(!guard.allows(&heartbeat, 10, now));
         for (index, log_term, allowed) in [(30, 2, false), (19, 3, false), (20, 3, true)] {
             let vote = Message {

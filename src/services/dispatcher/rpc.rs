@@ -93,8 +93,8 @@ impl ActiveTerm {
     }
 }
 
-/// Truncates the messages of an oversized status, which may quote the task's spec. A rejection
-/// would end the node's session, and the agent would send the same status in every new session.
+/// Truncates the messages of an oversized status, which may quote the task's spec. Rejecting it
+/// would end the node's session, and the agent would resend it in every new session.
 fn truncate_messages(status: &mut TaskStatus) {
     if status.encoded_len() <= STATUS_BYTES_MAX {
         return;

@@ -74,7 +74,7 @@ pub enum WireError {
 
 type Result<T> = std::result::Result<T, WireError>;
 
-/// The cluster's gossip keys. As in the Engine, the second oldest encrypts and all decrypt.
+/// The cluster's gossip keys. As in the Engine, the second oldest encrypts and any may decrypt.
 pub struct Keyring(Vec<LessSafeKey>);
 
 impl Keyring {
@@ -213,7 +213,7 @@ pub struct Alive {
     pub vsn: Bytes,
 }
 
-/// A member's health. Within one incarnation the later variant wins.
+/// A member's health. Between reports of the same incarnation, the worse health wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     Alive = 0,
@@ -228,7 +228,7 @@ pub struct PushPull {
     pub networks: NetworkState,
 }
 
-/// The networks that each member has joined, as known to `node_name`.
+/// The overlay networks that each member has joined, as known to `node_name`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NetworkState {
     #[prost(uint64, tag = "1")]
@@ -252,7 +252,7 @@ pub struct NetworkEntry {
     pub leaving: bool,
 }
 
-/// A member joining or leaving a network, or the cluster if `network_id` is empty.
+/// A member joining or leaving an overlay network, or the cluster if `network_id` is empty.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Event {
     #[prost(int32, tag = "1")]

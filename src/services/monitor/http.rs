@@ -196,7 +196,7 @@ async fn status(State(collector): State<Weak<Collector>>) -> Result<Response, Un
     Ok(([(header::CONTENT_TYPE, "application/json")], json).into_response())
 }
 
-/// Rejects other Host headers, to prevent DNS rebinding. Also adds security headers.
+/// Rejects a non-loopback Host header, to prevent DNS rebinding. Also adds security headers.
 async fn require_loopback_host(request: Request, next: Next) -> Response {
     let host = request
         .headers()

@@ -64,8 +64,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum streams per connection. A follower forwards all its agents over one connection.
 const STREAMS_MAX: u32 = 65_536;
-/// Maximum requests that were cancelled before being accepted, above which the connection is
-/// closed. Many agents behind one follower may time out together.
+/// A connection is closed if more requests than this are cancelled before the server accepts them.
+/// Many agents behind one follower may time out together.
 const PENDING_RESETS_MAX: usize = 1024;
 /// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;

@@ -1,9 +1,9 @@
 //! Shared resource limits with a per-caller cap.
 //!
 //! No caller may hold more than a quarter of a quota, so a faulty or compromised node cannot lock
-//! out the others. Managers are capped too, because a removed manager still has its certificate.
-//! A follower that forwards for many nodes stays below its cap, because it sends complete requests,
-//! which hold a permit only briefly. The control socket has no per-caller cap.
+//! out the others. Managers are capped too, because a removed manager still has its certificate. A
+//! follower that forwards for many nodes stays below its cap, because it sends only fully received
+//! requests, which hold a permit briefly. The control socket has no per-caller cap.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

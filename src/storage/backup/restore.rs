@@ -21,7 +21,7 @@ use crate::storage::state_dir::{self, StateDir};
 const STAGING: &str = ".restoring";
 /// Present in the root of an otherwise empty file system.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Space for an empty log and the working files of RocksDB and raft-engine.
+/// Space for an empty raft log and the working files of RocksDB and raft-engine.
 const OVERHEAD_BYTES: u64 = 32 << 20;
 /// The top-level entries of a restored directory.
 const TOP_LEVEL_NAMES: [&str; 3] = ["certificates", "state.json", "raft"];
@@ -168,7 +168,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
     Ok(())
 }
 
-/// Creates a log that starts after the applied index and is marked as restored.
+/// Creates a raft log that starts after the applied index and is marked as restored.
 fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
     let (label, manifest) = (backup.label(), backup.manifest());
     let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
@@ -223,7 +223,7 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     Ok(())
 }
 
-/// Moves the staged entries into the target, rolling back on error.
+/// Moves the staged files and directories into the target, rolling back on error.
 fn move_into_place(staging: &Path, target: &Path) -> Result<(), BackupError> {
     let mut moved = Vec::new();
     for name in TOP_LEVEL_NAMES {

@@ -101,7 +101,7 @@ struct Checksum {
     hashes: u128,
 }
 
-/// Family, table number, number of the index or record kind.
+/// The column family, the table number, and the number of the index or record kind.
 type IndexId = (ColumnFamily, u8, u8);
 
 fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
@@ -109,8 +109,8 @@ fn index_id(family: ColumnFamily, key: &[u8]) -> IndexId {
     (family, byte_at(0), byte_at(1))
 }
 
-/// The resource name index. SwarmKit does not check names on resource updates, so two resources may
-/// share a name, and either or neither may be the recorded owner.
+/// The name index of `Resource` objects. SwarmKit does not check their names on update, so two may
+/// share a name, and the index may point to either or neither.
 const RESOURCE_NAMES: IndexId = (ColumnFamily::Uniq, Table::Resource as u8, Index::Name as u8);
 
 /// The derived data, either as computed from the objects or as stored.
@@ -133,7 +133,7 @@ impl Store {
     }
 }
 
-/// Checks a database snapshot.
+/// Checks all derived data in a database view against its objects.
 pub fn check(view: &View) -> Result<Report, StoreError> {
     let empty = DerivedData::default();
     let mut report = Report::default();

@@ -27,7 +27,7 @@ fn config(id: &str, bytes: usize) -> Config {
     }
 }
 
-/// Creates a store with tasks and configs, one of them larger than a chunk.
+/// Creates a store with 400 tasks and 400 configs. One config is larger than a snapshot chunk.
 async fn populated_store() -> TestStore {
     let store = TestStore::new();
     for round in 0..20 {
@@ -63,7 +63,7 @@ fn open_stores(dir: &StateDir) -> RaftStores {
     RaftStores::open(dir, &ring(), &RaftStoreOptions::default()).unwrap()
 }
 
-/// Creates a state directory with an empty database and a log that has a member identity.
+/// Creates a state directory with an empty database and a raft log that has a member identity.
 fn empty_member() -> (TempDir, Arc<StateDir>) {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = Arc::new(StateDir::open(dir.path().join("state")).unwrap());
@@ -82,7 +82,7 @@ fn empty_member() -> (TempDir, Arc<StateDir>) {
     (dir, state_dir)
 }
 
-/// Spools a snapshot into a member's directory.
+/// Writes a snapshot to a member's spool file, as a transfer does, without accepting it.
 fn receive(state_dir: &Arc<StateDir>, outgoing: &OutgoingSnapshot) -> Incoming {
     let stores = open_stores(state_dir);
     let incoming = Incoming::new(state_dir.clone(), Store::open(stores.db.clone()).unwrap());
@@ -193,7 +193,7 @@ async fn snapshot_round_trips() {
     };
     let spooled = fs::read(state_dir.raft_incoming().join(RECEIVED)).unwrap();
     let spool_contains = |text: &[u8]| spooled.windows(text.len()).any(|window| window == text);
-    assert!(!spool_contains(b"name-c0000"), "the spool is not encrypted");
+    assert!(!spool_contains(b"name-c0000"), "plaintext in the spool");
     assert!(incoming.accept(1000, 3).unwrap());
     drop(incoming);
 
@@ -227,6 +227,7 @@ async fn large_snapshot_at_a_low_raft_index_is_installed() {
     store.update(create).await.unwrap();
     let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let metadata = outgoing.metadata();
+    // The test store's index advances by 3 per entry.
     assert_eq!((metadata.index(), metadata.term()), (3, 1));
     let (_dir, state_dir) = empty_member();
     let incoming = receive(&state_dir, &outgoing);
@@ -291,6 +292,7 @@ async fn online_install_publishes_the_difference() {
     assert!(incoming.accept(1000, 3).unwrap());
 
     let mut events = store.watch(&[Interest::Table(Table::Config)]);
+    // The closure is `should_continue`.
     let interrupted = incoming.install(&|| false);
     assert!(matches!(interrupted, Err(SnapshotError::Interrupted)));
     store.view(|before| {
@@ -437,8 +439,9 @@ async fn chunks_may_be_split_anywhere() {
     let membership = apply_membership(&store);
     let outgoing = OutgoingSnapshot::from_store(&store).unwrap();
     let (bytes, _) = concat_chunks(&outgoing);
-    // Re-encode as SwarmKit does, with a single store field.
+    // Re-encode as SwarmKit does, with all objects in one occurrence of the `store` field.
     let encoded = Snapshot::decode(bytes.as_slice()).unwrap().encode_to_vec();
+    // Chunks smaller than one config, chunks of many objects, and one chunk for everything.
     for size in [997, 100_003, 4 * 1024 * 1024] {
         let (_dir, state_dir) = empty_member();
         receive_in_chunks(&state_dir, &outgoing, &encoded, size);
@@ -462,7 +465,7 @@ async fn chunks_may_be_split_anywhere() {
     }
 }
 
-/// SwarmKit encodes resources before the extensions that register their kinds.
+/// SwarmKit encodes `Resource` objects before the extensions that register their kinds.
 #[tokio::test]
 async fn resources_may_come_before_their_extension() {
     let store = TestStore::new();
@@ -550,6 +553,7 @@ fn objects_with_unknown_fields() -> [(Table, Bytes); 2] {
     append_unknown_fields(&mut spec);
     let mut config = Vec::new();
     append_unknown_fields(&mut config);
+    // Field 3 is `Config.spec`.
     encode_key(3, WireType::LengthDelimited, &mut config);
     encode_varint(spec.len() as u64, &mut config);
     config.extend(spec);

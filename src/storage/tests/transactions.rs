@@ -143,6 +143,8 @@ async fn read_only_results_wait_for_pending_transactions() {
         store.lose_leadership();
     };
     let (duplicate, ()) = tokio::join!(biased; duplicate, lose_leadership);
+    // The create was proposed, so its outcome is unknown (`LostLeadership`). The duplicate was not,
+    // so it is safe to retry (`NotLeader`).
     let propose_error = |error: &StoreError| match error {
         StoreError::Propose(error) => error.clone(),
         error => panic!("{error}"),
@@ -180,6 +182,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
     let corrupt = Target::Service(service("corrupt", "corrupt"));
     entries.push(entry(local_entry.index + 1, [(REMOVE, corrupt)]));
     assert!(matches!(store.apply(entries), Err(StoreError::Disk(..))));
+    // The local transaction is still pending.
     assert_eq!(store.pending().0, 1);
     store.end_term(ProposeError::DiskFull("full".into()));
     assert!(matches!(
@@ -190,6 +193,7 @@ async fn failed_apply_changes_nothing_and_can_be_retried() {
 
     store.apply(vec![local_entry]).unwrap();
     store.release();
+    // Lead again, in raft term 3.
     store.lead(3);
     let updated = store
         .update::<_, StoreError>(|tx| {

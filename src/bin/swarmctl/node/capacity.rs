@@ -1,4 +1,4 @@
-//! The resource summary of `node inspect`.
+//! The CPU and memory summary of `node inspect`.
 
 use std::cmp::Reverse;
 

@@ -1,7 +1,7 @@
 //! Offline backup of a stopped node.
 //!
-//! The state directory is only read. The database is copied to the destination and unapplied log
-//! entries are replayed into the copy, because after a power loss they may include acknowledged
+//! The state directory is only read. The database is copied to the destination and unapplied raft
+//! log entries are replayed into the copy, because after a power loss they may include acknowledged
 //! writes.
 
 use std::fs;
@@ -131,7 +131,7 @@ fn source_info(
             log_left_out: stores.status.is_err(),
         });
     }
-    // Without the log, only the cluster ID and node ID are known, from the certificate.
+    // Without the raft log, only the cluster ID and node ID are known, from the certificate.
     let path = dir.certificates().join("swarm-node.crt");
     let failed = |reason: String| {
         BackupFailure::Unusable(format!("cannot read {}: {reason}", path.display()))

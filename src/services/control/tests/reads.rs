@@ -182,7 +182,7 @@ async fn volume_creation_is_unimplemented() {
     );
 }
 
-/// An error such as NotFound is a read of the state, so it must be linearizable.
+/// An error such as NotFound reveals the store's state, so it must be linearizable like a read.
 #[tokio::test]
 async fn deposed_leader_returns_no_state_dependent_errors() {
     let env = Fixture::new();
@@ -193,6 +193,7 @@ async fn deposed_leader_returns_no_state_dependent_errors() {
     };
     let rejected = Control::remove_task(&env.control, remove()).await;
     assert_eq!(rejected.unwrap_err().code(), tonic::Code::NotFound);
+    // The manager can no longer confirm that it is the leader.
     *env.group.read_from.lock() = Ok(ReadFrom::Local);
     let rejected = Control::remove_task(&env.control, remove()).await;
     let rejected = rejected.unwrap_err();

@@ -142,6 +142,7 @@ mod tests {
             state: UpdateState::RollbackStarted as i32,
             ..UpdateStatus::default()
         });
+        // The rollback's parallelism is 0, which means all 7 slots at once.
         assert_eq!(Policy::of(&service, 7).parallelism, 7);
     }
 

@@ -1,4 +1,4 @@
-//! Commits that race with other changes to the store.
+//! Commits of scheduling decisions that race with other changes to the store.
 
 use std::sync::Arc;
 
@@ -55,7 +55,8 @@ fn stored(store: &TestStore, id: &str) -> Arc<Task> {
         .expect("task")
 }
 
-/// Creates one node and one pending task, in both the store and the scheduler's `State`.
+/// Creates node `n1` with 4 CPUs and a pending task `t` that reserves 1 CPU, in both the store and
+/// the scheduler's `State`.
 async fn one_node_and_task() -> (TestStore, State) {
     let store = TestStore::new();
     upsert(&store, node("n1", 4, &[])).await;
@@ -107,14 +108,14 @@ async fn decision_for_drained_node_is_rejected() {
 
     // Once the scheduler sees the drain, it writes the reason to the task's status. It places the
     // task when the node is active again.
-    state.observe_node(&Arc::new(drained), false);
+    state.observe_node(&Arc::new(drained), /* removed */ false);
     let results = schedule_and_commit(&store, &mut state).await;
     undo_rejected(&mut state, results);
     let reason = "no suitable node (1 node not available for new tasks)";
     assert_eq!(stored(&store, "t").status.as_ref().unwrap().err, reason);
     let reactivated = node("n1", 4, &[]);
     upsert(&store, reactivated.clone()).await;
-    state.observe_node(&Arc::new(reactivated), false);
+    state.observe_node(&Arc::new(reactivated), /* removed */ false);
     schedule_and_commit(&store, &mut state).await;
     assert_eq!(observed_state(&stored(&store, "t")), ASSIGNED);
 }
@@ -164,9 +165,9 @@ async fn same_pending_reason_is_written_once() {
     );
 }
 
-/// A new term can start before the previous term's load has finished.
+/// A leadership term can start while the previous one's scheduler is still loading its state.
 #[tokio::test]
-async fn old_term_does_not_affect_successor() {
+async fn old_leadership_term_does_not_affect_successor() {
     let (store, _) = one_node_and_task().await;
     let shared = SchedulerView::default();
     let mut old = SchedulerLoop::with_view(shared.clone());

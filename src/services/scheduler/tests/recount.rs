@@ -31,6 +31,7 @@ enum Step {
     CreateTask {
         service: u8,
         cpus: u8,
+        /// Whether the task publishes host port 80.
         port: bool,
         /// Units of a generic resource to reserve.
         generic: u8,
@@ -46,7 +47,7 @@ enum Step {
     },
     UnassignTask(u8),
     DeleteTask(u8),
-    /// Delivers the next changes to the scheduler.
+    /// Delivers this many store changes to the scheduler.
     Deliver(u8),
     /// Runs a scheduling pass and commits its decisions.
     Pass,
@@ -242,7 +243,7 @@ impl FakeStore {
             state.observe_task(task, now);
         }
         for node in self.nodes.values() {
-            state.observe_node(node, false);
+            state.observe_node(node, /* removed */ false);
         }
         state
     }
@@ -261,7 +262,7 @@ fn host_port() -> Endpoint {
 
 fn observe_services(state: &mut State) {
     for id in ["s0", "s1", "s2"] {
-        state.observe_service(&objects::service(id), false);
+        state.observe_service(&objects::service(id), /* removed */ false);
     }
 }
 
@@ -357,7 +358,7 @@ proptest! {
             store.apply(&Step::Pass, &mut state, now);
             store.deliver(usize::MAX, &mut state, now);
             for (id, (reserved, capacity)) in reserved_and_total_cpu(&store) {
-                let index = state.nodes.find(&id).expect("a known node");
+                let index = state.nodes.find(&id).expect("the scheduler knows the node");
                 let free = state.nodes.info(index).map(|info| info.nano_cpus_left());
                 prop_assert_eq!(free, Some(i128::from(capacity) - i128::from(reserved)));
                 let grew = before.get(&id).is_some_and(|(before, _)| *before < reserved);

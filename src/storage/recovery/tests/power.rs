@@ -1,4 +1,5 @@
-//! Simulated power loss: the unsynced part of the WAL may be lost and the last log write torn.
+//! Simulated power loss: the unsynced part of RocksDB's WAL may be lost, and the last write to the
+//! raft log may be torn.
 
 use super::*;
 use crate::storage::tests::support::scaled;
@@ -8,11 +9,11 @@ fn set_len(path: &Path, bytes: u64) {
     file.set_len(bytes).unwrap();
 }
 
-/// Returns the relative path and length of the newest WAL file.
+/// Returns the relative path and length of RocksDB's newest WAL file.
 fn newest_wal(path: &Path) -> (PathBuf, u64) {
     let files = fs::read_dir(path.join("raft/db/1")).unwrap();
-    let logs = files.map(|file| file.unwrap().path());
-    let newest = logs.filter(|path| path.extension().is_some_and(|e| e == "log"));
+    let paths = files.map(|file| file.unwrap().path());
+    let newest = paths.filter(|path| path.extension().is_some_and(|e| e == "log"));
     let newest = newest.max().unwrap();
     let bytes = fs::metadata(&newest).unwrap().len();
     let name = newest.strip_prefix(path).unwrap().to_owned();
@@ -20,7 +21,7 @@ fn newest_wal(path: &Path) -> (PathBuf, u64) {
 }
 
 /// Cuts power repeatedly between writes, flushes, compactions and purges. Each restart must find
-/// all acknowledged entries and no gap between the database and the log.
+/// all acknowledged entries and no gap between the database and the raft log.
 #[test]
 fn power_loss_never_requires_repair() {
     let temp = TempDir::new().unwrap();
@@ -54,8 +55,10 @@ fn power_loss_never_requires_repair() {
         apply(&stores, last + 1);
 
         let file = location.file.strip_prefix(temp.path()).unwrap();
+        // In the copy, keep only the first bytes of that entry's write to the raft log.
         let written = random.random_range(0..200);
         set_len(&copy.path().join(file), location.offset + written);
+        // Also drop a random amount of the unsynced tail of RocksDB's WAL.
         let (name, bytes) = newest_wal(copy.path());
         let synced_bytes = if name == synced_wal.0 {
             synced_wal.1
