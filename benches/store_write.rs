@@ -48,6 +48,7 @@ impl Default for Stats {
             objects: 0,
             elapsed: Duration::ZERO,
             cpu: Duration::ZERO,
+            // Three significant digits.
             latencies_us: Histogram::new(3).expect("valid precision"),
         }
     }
@@ -171,8 +172,8 @@ impl Writer {
     }
 }
 
-/// Performs `writes` writes from `callers` tasks and returns the elapsed time. Adds the latency of
-/// each write to `latencies_us`.
+/// Performs `writes` writes from `callers` tokio tasks and returns the elapsed time. Adds the
+/// latency of each write to `latencies_us`.
 async fn run(
     writer: &Writer,
     callers: u64,

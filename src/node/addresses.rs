@@ -323,6 +323,7 @@ mod tests {
             ("10.0.0.5:1", "10.1.0.5", false),
             ("10.0.0.5:1", "127.0.0.1", false),
             ("127.0.0.1:1", "192.0.2.1", false),
+            // Forwarding is assumed: from an address that is not local, or from another port.
             ("10.0.0.5:1", "192.0.2.1", true),
             ("127.0.0.1:1", "10.0.0.5:2", true),
         ] {

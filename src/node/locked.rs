@@ -49,8 +49,8 @@ const LOCKED_MESSAGE: &str =
 /// The time allowed for in-flight responses at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the directory holds any part of a node. A key may exist without its certificate
-/// after a crash.
+/// Returns whether the directory holds a node's certificate, key or raft data. A key may exist
+/// without its certificate after a crash.
 pub(super) fn has_node(dir: &StateDir) -> bool {
     has_certificate(dir.path()) || key_path(dir.path()).exists() || dir.has_raft_data()
 }
@@ -93,7 +93,7 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
 }
 
 /// Erases a stopped node after a forced leave. A manager may hold the last copy of the cluster's
-/// state, and a locked node's key may be found later, so in both cases the state is quarantined and
+/// state, and a lost unlock key may be found later, so in both cases the state is quarantined and
 /// its new path is returned. Blocks.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
     let path = (dir.has_raft_data() || is_locked(dir))
@@ -450,6 +450,7 @@ mod tests {
                     // The cluster rotates its key even if this node's last change was interrupted.
                     previous = key_file.kek();
                     let key = format!("key {step}");
+                    // An empty key turns autolock off.
                     let key = if random.random_bool(0.3) { "" } else { &key };
                     files.kek = Kek::new(key.as_bytes(), step);
                 }

@@ -250,7 +250,7 @@ impl<L: LogStore> LogView<L> {
         self.applied = applied;
     }
 
-    /// Sets whether reads of entries to apply return nothing. Reads for peers are unaffected.
+    /// Sets whether raft-rs is denied committed entries to apply. Replication is unaffected.
     pub fn withhold_committed(&mut self, withhold: bool) {
         self.withhold_committed = withhold;
     }
@@ -355,9 +355,9 @@ impl<L: LogStore> LogView<L> {
         self.log.entries(low, high.min(cached_from), bytes_max)
     }
 
-    /// Saves the error of a read from `index` for `take_corruption`, so that a compaction follows.
-    /// Returns it instead if the disk is full or that entry is unapplied. If the corrupt entry is a
-    /// later one, the read may fail again after the compaction.
+    /// Saves the error of a read that started at `index` for `take_corruption`, which leads to a
+    /// compaction. Returns the error instead if the disk is full or `index` is unapplied. If a
+    /// later entry is the corrupt one, the read may fail again after the compaction.
     fn schedule_repair(&self, index: u64, error: DiskError) -> Result<(), DiskError> {
         match error {
             DiskError::Broken(text) if index <= self.applied => {
@@ -536,7 +536,6 @@ impl Cache {
     }
 }
 
-/// Returns the memory used by an entry, in bytes.
 pub fn entry_memory_bytes(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }

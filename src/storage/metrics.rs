@@ -89,7 +89,6 @@ pub fn registered<T>(metric: prometheus::Result<T>) -> Option<T> {
         .ok()
 }
 
-/// Records one duration.
 pub fn observe(histogram: &LatencyHistogram, duration: Duration) {
     if let Some(histogram) = &**histogram {
         histogram.observe(duration.as_secs_f64());

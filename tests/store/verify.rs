@@ -14,7 +14,7 @@ use swarm_manager::storage::inspect::Inspection;
 use swarm_manager::storage::inspect::verify::{Part, Verification};
 use swarm_manager::storage::state_dir::StateDir;
 
-/// Creates a stopped member with SST files, a WAL and a partly compacted log.
+/// Creates a stopped member with SST files, a RocksDB WAL and a partly compacted raft log.
 fn create_member(dir: &Path) -> DekRing {
     let dir = StateDir::open(dir).expect("open state dir");
     let ring = create_node_key(&dir, None);
@@ -113,7 +113,7 @@ fn flipped_bit_in_any_file_is_found() {
     };
     assert!(has_file(".sst") && has_file(".log") && has_file(".raftlog"));
     let mut rng = StdRng::seed_from_u64(7);
-    let mut noted_only = 0;
+    let mut seen_as_torn = 0;
     let rounds = scaled(50);
     for (file, used) in &files {
         let content = fs::read(file).expect("read file");
@@ -126,16 +126,19 @@ fn flipped_bit_in_any_file_is_found() {
             match verify(temp.path(), &ring) {
                 Ok(found) if !found.is_clean() => {}
                 // A flip in a file's last write is indistinguishable from a torn write.
-                Ok(found) if !found.notes.is_empty() => noted_only += 1,
+                Ok(found) if !found.notes.is_empty() => seen_as_torn += 1,
                 Ok(found) => panic!("{location}: not found: {found:?}"),
                 Err(error) => assert!(error.contains("raft"), "{location}: {error}"),
             }
         }
         fs::write(file, content).expect("write file");
     }
-    let all = files.len() as u64 * rounds;
+    let flips = files.len() as u64 * rounds;
     // At most one flip in ten may pass as a torn write.
-    assert!(noted_only * 10 <= all, "{noted_only} of {all} only noted");
+    assert!(
+        seen_as_torn * 10 <= flips,
+        "{seen_as_torn} of {flips} flips were taken for torn writes"
+    );
     assert!(verify(temp.path(), &ring).expect("verify").is_clean());
 }
 
@@ -149,14 +152,14 @@ fn each_corrupt_file_is_reported() {
         fs::write(file, content).expect("write file");
     };
     let files = checksummed_files(temp.path());
-    let mut tables: Vec<_> = files
+    let mut sst_files: Vec<_> = files
         .iter()
         .filter(|(file, _)| path_text(file).ends_with(".sst"))
         .collect();
     // The largest files hold objects.
-    tables.sort_by_key(|(_, used)| **used);
-    // Corrupt two SST files and a compacted log entry.
-    let [.., (first, _), (last, _)] = tables[..] else {
+    sst_files.sort_by_key(|(_, used)| **used);
+    // Corrupt two SST files and a raft log entry that is compacted but still in its file.
+    let [.., (first, _), (last, _)] = sst_files[..] else {
         panic!("fewer than two SST files");
     };
     for file in [first, last] {

@@ -417,8 +417,8 @@ impl Roots {
         })
     }
 
-    /// Runs `verify_path` as of `now`. While that reports an expired certificate, retries as of the
-    /// expiry time of the bundle's next certificate that expired earlier.
+    /// Runs `verify_path` as of `now`. If that reports an expired certificate, retries as of each
+    /// successively earlier expiry time, in bundle order.
     fn verify_allowing_expired(
         &self,
         bundle: &[Certificate],

@@ -33,7 +33,7 @@ pub struct Survivor {
     pub last_term: u64,
     /// The known commit index.
     pub commit: u64,
-    /// The number of the best survivor's entries that this one lacks.
+    /// The number of the best survivor's entries that a recovery from this one would lose.
     pub loses: u64,
 }
 
@@ -117,7 +117,7 @@ impl RecoveryPlan {
                 loses: 0,
             });
         }
-        // Reversed so that the first of equal logs wins.
+        // `max_by_key` returns the last maximum, so reverse to prefer the first survivor in a tie.
         let positions = (0..summaries.len()).rev();
         let most_recent =
             positions.max_by_key(|at| (summaries[*at].last_term, summaries[*at].last));

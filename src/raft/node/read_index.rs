@@ -22,7 +22,7 @@ pub(super) struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Starts a round and returns its raft-rs context, unless `readers` is empty or is rejected.
+    /// Starts a round and returns its raft-rs context. `None` if `readers` is empty or was failed.
     pub fn begin_round(&mut self, readers: Vec<Reader>, is_leader: bool) -> Option<Vec<u8>> {
         if readers.is_empty() || !is_leader {
             respond(readers, &Err(ProposeError::LostLeadership));

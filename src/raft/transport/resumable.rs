@@ -183,7 +183,8 @@ pub(super) struct PartialSnapshot {
     spool: Spool,
 }
 
-/// The one transfer that a member receives at a time. The lock also guards the spool file.
+/// The transfer being received; a member accepts one at a time. The lock also guards the spool
+/// file.
 pub(super) type ReceiveSlot = Mutex<Option<PartialSnapshot>>;
 
 /// Stores a chunk. The first chunk of a transfer replaces any other transfer.

@@ -156,6 +156,7 @@ mod tests {
 
     #[test]
     fn takes_one_per_interval_and_prunes_oldest() {
+        // Arguments: applied index, (newest checkpoint's index, checkpoint count), has disk space.
         assert_eq!(next_step(POLICY, 99, (None, 0), true), Step::Nothing);
         assert_eq!(next_step(POLICY, 100, (None, 0), true), Step::Create);
         assert_eq!(next_step(POLICY, 199, (Some(100), 1), true), Step::Nothing);
@@ -174,11 +175,14 @@ mod tests {
             Step::KeepNewest(0)
         );
         assert_eq!(next_step(disabled, 1000, (None, 0), true), Step::Nothing);
-        let never = Policy {
+        let zero_interval = Policy {
             interval: 0,
             ..POLICY
         };
-        assert_eq!(next_step(never, 1000, (Some(300), 1), true), Step::Nothing);
+        assert_eq!(
+            next_step(zero_interval, 1000, (Some(300), 1), true),
+            Step::Nothing
+        );
     }
 
     #[test]

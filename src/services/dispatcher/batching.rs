@@ -1,9 +1,9 @@
 //! Batching of stream events, and backpressure on the messages to agents.
 //!
 //! Every message causes status reports, which compete with heartbeats for the runtime. All streams
-//! of a term therefore share one [`Pacer`]. Under light load a message is sent almost immediately.
-//! Under heavy load each stream waits in a queue and accumulates events, so messages become fewer
-//! and larger.
+//! of a leadership term therefore share one [`Pacer`]. Under light load a message is sent almost
+//! immediately. Under heavy load each stream waits in a queue and accumulates events, so messages
+//! become fewer and larger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Pacer {
         }
     }
 
-    /// Waits until a message may be sent. At most one message per other stream goes first.
+    /// Waits until a message may be sent. Each other stream may send at most one before it.
     async fn wait(mut self) {
         let permit = self.permits.acquire_owned().await;
         tokio::spawn(async move {
@@ -107,8 +107,8 @@ mod tests {
         Pacer::new(watch::channel(false).1)
     }
 
-    /// Returns the sorted times at which the batches of 1,000 streams become due. Once the first
-    /// are due, the runtime runs no task for the duration of `stall`.
+    /// Returns the sorted times at which the batches of 1,000 streams become due. After the first
+    /// `PERMITS` batches, the tokio runtime is frozen for `stall`.
     async fn due_times(pacer: &Pacer, stall: Duration) -> Vec<Duration> {
         let start = Instant::now();
         let streams = (0..1000).map(|_| async {

@@ -1,7 +1,7 @@
 //! Node registration and the `Session` stream.
 //!
 //! A session is returned only after the node is committed as ready. A registration completes even
-//! if the caller disconnects, because every ready node needs a deadline.
+//! if the caller disconnects, because every ready node needs a heartbeat deadline.
 //!
 //! Each message carries the node, the managers, the network keys and the root CA in full. The
 //! manager list is never empty and has only usable addresses, because agents replace their list
@@ -248,7 +248,6 @@ impl Registration {
     }
 }
 
-/// Returns a manager's advertised host.
 fn advertised_host(node_id: &str, managers: &[WeightedPeer]) -> Option<String> {
     let mut peers = managers.iter().filter_map(|manager| manager.peer.as_ref());
     let manager = peers.find(|peer| peer.node_id == node_id)?;
@@ -370,7 +369,7 @@ impl ActiveTerm {
         let deadline = self.heartbeat_deadline(self.jittered_period());
         let node_id = registration.node_id.as_str();
         self.with_registry(|registry| {
-            // The end of the term clears the registry, so a session added now would never end.
+            // Ending the leadership term cleared the registry, so a new session would never end.
             if self.cancel.is_cancelled() {
                 return Err(DispatcherError::Stopped);
             }
@@ -386,7 +385,7 @@ impl ActiveTerm {
             let (session, was_late_or_down) =
                 registry.register(node_id, registration.peer.clone(), deadline);
             if was_late_or_down {
-                // The node became late or expired during the write.
+                // The node was marked late or down while its registration was being written.
                 self.writer
                     .update_node(Arc::clone(&session.node_id), NodeUpdate::ready());
             }

@@ -2,10 +2,10 @@
 //!
 //! After an idle period the first report is written immediately. Later ones are batched for as long
 //! as the previous write took, up to [`Settings::write_interval`]. Reports for the same object are
-//! merged, and callers wait when the task queue is full.
+//! merged, and callers wait when too many task reports are queued.
 //!
-//! Writes that fail transiently stay queued. The queue is dropped when the term ends, since agents
-//! report everything again to the next leader.
+//! Writes that fail transiently stay queued. The queue is dropped when the leadership term ends,
+//! since agents report everything again to the next leader.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -312,7 +312,7 @@ impl Writer {
         self.with_queue(|queued| writes.for_each(|write| queued.requeue(write)));
     }
 
-    /// Applies `writes` in as few log entries as possible, and returns their outcomes in order.
+    /// Applies `writes` in as few raft entries as possible, and returns their outcomes in order.
     async fn write_batch(&self, writes: &[Write]) -> Result<Vec<Outcome>, StoreError> {
         let is_down = |node_id: &str| self.registry.lock().is_down(node_id);
         let context = self.context(&is_down);
@@ -441,8 +441,11 @@ mod tests {
         queued.put_task(report(TaskState::Running, "newer"));
         queued.requeue(Write::Task(report(TaskState::Running, "older")));
         assert_eq!(message(&queued), "newer");
-        queued.requeue(Write::Task(report(TaskState::Failed, "further on")));
-        assert_eq!(message(&queued), "further on");
+        queued.requeue(Write::Task(report(
+            TaskState::Failed,
+            "older, but a later state",
+        )));
+        assert_eq!(message(&queued), "older, but a later state");
 
         let update = |state, addr: Option<&str>| NodeUpdate {
             state,

@@ -58,7 +58,7 @@ impl NodeUpdate {
         }
     }
 
-    /// Merges two updates. Fields set in `newer` win; the open waiters of both are kept.
+    /// Merges two updates. Fields set in `newer` win; waiters of both are kept unless closed.
     pub fn merge(older: NodeUpdate, mut newer: NodeUpdate) -> NodeUpdate {
         newer.addr = newer.addr.or(older.addr);
         newer.description = newer.description.or(older.description);

@@ -160,7 +160,7 @@ fn reencrypt_keys(
     Ok(true)
 }
 
-/// Returns the current CA key and, during a rotation, the new one.
+/// Returns the current CA key and, during a root CA rotation, the new one.
 pub fn ca_keys_mut(root: &mut RootCa) -> impl Iterator<Item = &mut Vec<u8>> {
     let next = root.root_rotation.as_mut().map(|next| &mut next.ca_key);
     [Some(&mut root.ca_key), next].into_iter().flatten()
@@ -242,6 +242,8 @@ mod tests {
     #[tokio::test]
     async fn each_leader_applies_its_passphrases() {
         let fixture = Fixture::new().await;
+        // One row per successive leader: its current and previous passphrase ("" if unset), whether
+        // it rewrites the key, and the key's protection afterwards.
         for (current, previous, changes, protection) in [
             ("", "", false, "plain"),
             ("a", "", true, "current"),
@@ -339,6 +341,7 @@ mod tests {
             }),
             ..Default::default()
         };
+        // None of these is an Engine manager. "new" has not reported its version yet.
         let nodes = [
             node("ours", NodeRole::Manager, "swarmd/0.1.0"),
             node("worker", NodeRole::Worker, "20.10.24"),

@@ -55,8 +55,8 @@ impl NodeRequirements {
         }
     }
 
-    /// Returns true if a node without a task may be given one. Jobs require a ready node, because
-    /// an unreachable one would prevent completion.
+    /// Returns true if the service may create a task on the node. Jobs require a ready node,
+    /// because an unreachable one would prevent completion.
     pub fn can_create_on(&self, node: &Node) -> bool {
         let state = node.status.as_ref().map(|status| status.state);
         let is_ready = state == Some(node_status::State::Ready as i32);

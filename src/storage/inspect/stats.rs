@@ -20,7 +20,7 @@ use crate::storage::{OpenError, StoreError};
 pub struct Stats {
     pub tables: Vec<TableStats>,
     pub families: Vec<FamilyStats>,
-    /// `None` if the log cannot be read.
+    /// `None` if the raft log cannot be read.
     pub log: Option<LogStats>,
     pub files: Vec<FileStats>,
     pub reclaimable: Reclaimable,
@@ -32,7 +32,6 @@ pub struct Stats {
 
 const LARGEST_OBJECTS_MAX: usize = 10;
 
-/// One of the largest objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LargeObject {
     pub table: &'static str,
@@ -60,6 +59,7 @@ pub struct FamilyStats {
     pub entries: u64,
     /// Uncompressed size of the live keys and values.
     pub live_bytes: u64,
+    /// The number of SST files.
     pub table_files: u64,
     pub table_file_bytes: u64,
 }
@@ -78,7 +78,7 @@ pub struct LogStats {
     pub changes: Vec<TableChanges>,
 }
 
-/// The logged changes to one table.
+/// The changes to one table in the raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct TableChanges {
     pub table: &'static str,
@@ -100,14 +100,14 @@ pub struct FileStats {
 pub struct Reclaimable {
     /// Obsolete rows, reclaimed by RocksDB compaction.
     pub table_file_bytes: u64,
-    /// Compacted entries, reclaimed by the log purge.
+    /// Compacted raft entries, reclaimed when the raft log is purged.
     pub log_file_bytes: u64,
     /// Unused databases, removed at the next start.
     pub leftover_bytes: u64,
 }
 
 impl Inspection {
-    /// Computes the statistics by streaming the log and all rows.
+    /// Computes the statistics by streaming the raft log and all rows.
     pub fn stats(&self) -> Result<Stats, OpenError> {
         let mut stats = Stats {
             log: self.log_stats(),

@@ -1,4 +1,4 @@
-//! Isolation of raft-engine's block cache between logs.
+//! Isolation of raft-engine's block cache between raft logs.
 //!
 //! raft-engine caches the last block that each thread read, keyed only by its file number, offset
 //! and length. Replicas often have the same file layout, so a thread that reads the logs of two
@@ -13,7 +13,7 @@ thread_local! {
     static OWNER: OnceCell<u64> = const { OnceCell::new() };
 }
 
-/// The identity of one open log.
+/// A unique ID of one open raft log, by which the log claims a thread's cache.
 pub(super) struct CacheScope(u64);
 
 impl CacheScope {

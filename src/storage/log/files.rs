@@ -1,7 +1,7 @@
 //! File system implementations for raft-engine.
 //!
 //! [`Disk`] uses real files (mode 0600, close-on-exec, `fdatasync`) and has failpoints for disk
-//! faults. [`Overlay`] keeps all writes in memory, which makes it possible to open a log read-only.
+//! faults. [`Overlay`] keeps all writes in memory, so that a raft log can be opened read-only.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result, Seek, SeekFrom, Write};

@@ -1,4 +1,4 @@
-//! Selector results and per-table support.
+//! The results of `By` selectors, and which tables support which selector.
 
 use super::support::*;
 use crate::api::types::task_spec::Runtime;
@@ -89,6 +89,7 @@ async fn tasks_are_found_by_derived_name() {
         ..task("u", "svc", 3)
     };
     create(&store, named).await;
+    // Derived names are `service.node.task` or `service.slot.task`, and lookups ignore case.
     assert_eq!(ids::<Task>(&store, name("S.N.T")), ["t"]);
     assert_eq!(
         ids::<Task>(&store, name("theservice.10.taskid")),
@@ -125,7 +126,7 @@ async fn slot_and_service_selectors_match_exactly() {
 }
 
 #[tokio::test]
-async fn custom_entries_are_found_by_value_and_by_prefix() {
+async fn custom_index_entries_are_found_by_value_and_by_prefix() {
     let store = TestStore::new();
     let entry = |key: &str, val: &str| IndexEntry {
         key: key.into(),
@@ -223,6 +224,7 @@ async fn selectors_are_correct_with_many_tasks() {
     let desired = By::DesiredState(TaskState::Running);
     let count = store.view(|tx| tx.count::<Task>(desired)).unwrap();
     assert_eq!(count as u64, total);
+    // Task 11 belongs to service 11 % 7 = 4.
     let slot = By::Slot {
         service_id: "svc4".into(),
         slot: 11,

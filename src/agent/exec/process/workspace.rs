@@ -123,7 +123,7 @@ impl Workspace {
         if let Some(handle) = shim.shim.open().map_err(&read_error)? {
             return Ok(Phase::Running(shim, handle));
         }
-        // The shim may have written the record and exited since the first read.
+        // The shim may have written the exit record and exited since the first read.
         match self.control.read_exit().map_err(&read_error)? {
             Some(exit) => Ok(Phase::Exited(exit)),
             None => Ok(Phase::Lost(shim)),
@@ -250,6 +250,7 @@ mod tests {
             roots.workspace("abc123").unwrap().dir,
             Path::new("/t/abc123")
         );
+        // One byte over the length limit.
         let long = "x".repeat(129);
         for id in ["", "..", ".", "a/b", "../x", "a\0b", long.as_str()] {
             assert!(roots.workspace(id).is_none(), "{id:?}");

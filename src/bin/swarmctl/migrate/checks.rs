@@ -15,8 +15,8 @@ use swarm_manager::api::types::{Cluster, ContainerSpec, Node, Service, node_stat
 use super::steps::{Direction, State, is_manager, is_swarmd, is_unreachable, raft_addr};
 
 const NAMES_SHOWN_MAX: usize = 50;
-/// The port that the guide gives to `swarmd`. It is assumed until the first one has joined.
-const GUIDE_PORT: u16 = 2378;
+/// The port of `swarmd` in `docs/migration.md`. Used until a `swarmd` manager has joined.
+const ASSUMED_SWARMD_PORT: u16 = 2378;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -191,7 +191,7 @@ fn check_to_swarmd(findings: &mut Findings, state: &State, inventory: &Inventory
         Severity::Blocker,
         "services publish the port of a swarmd",
         inventory.service_names(|service| {
-            let assumed = addrs.is_empty().then_some(GUIDE_PORT);
+            let assumed = addrs.is_empty().then_some(ASSUMED_SWARMD_PORT);
             let mut ports = addrs.iter().map(SocketAddr::port).chain(assumed);
             ports.any(|port| publishes_port(service, port))
         }),
@@ -243,14 +243,14 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
     );
-    let listed = &inventory.cluster.blacklisted_certificates;
+    let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
         Severity::Risk,
         "Engines would accept the certificates of removed nodes",
         inventory
             .removed_nodes
             .iter()
-            .filter(|id| !listed.contains_key(*id))
+            .filter(|id| !blacklisted.contains_key(*id))
             .cloned(),
         "Rotate the root CA, then pass --force.",
     );

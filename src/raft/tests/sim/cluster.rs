@@ -138,7 +138,7 @@ pub struct Host {
     /// The host named by `--join-addr`.
     pub join_via: Option<usize>,
     addr: String,
-    /// The host does not join again after it is removed.
+    /// Whether the host was demoted, and so does not join again after its removal.
     demoted: bool,
     process: Process,
     flag: Option<UnitFlag>,
@@ -147,7 +147,7 @@ pub struct Host {
     entered_epochs: Vec<u64>,
     /// The writes in each quarantined copy, oldest first.
     quarantine: Vec<BTreeSet<u64>>,
-    /// The host crashes in its next join, right after giving up its old data.
+    /// Whether the host will crash in its next join, right after giving up its old data.
     pub interrupt_join: bool,
 }
 
@@ -179,7 +179,7 @@ pub struct Cluster {
     last_epoch: u64,
     /// The epoch of each acknowledged write.
     acked: BTreeMap<u64, u64>,
-    /// Writes of which an operator has discarded a copy.
+    /// Writes that may be lost, because an operator has discarded a copy of them.
     discarded_writes: BTreeSet<u64>,
     /// The state hash by epoch and index.
     hashes: BTreeMap<(u64, u64), u64>,
@@ -279,8 +279,8 @@ impl Cluster {
 
     // Operator and client actions
 
-    /// Starts a host's manager by hand, killing it first if it runs. The flag in `request`, if any,
-    /// is rearmed and stays in the unit file.
+    /// Starts a host's manager as an operator would, killing it first if it runs. The flag in
+    /// `request`, if any, is rearmed and stays in the unit file.
     pub fn start(&mut self, host: usize, request: Request) -> Result {
         let flag = &mut self.hosts[host].flag;
         if request != Request::None {
@@ -761,7 +761,8 @@ impl Cluster {
         result.is_ok()
     }
 
-    /// Returns the host at a peer's listed or announced address.
+    /// Returns the host at a peer's address: the one in the raft configuration, or else the one
+    /// from its handshake.
     fn route(&self, from: usize, raft_id: u64) -> Option<usize> {
         let sender = self.member(from)?;
         let at = |addr: &str| {
@@ -942,7 +943,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes a host's raft data. Only an operator may delete the last copy of a write.
+    /// Takes away a host's raft data. Fails if that loses the last copy of an acknowledged write,
+    /// unless an operator has discarded a copy of it.
     fn discard(&mut self, host: usize, discard: Discard) -> Result {
         let writes = std::mem::take(&mut self.hosts[host].disk.lock().data).writes();
         let copies = &mut self.hosts[host].quarantine;

@@ -54,19 +54,20 @@ async fn older_tasks_keep_resources_and_those_that_do_not_fit_are_evicted() {
     let store = TestStore::new();
     let mut finished = task("finished", 0, 4, Vec::new());
     finished.status.get_or_insert_default().state = COMPLETE;
-    // The node has 4 CPUs, the GPUs `a` and `c`, and 3 disks.
+    // The node has 4 CPUs, the GPUs `a` and `c`, and 3 disks. The numbers in each task are its
+    // creation time and its reserved CPUs.
     let tasks = [
         finished,
         task("old", 1, 2, gpu(&["a"])),
         // Its GPU no longer exists.
-        task("renamed", 2, 0, gpu(&["b"])),
+        task("missing-gpu", 2, 0, gpu(&["b"])),
         // Only 2 CPUs are left. The next task still fits and takes them.
         task("large", 3, 3, Vec::new()),
         task("young", 4, 2, gpu(&["c"])),
         task("youngest", 5, 1, Vec::new()),
-        task("enough", 6, 0, vec![generic::discrete("disk", 2)]),
+        task("disks-fit", 6, 0, vec![generic::discrete("disk", 2)]),
         // Only 1 disk is left.
-        task("reduced", 7, 0, vec![generic::discrete("disk", 2)]),
+        task("too-few-disks", 7, 0, vec![generic::discrete("disk", 2)]),
     ];
     let stored: Result<(), StoreError> = store
         .update(|tx: &mut Tx| {
@@ -88,13 +89,14 @@ async fn older_tasks_keep_resources_and_those_that_do_not_fit_are_evicted() {
     resources.generic.push(generic::discrete("disk", 3));
     let tasks_to_evict =
         store.view(|view| Evictor::default().tasks_to_evict(view, &Arc::new(node)));
-    let expected = ["renamed", "large", "youngest", "reduced"];
+    let expected = ["missing-gpu", "large", "youngest", "too-few-disks"];
     assert_eq!(tasks_to_evict.expect("read"), expected);
 }
 
 #[tokio::test]
 async fn pending_task_does_not_evict_a_running_one() {
     let store = TestStore::new();
+    // The pending task is older, and the two need 5 of the node's 4 CPUs.
     let mut waiting = task("waiting", 1, 3, Vec::new());
     waiting.status.get_or_insert_default().state = PENDING;
     let running = task("running", 2, 2, Vec::new());
