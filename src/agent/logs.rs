@@ -71,13 +71,13 @@ impl Publisher {
                 logs.insert(task.id.clone(), log);
                 for batch in messages.chunks(BATCH_LINES_MAX) {
                     idle = false;
-                    self.send(batch.to_vec(), false).await?;
+                    self.send(batch.to_vec(), /* close */ false).await?;
                 }
             }
             // All lines of a task that appears later are new, so `tail` must not skip any.
             self.options.tail = 0;
             if idle && !self.options.follow {
-                return self.send(Vec::new(), true).await;
+                return self.send(Vec::new(), /* close */ true).await;
             }
             if idle {
                 tokio::time::sleep(POLL_INTERVAL).await;

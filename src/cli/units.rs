@@ -81,7 +81,7 @@ pub fn age(timestamp: Option<&prost_types::Timestamp>, now: &prost_types::Timest
     let (count, unit) = match seconds {
         0..60 => (seconds, "second"),
         60..3_600 => (seconds / 60, "minute"),
-        3_600..172_800 => (seconds / 3_600, "hour"),
+        3_600..172_800 => (seconds / 3_600, "hour"), // Up to two days.
         _ => (seconds / 86_400, "day"),
     };
     let plural = if count == 1 { "" } else { "s" };

@@ -122,7 +122,7 @@ pub fn recertify(
     })?;
     let verified = signer.verify(&issued, clock.now(), false)?;
     let leaf = verified.leaf().ok_or(CertError::NoCertificates)?;
-    // Write the root first, in case the node missed a rotation.
+    // Save the root certificate first, in case the node's file predates a root CA rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;
     Ok(Recertified {

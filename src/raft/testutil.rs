@@ -33,6 +33,7 @@ impl<T> Watched<T> {
         })
     }
 
+    /// Calls `f` on the value, then wakes all waiters.
     pub fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R {
         let result = f(&mut self.value.lock());
         self.changed.notify_all();
@@ -60,7 +61,7 @@ pub struct MemLogState {
     pub hard_state: HardState,
     /// The index and term of the last compacted entry.
     pub truncated: (u64, u64),
-    /// Entries per durable write, in order.
+    /// The number of entries in each durable write, in order.
     pub writes: Vec<usize>,
     /// `append` fails with this error.
     pub write_error: Option<DiskError>,
@@ -68,8 +69,10 @@ pub struct MemLogState {
     pub read_error: Option<String>,
     /// `append` waits while this is set.
     pub blocked: bool,
+    /// An `append` call has begun and has not got past `blocked` yet.
     pub append_waiting: bool,
     pub closed: bool,
+    /// The position up to which a disk rollback lost acknowledged entries.
     pub lost: LogPosition,
     term_starts: TermStarts,
 }
@@ -132,7 +135,7 @@ impl LogStore for MemLog {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), DiskError> {
         self.0.with(|log| log.append_waiting = true);
-        self.0.wait("a log that is not blocked", |log| {
+        self.0.wait("the log to be unblocked", |log| {
             (!log.blocked).then_some(())
         });
         self.0.with(|log| {
@@ -268,7 +271,7 @@ impl RecordingMachine {
 
 impl StateMachine for RecordingMachine {
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), DiskError> {
-        self.0.wait("a machine that is not blocked", |recording| {
+        self.0.wait("the machine to be unblocked", |recording| {
             (!recording.blocked).then_some(())
         });
         self.0.with(|recording| {

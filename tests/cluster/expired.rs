@@ -48,6 +48,7 @@ async fn manager_reissues_its_own_certificate() {
         "{reason}"
     );
     assert!(failure_stderr(&renew_certs(&node, &[])).contains("--unlock-key-file"));
+    // Remove the CA passphrase.
     node.env.pop();
     let reason = failure_stderr(&renew_certs(&node, &flags));
     assert!(
@@ -72,7 +73,7 @@ async fn manager_reissues_its_own_certificate() {
     assert_eq!((id_of(&node), config_count(&node).await), (id.clone(), 1));
     node.stop();
 
-    // A truncated file, then a missing one. `renew-certs` takes the node's identity from the Raft
+    // A truncated file, then a missing one. `renew-certs` takes the node's identity from the raft
     // log.
     let certificate = node.state_dir().join("certificates/swarm-node.crt");
     let pem = std::fs::read(&certificate).expect("read the certificate");
@@ -123,7 +124,8 @@ fn start_worker(manager: &Swarmd, token: &str, clock_secs: i64) -> Swarmd {
     node
 }
 
-// Follows `docs/operations.md`. Node IDs, the root CA and tokens are kept; workers rejoin.
+// Follows `docs/operations.md`. The managers' node IDs, the root CA and tokens are kept; workers
+// must join as new nodes.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "failpoints"), ignore = "needs the test clock")]
 async fn cluster_restarts_after_a_year() {

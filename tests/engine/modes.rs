@@ -47,7 +47,7 @@ fn global_service_runs_on_every_engine_and_job_completes() {
     let services = manager.ctl_json(&["service", "ls"]);
     let mut services = services.as_array().into_iter().flatten();
     let import = services.find(|service| service["name"] == "import");
-    assert_eq!(import.expect("the job")["completed"], 4);
+    assert_eq!(import.expect("the job is listed")["completed"], 4);
 
     // Draining stops only that Engine's task, and reactivating creates a new one.
     let id = engines[0].docker(&["info", "--format", "{{.Swarm.NodeID}}"]);

@@ -13,10 +13,10 @@ use swarm_manager::storage::{RaftStoreOptions, Table};
 /// Environment variable with the child process's state directory.
 const CHILD_DIR: &str = "SWARM_TEST_CRASH_DIR";
 const ENTRIES_MAX: u64 = 10_000;
-/// Entries between log compactions and purges.
+/// Entries between raft log compactions and purges.
 const COMPACT_EVERY: u64 = 50;
 
-/// Returns options with log files small enough that every compaction purges some.
+/// Returns options with raft log files small enough that every compaction purges some.
 fn options() -> RaftStoreOptions {
     let mut options = RaftStoreOptions::default();
     (options.log.file_bytes, options.log.purge_bytes) = (4 << 10, 8 << 10);
@@ -33,15 +33,15 @@ fn writing_child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else {
         return;
     };
-    let dir = StateDir::open(dir).expect("the directory");
+    let dir = StateDir::open(dir).expect("open the directory");
     let mut member = Member::open_with(dir, &ring(), &options());
     let mut out = std::io::stdout().lock();
     for _ in 0..ENTRIES_MAX {
         let index = member.create_service();
-        writeln!(out, "acknowledged {index}").expect("a pipe");
-        out.flush().expect("a pipe");
+        writeln!(out, "acknowledged {index}").expect("write to the parent");
+        out.flush().expect("write to the parent");
         if index.is_multiple_of(COMPACT_EVERY) {
-            member.stores.db.sync_wal().expect("sync the WAL");
+            member.stores.db.sync_wal().expect("sync RocksDB's WAL");
             member
                 .stores
                 .log
@@ -59,34 +59,34 @@ fn writing_child() {
 
 /// Kills a child after a random number of writes and returns its last acknowledged index.
 fn write_and_kill(dir: &Path) -> u64 {
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
+    let mut child = Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "crash::writing_child", "--nocapture"])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("a child");
+        .expect("spawn the child");
     let kill_after = rand::rng().random_range(1..400);
     let (mut last, mut count) = (0, 0);
-    let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     for line in lines.map_while(Result::ok) {
         // The first line starts with the test runner's own output.
         let Some((_, index)) = line.split_once("acknowledged ") else {
             continue;
         };
-        last = index.trim().parse().expect("an index");
+        last = index.trim().parse().expect("parse the index");
         count += 1;
         if count == kill_after {
             child.kill().expect("kill the child");
         }
     }
-    child.wait().expect("an exit status");
+    child.wait().expect("wait for the child");
     last
 }
 
 #[test]
 fn every_acknowledged_entry_survives_a_kill() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a directory");
     let mut acknowledged = 0;
     for round in 0..scaled(20).max(3) {
         let last = write_and_kill(temp.path());
@@ -95,7 +95,7 @@ fn every_acknowledged_entry_survives_a_kill() {
             "round {round}: {last} after {acknowledged}"
         );
         acknowledged = last;
-        let dir = StateDir::open(temp.path()).expect("the directory");
+        let dir = StateDir::open(temp.path()).expect("open the directory");
         let member = Member::open_with(dir, &ring(), &options());
         assert!(member.stores.log.first_index() <= member.stores.applied.index + 1);
         assert!(member.stores.applied.index <= member.stores.log.last_index());
@@ -116,8 +116,8 @@ fn every_acknowledged_entry_survives_a_kill() {
 
 #[test]
 fn second_process_is_rejected_at_once() {
-    let temp = tempfile::tempdir().expect("a directory");
-    let dir = StateDir::open(temp.path()).expect("the directory");
+    let temp = tempfile::tempdir().expect("create a directory");
+    let dir = StateDir::open(temp.path()).expect("open the directory");
     create_node_key(&dir, None);
     let expected = format!("is in use by process {}", std::process::id());
     let measure_rejection = |_| {

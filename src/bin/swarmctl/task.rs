@@ -69,7 +69,7 @@ struct TaskRow<'a> {
     desired_state: String,
     state: String,
     since: String,
-    /// Roughly when the node went down, if the task has not terminated; otherwise empty.
+    /// Roughly when the node went down. Empty if the node is not down or the task has terminated.
     stale_since: String,
     node: String,
     node_id: String,

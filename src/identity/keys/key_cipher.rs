@@ -42,12 +42,12 @@ pub fn is_encryption_header(name: &str) -> bool {
     name.eq_ignore_ascii_case(PROC_TYPE) || name.eq_ignore_ascii_case(DEK_INFO)
 }
 
-/// Returns whether a block holds an encrypted key, regardless of its label.
+/// Returns whether a PEM block holds an encrypted key, regardless of its label.
 pub fn is_encrypted(block: &Block) -> bool {
     dek_info(block).is_some() || EncryptedPrivateKeyInfo::from_der(&block.der).is_ok()
 }
 
-/// Encrypts a key, preserving its format. The block has only the encryption headers.
+/// Encrypts a key, preserving its format. The PEM block has no headers but those of RFC 1423.
 pub fn encrypt(key: &PrivateKey, password: &[u8]) -> Result<Block, KeyError> {
     let mut iv = [0u8; IV_BYTES];
     let mut salt = [0u8; PBKDF2_SALT_BYTES];

@@ -53,7 +53,7 @@ impl Group {
         Group::with(members, |_, config| config.election_ticks = election_ticks)
     }
 
-    /// Starts a group with adjusted settings.
+    /// Starts a group. `adjust` gets each member's raft ID and settings.
     fn with(members: u64, adjust: impl Fn(u64, &mut Config)) -> Group {
         let network = Network::default();
         let records: Vec<_> = (1..=members).map(raft_member).collect();
@@ -243,7 +243,7 @@ fn leader_with_a_full_disk_is_replaced() {
     group.stop();
 }
 
-// The services are notified during the stall, not after it.
+// The loss of leadership is announced while the raft thread still hangs in its write.
 #[test]
 fn stalled_leader_steps_down() {
     let group = Group::of_three();
@@ -254,10 +254,10 @@ fn stalled_leader_steps_down() {
     leader.propose(term, b"unlucky").unwrap();
     let mut leadership = leader.member.leadership();
     block_on(async {
-        let over = leadership.wait_for(|role| role.term().is_none());
+        let stepped_down = leadership.wait_for(|role| role.term().is_none());
         tokio::select! {
             () = leader.member.detect_stalls() => {}
-            over = over => drop(over.unwrap()),
+            role = stepped_down => drop(role.unwrap()),
         }
     });
     assert!(
@@ -281,9 +281,9 @@ fn leader_low_on_disk_space_transfers_leadership() {
     });
     let (next, term) = group.wait_for_leader(Some(1));
     next.write(term, b"written");
-    let full = &group.nodes[0];
-    full.machine.wait_for(b"written");
-    let calls = full.machine.calls();
+    let low_on_space = &group.nodes[0];
+    low_on_space.machine.wait_for(b"written");
+    let calls = low_on_space.machine.calls();
     assert!(
         calls
             .iter()
@@ -474,12 +474,14 @@ fn commit_beyond_the_log_is_not_fatal() {
     for node in others() {
         node.machine.wait_for(b"second");
         assert!(node.member.is_running());
+        // The follower has not adopted the forged commit index.
         assert!(node.member.status().commit < 1_000);
     }
     group.stop();
 }
 
-// The election timeout is longer than the test. A false alarm changes nothing.
+// The election timeout is longer than the test, so only reports of the leader's exit can cause an
+// election. A false report changes nothing.
 #[test]
 fn exited_leader_is_replaced_without_a_timeout() {
     let group = Group::with_election_ticks(3, 3_000);

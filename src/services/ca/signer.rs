@@ -1,6 +1,6 @@
 //! The signer of node certificates, built from the cluster object's CA settings.
 //!
-//! External CAs for the issuing root take precedence over the cluster's own key. The certificates
+//! If the issuing root has external CAs, they sign instead of the cluster's key. The certificates
 //! that they issue are verified before use. If a node would reject one, the reason is logged and
 //! the request stays pending until the CA is fixed.
 
@@ -173,7 +173,7 @@ impl Signer {
         names: NodeNames<'_>,
         now: SystemTime,
     ) -> Result<(), String> {
-        let verified = self.root.verify(bundle, now, false);
+        let verified = self.root.verify(bundle, now, /* allow_expired */ false);
         let verified = verified.map_err(|error| error.to_string())?;
         let leaf = verified.leaf().ok_or("empty bundle")?;
         if !leaf.matches_key(public_key) {

@@ -3,10 +3,10 @@
 //! An attachment is a task without a service, bound to the calling node. The Engine learns the
 //! container's address when the dispatcher delivers that task.
 //!
-//! An Engine rejects the task unless it already knows its node's own address in the network, and it
-//! receives the task and that address on different streams. The task therefore starts with the
-//! desired state ACCEPTED. The allocator raises that to RUNNING once the node has its address and
-//! has accepted the task.
+//! An Engine rejects the task unless it already knows its node's address in the network, but the
+//! task and that address reach it on different streams. The task therefore starts with the desired
+//! state ACCEPTED. The allocator raises that to RUNNING once the node has its address and has
+//! accepted the task.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};

@@ -60,7 +60,7 @@ pub(crate) use node::orphans::OrphanSweep;
 pub(crate) use node::removed::removed_node_predicate;
 pub use validate::limits::MAX_REPLICAS_LABEL;
 
-/// Response metadata of reads: the log index that the response reflects.
+/// Response metadata of reads: the raft log index that the response reflects.
 pub const METADATA_APPLIED_INDEX: &str = "swarm-applied-index";
 /// Request metadata whose presence skips a safety check: the quorum check of a demotion in
 /// `UpdateNode`, or the Engine version check of a root rotation in `UpdateCluster`.
@@ -80,7 +80,7 @@ pub(crate) fn check_service_spec(spec: &ServiceSpec) -> ControlResult<()> {
 /// Settings of the Control API.
 #[derive(Debug, Clone, Copy)]
 pub struct ControlOptions {
-    /// Maximum memory of a List response that is not paged.
+    /// Maximum estimated size in memory of a List response that is not paged.
     pub list_bytes_max: usize,
     /// Maximum number of concurrent List requests. Further requests wait.
     pub lists_max: usize,
@@ -255,8 +255,8 @@ pub(in crate::services) fn required(id: &str) -> ControlResult<&str> {
 }
 
 /// Rejects a missing request field.
-fn present<T>(part: Option<T>) -> ControlResult<T> {
-    part.ok_or(ControlError::Incomplete)
+fn present<T>(field: Option<T>) -> ControlResult<T> {
+    field.ok_or(ControlError::Incomplete)
 }
 
 /// Returns a copy of an object, or `NotFound`.
@@ -288,7 +288,7 @@ fn create_named<T: StoreObject>(tx: &mut Tx, object: T) -> ControlResult<Arc<T>>
     })
 }
 
-/// Sets the version that the store compares with the stored one on update.
+/// Sets the object's version to the client's, so that the store rejects a stale update.
 fn set_version<T: StoreObject>(object: &mut T, version: Version) {
     object.meta_mut().get_or_insert_default().version = Some(version);
 }

@@ -32,26 +32,26 @@ pub const RECONNECT_TIME_PER_NODE: Duration = Duration::from_millis(3);
 /// Node label with extra time, such as `2m`, before a node on an unreliable link is marked down.
 pub const HEARTBEAT_GRACE_LABEL: &str = "swarmmanager.heartbeat-grace";
 
-/// Maximum size of an encoded task status, which must fit in a log entry (1.5 MiB) with its task.
+/// Maximum size of an encoded task status, which must fit in a raft entry (1.5 MiB) with its task.
 /// Typical statuses have a few hundred bytes.
 pub const STATUS_BYTES_MAX: usize = 256 * 1024;
 
 /// Length to which the messages of an oversized status are truncated.
 pub const STATUS_TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum size of an encoded node description, which must fit in a log entry with its node.
+/// Maximum size of an encoded node description, which must fit in a raft entry with its node.
 pub const DESCRIPTION_BYTES_MAX: usize = 1024 * 1024;
 
 /// Dispatcher settings. Defaults follow SwarmKit where it has an equivalent.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Periods without a heartbeat after which a node is down.
+    /// Number of heartbeat periods without a heartbeat after which a node is marked down.
     pub grace_periods: u32,
     /// The same for a node that has not registered since leadership changed.
     pub grace_periods_after_election: u32,
     /// Registrations allowed per node within [`Settings::rate_limit_period`].
     pub rate_limit_count: u32,
-    /// Time after the last accepted registration that resets the count. Zero disables the limit.
+    /// The count resets this long after the last accepted registration. Zero disables the limit.
     pub rate_limit_period: Duration,
     /// Time after which a down node's tasks are orphaned.
     pub orphan_tasks_after: Duration,
@@ -113,8 +113,8 @@ pub fn extra_grace(node: &Node) -> Duration {
     time::duration_label(annotations, HEARTBEAT_GRACE_LABEL).unwrap_or_default()
 }
 
-/// The shortest period any node may still be using. Nodes learn of a change with their next
-/// heartbeat.
+/// The shortest heartbeat period any node may still be using. Nodes learn of a change with their
+/// next heartbeat.
 #[derive(Debug)]
 pub struct PeriodInUse {
     configured: Duration,

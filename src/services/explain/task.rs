@@ -283,7 +283,7 @@ fn explain_ended(
     task: &Task,
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
-    if has_exited(task) && task::needs_repair(task, false) {
+    if has_exited(task) && task::needs_repair(task, /* must_leave_node */ false) {
         explanation.summary = format!("waiting to be restarted; {}", Failures::including(task));
         return Ok(());
     }

@@ -20,6 +20,7 @@ type Listener = BoxStream<'static, Result<SubscriptionMessage, Status>>;
 struct Fixture {
     store: TestStore,
     broker: Arc<Broker>,
+    /// Cancelling it ends the leadership term.
     term: CancellationToken,
 }
 
@@ -138,7 +139,7 @@ async fn concurrent_subscriptions_receive_all_their_lines_in_order() {
     let fixture = Fixture::new(&nodes).await;
     let mut listeners = nodes.map(|node| fixture.listen(node));
     let clients: Vec<_> = (0..20)
-        .map(|_| fixture.subscribe(web_selector(), false))
+        .map(|_| fixture.subscribe(web_selector(), /* follow */ false))
         .collect();
     for (node, listener) in nodes.iter().zip(&mut listeners) {
         for request in listener
@@ -192,7 +193,7 @@ async fn service_without_started_tasks_has_no_logs() {
     let fixture = Fixture::new(&[]).await;
     fixture.add_task("t", "n1", TaskState::Preparing).await;
     assert!(
-        read_to_end(fixture.subscribe(web_selector(), false))
+        read_to_end(fixture.subscribe(web_selector(), /* follow */ false))
             .await
             .is_empty()
     );
@@ -203,7 +204,7 @@ async fn cancelled_publisher_ends_the_stream() {
     let fixture = Fixture::new(&["n1"]).await;
     let (mut listener, client) = (
         fixture.listen("n1"),
-        fixture.subscribe(web_selector(), false),
+        fixture.subscribe(web_selector(), /* follow */ false),
     );
     let batches = stream::iter([Ok(line(&next_request(&mut listener).await.id, "n1", "a"))])
         .chain(stream::pending());
@@ -223,7 +224,7 @@ async fn cancelled_publisher_ends_the_stream() {
 #[tokio::test(start_paused = true)]
 async fn node_may_reconnect_after_a_leader_change() {
     let fixture = Fixture::new(&["n1"]).await;
-    let client = fixture.subscribe(web_selector(), false);
+    let client = fixture.subscribe(web_selector(), /* follow */ false);
     // The broker is new, as after a leader change, and the node connects within the grace period.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (old, mut new) = (fixture.listen("n1"), fixture.listen("n1"));
@@ -241,12 +242,13 @@ async fn follow_reaches_new_nodes_until_the_client_leaves() {
     let fixture = Fixture::new(&["n1"]).await;
     let (mut listener, client) = (
         fixture.listen("n2"),
-        fixture.subscribe(web_selector(), true),
+        fixture.subscribe(web_selector(), /* follow */ true),
     );
     let request = next_request(&mut fixture.listen("n1")).await;
     assert!(listener.next().now_or_never().is_none());
     fixture.add_task("t", "n2", TaskState::Assigned).await;
     assert_eq!(next_request(&mut listener).await, request);
+    // A node that reconnects gets the request again.
     assert_eq!(next_request(&mut fixture.listen("n1")).await, request);
     drop(client);
     assert!(next_request(&mut listener).await.close);
@@ -257,9 +259,11 @@ async fn invalid_batches_are_rejected() {
     let fixture = Fixture::new(&["n1"]).await;
     let (mut listener, client) = (
         fixture.listen("n1"),
-        fixture.subscribe(web_selector(), true),
+        fixture.subscribe(web_selector(), /* follow */ true),
     );
     let id = next_request(&mut listener).await.id;
+    // No subscription ID, an unknown one, a node that the subscription does not select, a line in
+    // another node's name, and a change of subscription within one stream.
     for (node, batches, code) in [
         ("n1", vec![line("", "n1", "x")], Code::InvalidArgument),
         ("n1", vec![line("other", "n1", "x")], Code::NotFound),
@@ -289,7 +293,7 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
     let fixture = Fixture::new(&["n1"]).await;
     let (mut listener, mut client) = (
         fixture.listen("n1"),
-        fixture.subscribe(web_selector(), true),
+        fixture.subscribe(web_selector(), /* follow */ true),
     );
     let batch = line(
         &next_request(&mut listener).await.id,
@@ -315,8 +319,9 @@ async fn slow_client_is_served_and_stalled_client_is_disconnected() {
 #[tokio::test(start_paused = true)]
 async fn reconnected_node_does_not_repeat_lines() {
     let fixture = Fixture::new(&["n1"]).await;
-    let client = fixture.subscribe(web_selector(), true);
-    // Within one stream, equal timestamps are different lines.
+    let client = fixture.subscribe(web_selector(), /* follow */ true);
+    // The second stream resends the first one's lines. Within one stream, lines with equal
+    // timestamps are not duplicates.
     for times in [&[1, 2, 2][..], &[1, 2, 2, 3]] {
         let id = next_request(&mut fixture.listen("n1")).await.id;
         let lines = times.iter().map(|&seconds: &i64| {

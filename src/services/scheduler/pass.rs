@@ -1,7 +1,7 @@
 //! One scheduling pass over the [`State`], without I/O.
 //!
 //! Preassigned tasks are confirmed first, and then the queue is placed group by group. Each
-//! decision counts towards later ones. A pass makes a bounded number of decisions.
+//! decision sees the node usage of earlier ones. A pass makes a bounded number of decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use super::requirements::{Filter, FilterCounts};
 use super::state::State;
 use crate::services::orchestrator::task::RUNNING;
 
-/// Limits that keep a pass to a fraction of a second, since the next pass waits for its commit.
-/// The placement limit is at least the node count, to amortize sorting the nodes.
+/// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
+/// cluster with more nodes uses its node count instead, to amortize sorting the nodes.
 const PLACEMENTS_MAX: usize = 10_000;
 /// Maximum number of queued tasks whose "no suitable node" message is written in one pass.
 const EXPLANATIONS_MAX: usize = 2_000;

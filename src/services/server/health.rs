@@ -1,8 +1,8 @@
 //! The `Health` gRPC service and detection of stalled components.
 //!
 //! Each listener has its own [`HealthService`], with `Raft` registered on the remote port and
-//! `ControlAPI` on the control socket. Joining and voting members check it before they rely on a
-//! manager, so a check must never block.
+//! `ControlAPI` on the control socket. Other managers check it before they admit this one or vote
+//! for it, so a check must never block.
 //!
 //! A component can hang while raft heartbeats continue, so no election would replace the leader.
 //! The raft thread watches the applier and [`Liveness`] watches the store's writer lock; both

@@ -1,4 +1,4 @@
-//! Batches: many small transactions packed into few log entries.
+//! Batches: many small transactions packed into few raft log entries.
 //!
 //! The changes of one [`Batch::update`] call stay in one entry. Calls accumulate in an open
 //! transaction, called a *part*, which is proposed when it is full, when the batch commits or when
@@ -174,8 +174,8 @@ impl Batch {
         }
     }
 
-    /// Moves the last call of an oversized transaction into a new one. Returns `None` if the call
-    /// is too large by itself or touches an object that an earlier call changed.
+    /// Moves the changes of the last `update` call out of an oversized transaction into a new one.
+    /// Returns `None` if they alone are too large or touch an object that an earlier call changed.
     fn split(
         &self,
         tx: &mut Tx,

@@ -50,7 +50,7 @@ fn message(result: &Result<String, Status>) -> &str {
 
 async fn engine_side(engine: &Engine) -> Side {
     let address = Address::Unix(engine.control_socket());
-    let security = TransportSecurity::unverified(&Clock::system()).expect("a TLS configuration");
+    let security = TransportSecurity::unverified(&Clock::system()).expect("configure TLS");
     let channel = connect(&address, security).await;
     Side::new(channel.expect("the Engine's control socket answers"))
 }

@@ -7,7 +7,7 @@
 //! - A task is started at most once, however many shims are launched for it.
 //! - The task's main process dies if the shim is killed. When that process exits, the shim kills
 //!   its descendants.
-//! - The exit record is retried until it is written.
+//! - Writing the exit record is retried until it succeeds or the task is removed.
 //!
 //! The agent sends the launch request once, over a private socket on stdin. Afterwards it uses
 //! signals (`SIGTERM` to stop gracefully, `SIGUSR1` to kill) and the files in the task's control
@@ -245,7 +245,7 @@ impl Shim {
         };
         let pid = child.id() as i32;
         record.program = ProcessId::of(pid).ok();
-        // A failure is not fatal: the agent only lacks the PID.
+        // If this write fails, the agent merely does not learn the program's PID.
         let _ = control.write_shim(&record);
         let program = Pid::from_child(&child);
         Ok(Shim {
@@ -282,7 +282,7 @@ impl Shim {
                 }
             }
         }
-        // Kill the rest of the group before reaping the process, while its ID cannot be reused.
+        // Kill the rest of the process group first: after reaping, its ID could be reused.
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
         self.kill_descendants();

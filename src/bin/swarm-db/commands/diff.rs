@@ -27,7 +27,7 @@ Examples:
   swarm-db diff A B --format json
   swarm-db diff A B --unlock-key-file a.key --second-unlock-key-file b.key
 
-Compares objects only, not the logs. Changed secrets are listed with their values hidden.
+Compares objects only, not the raft logs. Changed secrets are listed with their values hidden.
 Exit status: 0 if both hold the same objects, 3 if they differ, 2 if an object cannot be read, 1 if a
 directory cannot be opened.";
 
@@ -79,8 +79,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
         Some(file) => Directory::open(&arguments.second, &unlock::read(file)?)?,
         None => Directory::open(&arguments.second, &keys)?,
     };
-    // A broken pipe leaves this value in place. Only long output is likely to be cut off, and long
-    // output means that the directories differ.
+    // A broken pipe leaves this value in place. It is the best guess: usually only long output,
+    // which lists differences, is cut off.
     let mut outcome = Outcome::Different;
     print::to_stdout(|out| {
         let format = arguments.format.format;

@@ -29,7 +29,7 @@ impl ListeningCa {
         let mut authority = CaFixture::stopped().await;
         let token = || {
             let digest = authority.cluster.root.digest();
-            JoinToken::generate(digest, false)
+            JoinToken::generate(digest, /* fips */ false)
                 .unwrap()
                 .as_str()
                 .to_owned()
@@ -64,7 +64,7 @@ impl ListeningCa {
         };
         tokio::time::timeout(TIMEOUT * 2, load_or_create(&options))
             .await
-            .expect("joined in time")
+            .expect("the join ends in time")
     }
 
     /// Removes the CA key, so that requests stay pending.
@@ -152,7 +152,7 @@ async fn joining_manager_fetches_unlock_key() {
 async fn token_of_another_cluster_is_rejected() {
     let remote = ListeningCa::new().await;
     let other = TestCluster::new();
-    let token = JoinToken::generate(other.root.digest(), false).unwrap();
+    let token = JoinToken::generate(other.root.digest(), /* fips */ false).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let start = tokio::time::Instant::now();
     let error = remote
@@ -177,7 +177,7 @@ async fn failed_join_does_not_block_joining_another_cluster() {
     let (first, second) = (ListeningCa::new().await, ListeningCa::new().await);
     let dir = tempfile::tempdir().unwrap();
     let digest = first.authority.cluster.root.digest();
-    let wrong_secret = JoinToken::generate(digest, false).unwrap();
+    let wrong_secret = JoinToken::generate(digest, /* fips */ false).unwrap();
     first
         .join(dir.path(), wrong_secret.as_str())
         .await
@@ -358,11 +358,11 @@ async fn member_renews_certificate() {
     let before = security.key_file().read().unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
     let renewer = Renewer::new(security.clone(), managers);
-    let mut outcome = renewer.status();
+    let mut status = renewer.status();
     let cancel = CancellationToken::new();
     renewer.trigger().request();
     let running = tokio::spawn(renewer.run(cancel.clone()));
-    let renewed = outcome.wait_for(|outcome| outcome.renewed == 1);
+    let renewed = status.wait_for(|status| status.renewed == 1);
     tokio::time::timeout(TIMEOUT, renewed)
         .await
         .unwrap()
@@ -381,11 +381,11 @@ async fn renewal_repeats_until_expected_role_is_issued() {
     let security = remote.join(dir.path(), &remote.worker_token).await.unwrap();
     let managers = Arc::new(Address::tcp(&remote.address));
     let renewer = Renewer::new(security.clone(), managers);
-    let (mut outcome, trigger) = (renewer.status(), renewer.trigger());
+    let (mut status, trigger) = (renewer.status(), renewer.trigger());
     let cancel = CancellationToken::new();
     trigger.expect_role(Role::Manager);
     let running = tokio::spawn(renewer.run(cancel.clone()));
-    let failed = outcome.wait_for(|outcome| outcome.failures == 2);
+    let failed = status.wait_for(|status| status.failures == 2);
     let failed = tokio::time::timeout(TIMEOUT, failed)
         .await
         .unwrap()
@@ -409,7 +409,7 @@ async fn renewal_repeats_until_expected_role_is_issued() {
         .await
         .unwrap()
         .unwrap();
-    let settled = outcome.wait_for(|outcome| outcome.failures == 0);
+    let settled = status.wait_for(|status| status.failures == 0);
     tokio::time::timeout(TIMEOUT, settled)
         .await
         .unwrap()

@@ -141,7 +141,7 @@ pub(in crate::services) fn rerun_if_job(service: &mut Service) {
     }
 }
 
-/// Keeps the old spec for rollback. Clears the update status, which restarts a paused update.
+/// Sets the spec, keeping the old one for rollback. Clears the update status to resume if paused.
 pub(in crate::services) fn replace_spec(
     service: &mut Service,
     spec: ServiceSpec,

@@ -82,7 +82,7 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     let by_service = By::ServiceId(id.to_owned());
     let counts = view.task_counts_of_service(id);
     let runnable = counts.sum(|desired, _| desired <= task::COMPLETE);
-    // A census that is certain to fail would only read the tasks twice.
+    // Skip the census if the service cannot be steady, or the tasks would be read twice.
     if !is_in_progress(&service) && runnable <= task::replicas(&service) {
         let mut census = SlotCensus::default();
         view.each::<Task>(by_service.clone(), |task| census.add(&service, task))?;
@@ -93,16 +93,16 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     Ok(Some((service, Tasks::All(view.find(by_service)?))))
 }
 
-/// Returns the tasks of the slots that remain with `desired` replicas.
+/// Returns the tasks of each slot that is kept when scaling to `desired` replicas.
 fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
     if slots.occupied.len() as u64 <= desired {
         return slots.occupied.values().cloned().collect();
     }
     let order = slots::by_keep_priority(&slots.occupied).into_iter();
-    let remaining_slots = order
+    let kept = order
         .zip(0..desired)
         .filter_map(|(slot, _)| slots.occupied.get(&slot).cloned());
-    remaining_slots.collect()
+    kept.collect()
 }
 
 /// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the lowest free slots. Reused slots

@@ -1,9 +1,9 @@
 //! A verifier for every block checksum in an SST file.
 //!
 //! Iterating through RocksDB is not enough: a corrupt block ends iteration for all overlapping
-//! files, and a corrupt filter is silently ignored. In block-based tables (format versions 1 to 5),
-//! each block is followed by a compression byte and a checksum. A 53-byte footer points to the
-//! index and to the uncompressed metaindex.
+//! files, and a corrupt Bloom filter is silently ignored. In block-based tables (format versions 1
+//! to 5), each block is followed by a compression byte and a checksum. A 53-byte footer points to
+//! the index and to the uncompressed metaindex.
 
 use std::fs::File;
 use std::io::{self, Read as _};

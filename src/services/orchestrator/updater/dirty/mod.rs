@@ -64,7 +64,7 @@ fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
     desired.placement != actual.placement && without_placement(desired) == without_placement(actual)
 }
 
-/// Returns true if the node is known and satisfies the constraints. Invalid ones are ignored.
+/// Returns true if the node is known and the constraints either match it or do not parse.
 fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
     let Some(node) = node else {
         return false;
@@ -131,15 +131,16 @@ mod tests {
         let (service, task, node) = running();
         assert!(!is_dirty(&service, &task, Some(&node)));
 
-        let mut labelled = service.clone();
-        let spec_of_service = labelled.spec.get_or_insert_default();
+        let mut other_metadata = service.clone();
+        let spec_of_service = other_metadata.spec.get_or_insert_default();
         spec_of_service.annotations = Some(Annotations::default());
         spec_of_service.update = Some(Default::default());
-        assert!(!is_dirty(&labelled, &task, Some(&node)));
+        assert!(!is_dirty(&other_metadata, &task, Some(&node)));
 
         let mut other_image = service.clone();
         container(&mut other_image).image = "other".to_owned();
         assert!(is_dirty(&other_image, &task, Some(&node)));
+        // With equal spec versions, the specs are not compared.
         other_image.spec_version = Some(Version { index: 3 });
         let mut same_version = task.clone();
         same_version.spec_version = Some(Version { index: 3 });
@@ -152,11 +153,11 @@ mod tests {
         let mut published = service.clone();
         published.spec.get_or_insert_default().endpoint = Some(EndpointSpec::default());
         assert!(is_dirty(&published, &task, Some(&node)));
-        let bare = Task {
+        let without_endpoint = Task {
             endpoint: None,
             ..task
         };
-        assert!(!is_dirty(&published, &bare, Some(&node)));
+        assert!(!is_dirty(&published, &without_endpoint, Some(&node)));
     }
 
     #[test]
