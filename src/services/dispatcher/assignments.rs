@@ -454,6 +454,8 @@ impl AssignmentStream {
         &mut self,
         outbox: &Outbox<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
+        // Leave the pacer's queue, so that other streams do not wait for the load.
+        self.batching.reset();
         let set = std::mem::take(&mut self.set);
         (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
         if !self.set.pending.is_empty() {

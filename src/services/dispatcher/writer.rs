@@ -28,6 +28,8 @@ use crate::api::types::{Task, TaskState};
 use crate::storage::{By, ProposeError, Store, StoreError};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of task reports that a node update waits for: four log entries.
+const REPORTS_PER_CHUNK: usize = 800;
 
 #[derive(Default)]
 struct WriteQueue {
@@ -184,21 +186,20 @@ impl Writer {
         });
     }
 
-    /// Lets `put` modify the queue, and wakes the flush loop if the queue became non-empty or now
+    /// Lets `change` modify the queue, and wakes the flush loop if the queue became non-empty or now
     /// holds a full batch.
-    fn with_queue(&self, put: impl FnOnce(&mut WriteQueue)) {
+    fn with_queue<R>(&self, change: impl FnOnce(&mut WriteQueue) -> R) -> R {
         let mut queued = self.queued.lock();
         let (was_empty, was_full) = (queued.is_empty(), queued.has_full_batch(&self.settings));
-        put(&mut queued);
-        let became_non_empty = was_empty && !queued.is_empty();
-        let became_full = !was_full && queued.has_full_batch(&self.settings);
-        if became_full {
-            self.backlogged.send_replace(true);
+        let result = change(&mut queued);
+        let is_full = queued.has_full_batch(&self.settings);
+        if is_full != was_full {
+            self.backlogged.send_replace(is_full);
         }
-        drop(queued);
-        if became_non_empty || became_full {
+        if (was_empty && !queued.is_empty()) || (is_full && !was_full) {
             self.flush_needed.notify_one();
         }
+        result
     }
 
     /// Flushes the queue until cancelled. Fails only if the store is unusable.
@@ -249,23 +250,25 @@ impl Writer {
         }
     }
 
-    /// Writes the queue. Nodes go first because registrations wait for them.
+    /// Writes the queue. Registrations wait for node updates, so these go first, and new ones are
+    /// written between the chunks of task reports.
     async fn flush(&self) -> Result<(), StoreError> {
-        let queued = {
-            let mut queued = self.queued.lock();
-            self.backlogged.send_replace(false);
-            std::mem::take(&mut *queued)
-        };
+        let queued = self.with_queue(std::mem::take);
         self.drained.notify_waiters();
-        let nodes = queued.nodes.into_iter();
-        let tasks = queued.tasks.into_values();
-        let nodes =
-            self.write_or_requeue(nodes.map(|(id, update)| Write::Node(id, update)).collect());
-        let nodes = nodes.await;
-        let tasks = self
-            .write_or_requeue(tasks.map(Write::Task).collect())
-            .await;
-        let mut result = nodes.and(tasks);
+        let mut nodes = queued.nodes;
+        let mut reports = queued.tasks.into_values().map(Write::Task);
+        let mut result = Ok(());
+        loop {
+            let updates = nodes.drain().map(|(id, update)| Write::Node(id, update));
+            let updates = updates.collect();
+            result = result.and(self.write_or_requeue(updates).await);
+            let chunk = reports.by_ref().take(REPORTS_PER_CHUNK).collect();
+            result = result.and(self.write_or_requeue(chunk).await);
+            if reports.len() == 0 {
+                break;
+            }
+            nodes = self.with_queue(|queued| std::mem::take(&mut queued.nodes));
+        }
         for node_id in queued.nodes_to_orphan {
             result = result.and(self.orphan(node_id).await);
         }
