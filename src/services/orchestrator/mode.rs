@@ -92,6 +92,8 @@ impl Pending {
 /// The input and working state of one pass.
 pub struct Pass<M> {
     pub pending: Pending,
+    /// The service to begin with, or empty for the one with the lowest ID.
+    pub first_service_id: String,
     pub starts: Vec<DueStart>,
     pub history: RestartHistory,
     pub mode: M,
@@ -110,7 +112,11 @@ pub struct PassResult<M> {
     /// Tasks whose start is delayed or blocked.
     pub waiting: Vec<DelayedStart>,
     /// Services that need another pass.
-    pub unfinished: Vec<String>,
+    pub unfinished: BTreeSet<String>,
+    /// The job slots of those services that were not recounted.
+    pub unfinished_slots: BTreeMap<String, BTreeSet<u64>>,
+    /// The first service that this pass did not reach, or empty if it reached all.
+    pub first_service_id: String,
 }
 
 /// Queues the tasks on `nodes` that need repair.

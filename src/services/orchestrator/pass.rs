@@ -5,6 +5,8 @@
 //! that the replacements count as replicas. Each change is its own transaction within a batch, and
 //! rereads the task and service it depends on.
 
+use std::collections::BTreeSet;
+
 use tracing::{debug, info};
 
 use super::mode::{Pass, PassResult, ServiceMode};
@@ -21,6 +23,10 @@ use crate::storage::{By, ReadTx, Store, StoreError, Tx};
 /// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
 pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 
+/// Number of applied log entries after which a pass leaves its remaining services to the next one.
+/// Restarts wait for the end of a pass, and the updater buffers task events until then.
+const PASS_ENTRIES_MAX: u64 = 200;
+
 pub async fn run<M: ServiceMode>(
     store: Store,
     mut pass: Pass<M>,
@@ -35,14 +41,9 @@ pub async fn run<M: ServiceMode>(
         M::reconcile_nodes(&store, &mut pass, nodes).await?;
     }
     waiting.extend(repair_tasks(&store, &mut pass).await?);
-    let mut unfinished = Vec::new();
-    let mut batch = store.batch();
-    for service_id in std::mem::take(&mut pass.pending.services) {
-        if M::reconcile(&store, &mut batch, &mut pass, &service_id).await? {
-            unfinished.push(service_id);
-        }
-    }
-    batch.commit().await?;
+    let unfinished = reconcile_services(&store, &mut pass).await?;
+    let mut unfinished_slots = pass.pending.slots;
+    unfinished_slots.retain(|service_id, _| unfinished.contains(service_id));
 
     Ok(PassResult {
         history: pass.history,
@@ -50,7 +51,34 @@ pub async fn run<M: ServiceMode>(
         update_results: pass.update_results,
         waiting,
         unfinished,
+        unfinished_slots,
+        first_service_id: pass.first_service_id,
     })
+}
+
+/// Reconciles the queued services in round-robin order. Returns those that need another pass.
+async fn reconcile_services<M: ServiceMode>(
+    store: &Store,
+    pass: &mut Pass<M>,
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut lower_ids = std::mem::take(&mut pass.pending.services);
+    let higher_ids = lower_ids.split_off(&std::mem::take(&mut pass.first_service_id));
+    let mut service_ids = higher_ids.into_iter().chain(lower_ids).peekable();
+    let end_index = store.applied() + PASS_ENTRIES_MAX;
+    let mut unfinished = BTreeSet::new();
+    let mut batch = store.batch();
+    for service_id in &mut service_ids {
+        if M::reconcile(store, &mut batch, pass, &service_id).await? {
+            unfinished.insert(service_id);
+        }
+        if store.applied() >= end_index {
+            break;
+        }
+    }
+    batch.commit().await?;
+    pass.first_service_id = service_ids.peek().cloned().unwrap_or_default();
+    unfinished.extend(service_ids);
+    Ok(unfinished)
 }
 
 /// Removes the tasks of services that were just deleted, then any others found without a service.

@@ -62,6 +62,8 @@ pub struct Orchestrator<M> {
     mode: M,
     updates: Updates,
     pending: Pending,
+    /// The service with which the next pass begins, or empty.
+    first_service_id: String,
     /// The time at which `pending` became non-empty.
     pending_since: Option<Instant>,
 }
@@ -188,6 +190,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         }
         Some(Pass {
             pending,
+            first_service_id: std::mem::take(&mut self.first_service_id),
             starts,
             history: std::mem::take(&mut self.history),
             mode: std::mem::take(&mut self.mode),
@@ -214,6 +217,14 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.delayed_starts.settle(result.waiting, now.instant);
         self.updates.settle(result.update_results, now);
         self.pending.services.extend(result.unfinished);
+        for (service_id, slots) in result.unfinished_slots {
+            self.pending
+                .slots
+                .entry(service_id)
+                .or_default()
+                .extend(slots);
+        }
+        self.first_service_id = result.first_service_id;
         self.update_pending_since(now);
     }
 }

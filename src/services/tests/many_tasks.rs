@@ -83,6 +83,42 @@ fn with_mode(id: String, mode: Mode) -> Service {
 }
 
 #[test]
+fn long_pass_leaves_services_to_later_passes() {
+    // Each job takes a log entry per task, and one pass is limited to 200 entries.
+    const JOBS: usize = 300;
+    let mut fixture = Fixture::new(ReplicatedJobs::default());
+    let two_tasks_in_turn = ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 2,
+    };
+    let jobs = (0..JOBS).map(|number| Service {
+        job_status: Some(JobStatus::default()),
+        ..with_mode(
+            format!("job{number}"),
+            Mode::ReplicatedJob(two_tasks_in_turn),
+        )
+    });
+    fixture.put(jobs.collect());
+    let now = Now::system();
+    fixture.orchestrator.drain_events(now);
+    fixture
+        .orchestrator
+        .run_pass(&fixture.store, &fixture.runtime, now);
+    assert!((1..JOBS).contains(&fixture.tasks(By::All).len()));
+    fixture.settle();
+
+    // A job that is left to a later pass must still notice that its first task has completed.
+    let mut tasks = fixture.tasks(By::All);
+    assert_eq!(tasks.len(), JOBS);
+    for task in &mut tasks {
+        task.status.get_or_insert_default().state = COMPLETE;
+    }
+    fixture.put(tasks);
+    fixture.settle();
+    assert_eq!(fixture.tasks(By::All).len(), 2 * JOBS);
+}
+
+#[test]
 fn job_cost_per_task_is_constant() {
     let total = scaled(100_000).max(1_000);
     let mut fixture = Fixture::new(ReplicatedJobs::default());

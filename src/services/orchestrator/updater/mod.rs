@@ -93,9 +93,9 @@ pub struct Updates {
     due: HashMap<String, Instant>,
     /// Task events buffered during a pass, since they may refer to tasks that the pass creates.
     buffered_events: Option<Vec<(Arc<Task>, Action)>>,
-    /// Set by a reload that finds updates in progress, and cleared by the next surveys. Runs that
-    /// begin meanwhile resume those updates, as after a leader change.
-    taking_over: bool,
+    /// Services whose update was in progress at the last reload and that have not been surveyed
+    /// since. Their runs resume that update, as after a leader change.
+    to_take_over: BTreeSet<String>,
 }
 
 impl Updates {
@@ -108,9 +108,11 @@ impl Updates {
     /// then survey every service that is being updated or may have outdated tasks.
     pub(crate) fn reload(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         self.buffered_events = None;
-        self.taking_over = false;
+        self.to_take_over.clear();
         view.each::<Service>(By::All, |service| {
-            self.taking_over |= is_in_progress(service)
+            if is_in_progress(service) {
+                self.to_take_over.insert(service.id.clone());
+            }
         })?;
         let service_ids: Vec<String> = self.runs.keys().cloned().collect();
         for service_id in service_ids {
@@ -225,11 +227,9 @@ impl Updates {
                 run.clear_in_flight();
             }
         }
-        let taking_over = self.taking_over;
-        self.taking_over &= update_results.surveys.is_empty();
         for survey in update_results.surveys {
             touched.insert(survey.service.id.clone());
-            self.apply_survey(survey, taking_over, now);
+            self.apply_survey(survey, now);
         }
         for service_id in touched {
             self.reschedule(&service_id, now.instant);
@@ -240,8 +240,9 @@ impl Updates {
     }
 
     /// Merges the survey into an unfinished run for the same spec, or else starts a run if needed.
-    fn apply_survey(&mut self, survey: Survey, taking_over: bool, now: Now) {
+    fn apply_survey(&mut self, survey: Survey, now: Now) {
         let service_id = survey.service.id.clone();
+        let taking_over = self.to_take_over.remove(&service_id);
         if let Some(run) = self.runs.get_mut(&service_id)
             && !run.is_finished()
             && run.targets_spec_of(&survey.service)
