@@ -115,7 +115,7 @@ impl Client {
         })
     }
 
-    /// Returns the channel, for services other than Control.
+    /// Returns the channel, for gRPC services other than Control.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }

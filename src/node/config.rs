@@ -31,7 +31,7 @@ pub struct NodeConfig {
     pub advertise_remote: Option<String>,
     /// The path of the manager's control socket.
     pub control_socket: PathBuf,
-    /// The ID of a group that may use the control socket.
+    /// The ID of a Unix group that may use the control socket.
     pub control_group: Option<u32>,
     /// The listen address of `/metrics` and `/healthz`.
     pub metrics: Option<SocketAddr>,
@@ -43,11 +43,11 @@ pub struct NodeConfig {
     pub network: NetworkConfig,
     /// The duration of one raft tick.
     pub raft_tick: Duration,
-    /// The leader's heartbeat interval, in ticks.
+    /// The raft leader's heartbeat interval, in ticks.
     pub heartbeat_ticks: u32,
     /// The election timeout, in ticks.
     pub election_ticks: u32,
-    /// Allows a sole manager to start after its log has lost entries.
+    /// Allows a sole manager to start after its raft log has lost entries.
     pub accept_log_loss: bool,
     /// Allows a raft group with Docker Engine managers.
     pub allow_engine_managers: bool,

@@ -40,7 +40,7 @@ impl Managers for NodeManagers {
         if !remote_only && self.local.borrow().is_some() {
             return Some(Address::Unix(self.local_socket.clone()));
         }
-        // The list may still include this node after its manager has stopped.
+        // Prefer other nodes: this one may still be listed after its manager has stopped.
         let other_manager = self.remotes.select(&[&self.node_id]);
         let remote = other_manager.or_else(|_| self.remotes.select(&[])).ok()?;
         Some(Address::tcp(&remote.addr))

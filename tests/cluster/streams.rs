@@ -8,8 +8,8 @@ use crate::harness::members::{id_of, leader_of, wait_converged};
 use crate::harness::scaled;
 use crate::harness::swarmd::Swarmd;
 
-/// Starts a cluster whose nodes run process tasks. Nodes after the first have the given roles.
-fn cluster(roles: &[&str]) -> Vec<Swarmd> {
+/// Starts a cluster that runs tasks as host processes. Nodes after the first have the given roles.
+fn start_cluster(roles: &[&str]) -> Vec<Swarmd> {
     let mut nodes = vec![Swarmd::start(&[])];
     for role in roles {
         nodes.push(Swarmd::start(&[
@@ -38,7 +38,7 @@ fn create_global_service(manager: &Swarmd, script: &str) {
 
 #[test]
 fn logs_are_filtered_and_warn_when_a_node_is_down() {
-    let mut nodes = cluster(&["worker"]);
+    let mut nodes = start_cluster(&["worker"]);
     create_global_service(&nodes[0], "seq 3; exec sleep 100000");
     let followed = nodes[0].ctl_lines(&["service", "logs", "--follow", "web"]);
     // Wait for three lines from each of the two nodes.
@@ -67,7 +67,7 @@ fn logs_are_filtered_and_warn_when_a_node_is_down() {
 
 #[test]
 fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
-    let mut managers = cluster(&["manager", "manager"]);
+    let mut managers = start_cluster(&["manager", "manager"]);
     create_global_service(
         &managers[0],
         "i=0; while true; do i=$((i+1)); echo $i; sleep 0.2; done",
@@ -88,7 +88,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
             while nodes.len() < 3 {
                 assert!(
                     now.elapsed().unwrap() < crate::harness::TIMEOUT,
-                    "only {nodes:?}"
+                    "only {nodes:?} have logged again"
                 );
                 let line: Value = serde_json::from_str(&lines.next()).unwrap();
                 let counter = counters.entry(line["task_id"].to_string()).or_default();
@@ -108,7 +108,7 @@ fn followed_logs_survive_leader_changes_without_gaps_or_duplicates() {
 
 #[test]
 fn events_survive_leader_changes_and_resume_on_any_manager() {
-    let mut managers = cluster(&["manager", "manager"]);
+    let mut managers = start_cluster(&["manager", "manager"]);
     let file = managers[0].dir.path().join("secret");
     std::fs::write(&file, "value").unwrap();
     let mut version = "0".to_owned();
@@ -118,6 +118,7 @@ fn events_survive_leader_changes_and_resume_on_any_manager() {
         let create = |manager: &Swarmd, name: &str| {
             manager.ctl(&["secret", "create", name, file.to_str().unwrap()]);
         };
+        // The first secret is created before the event stream opens, the second while it is open.
         let names = ["replayed", "live"].map(|name| format!("{name}-{round}"));
         create(&managers[leader], &names[0]);
         let events = managers[(leader + 1) % 3].ctl_lines(&[

@@ -31,6 +31,7 @@ fn worker_uses_attachable_and_predefined_networks() {
     assert!(ping.contains("from 10.60.0.77"), "{ping}");
     let denied = engine.docker_output(&["run", "--rm", "--network", "closed", IMAGE, "true"]);
     let denied = String::from_utf8_lossy(&denied.stderr);
+    // Only "open" is attachable. It cannot be removed while the container "fixed" uses it.
     assert!(denied.contains("not manually attachable"), "{denied}");
     assert!(
         !manager

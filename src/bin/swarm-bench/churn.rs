@@ -49,8 +49,8 @@ pub struct ChurnArgs {
 
 /// The manager's resource use after one cycle.
 struct Sample {
-    /// Resident memory without the block cache, which is bounded but can take the whole run to
-    /// fill.
+    /// Resident memory without RocksDB's block cache, which is bounded but can take the whole run
+    /// to fill.
     memory_mb: u64,
     block_cache_mb: u64,
     disk_mb: u64,
@@ -267,12 +267,14 @@ mod tests {
 
     #[test]
     fn warm_up_and_compactions_do_not_count_as_growth() {
+        // Growth that ends in the middle third, then a sawtooth with constant peaks.
         assert!(levels_off(|cycle| cycle.min(120)));
         assert!(levels_off(|cycle| 100 + cycle % 70));
     }
 
     #[test]
     fn slow_leak_is_detected_under_compaction_cycles() {
+        // A sawtooth that also rises by one every eight cycles.
         assert!(!levels_off(|cycle| 100 + cycle % 20 + cycle / 8));
     }
 }

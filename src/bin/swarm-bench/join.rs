@@ -24,7 +24,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long writes are measured after the joiner became a voter or was killed or frozen. This spans
 /// several election timeouts.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(5);
-/// The time allowed for a join, in addition to three times the pure transfer time.
+/// The time allowed for a join, on top of three times what the link needs to carry the state.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Arguments of `swarm-bench join`.
@@ -33,7 +33,7 @@ pub struct JoinArgs {
     /// Size of the cluster state in MB
     #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     state_mb: u64,
-    /// Bandwidth towards the joiner in Mbit/s
+    /// Bandwidth towards the joining manager in Mbit/s
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
     mbit: u64,
     #[command(flatten)]

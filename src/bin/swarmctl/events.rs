@@ -30,7 +30,7 @@ pub struct Args {
     /// Show only type=TYPE or event=create|update|remove; repeatable
     #[arg(short, long, value_parser = parse_filter)]
     filter: Vec<Filter>,
-    /// Start after this version, taken from an earlier event of any manager
+    /// Start after the event with this version; versions are the same on all managers
     #[arg(long, value_name = "VERSION")]
     resume_from: Option<u64>,
 }
@@ -62,22 +62,22 @@ fn parse_filter(text: &str) -> Result<Filter, String> {
 }
 
 fn watch_entries(filters: Vec<Filter>) -> Vec<WatchEntry> {
-    let (mut types, mut action) = (Vec::new(), 0);
+    let (mut types, mut action_mask) = (Vec::new(), 0);
     for filter in filters {
         match filter {
             Filter::Type(kind) => types.push(kind),
-            Filter::Action(bit) => action |= bit as i32,
+            Filter::Action(bit) => action_mask |= bit as i32,
         }
     }
     if types.is_empty() {
         types.extend(TYPES);
     }
-    if action == 0 {
-        action = ACTIONS.iter().map(|(_, bit)| *bit as i32).sum();
+    if action_mask == 0 {
+        action_mask = ACTIONS.iter().map(|(_, bit)| *bit as i32).sum();
     }
     let entry = |kind: &str| WatchEntry {
         kind: kind.to_owned(),
-        action,
+        action: action_mask,
         filters: Vec::new(),
     };
     types.into_iter().map(entry).collect()

@@ -1,5 +1,5 @@
 //! The JSON form of secrets, configs and the messages that several kinds of objects share. See
-//! [`super::json`] for the table syntax.
+//! [`super::json`] for the syntax of `model!` and `output!`.
 
 use super::json::*;
 use crate::api::types::*;
@@ -48,7 +48,7 @@ model!(SecretSpec {
     "Driver" => driver,
     "Templating" => templating,
 } read |this, input| {
-    // Not in the table, so that the secret's data never appears in a response.
+    // Not in the field list above, so that the secret's data never appears in a response.
     this.data = input.field("Data").decode()?;
 });
 

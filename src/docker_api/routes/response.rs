@@ -1,4 +1,4 @@
-//! Successful responses.
+//! Builders of successful HTTP responses.
 
 use std::convert::Infallible;
 

@@ -60,7 +60,7 @@ pub fn version() -> Response {
     let mut body = details.clone();
     body["Version"] = VERSION.into();
     body["Platform"] = json!({ "Name": "swarmd" });
-    // The CLI adds a component named "Engine" if there is none.
+    // Without a component named "Engine", the Docker CLI would add one of its own.
     body["Components"] = json!([{ "Name": "Engine", "Version": VERSION, "Details": details }]);
     json(&body)
 }
@@ -126,7 +126,7 @@ impl Fields for Info {
         for (key, value) in self.host.as_object().into_iter().flatten() {
             w.always(key, value);
         }
-        write_empty_runtime(w);
+        write_empty_runtime_fields(w);
 
         let as_peer = |node: &Node| {
             Some(Peer {
@@ -172,7 +172,7 @@ impl Fields for Info {
 }
 
 /// Writes zero values for the container runtime's fields, which clients expect to be present.
-fn write_empty_runtime(w: &mut Writer) {
+fn write_empty_runtime_fields(w: &mut Writer) {
     for key in [
         "Containers",
         "ContainersRunning",

@@ -66,7 +66,7 @@ pub enum Protection {
     Current,
     /// Encrypted with the previous passphrase.
     Previous,
-    /// Encrypted with neither.
+    /// Encrypted with a passphrase that this manager does not have.
     Unknown,
 }
 
@@ -322,8 +322,9 @@ mod tests {
                 .to_vec()
         };
         let (a, b) = (encrypted_with("a"), encrypted_with("b"));
-        // Current and previous passphrase, stored key, and the passphrase of the result: empty for
-        // plaintext, or "garbage" if input that is not a key is returned unchanged.
+        // Columns: current passphrase, previous passphrase, stored key, and the passphrase that
+        // encrypts the result. "" means no passphrase. `Ok("garbage")` means that the input, which
+        // is not a key, is returned unchanged.
         type Row<'a> = (&'a str, &'a str, &'a [u8], Result<&'a str, CaKeyError>);
         let rows: [Row; 13] = [
             ("", "", &plain, Ok("")),

@@ -40,9 +40,9 @@ const CSR_LABEL_LEGACY: &str = "NEW CERTIFICATE REQUEST";
 
 /// Lifetime of a generated root: 20 years of 365 days.
 const ROOT_LIFETIME: Duration = Duration::from_secs(630_720_000);
-/// Backdating of a root, to tolerate clock skew.
+/// How long before its creation a root becomes valid, to tolerate clock skew.
 const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
-/// Backdating of a node certificate.
+/// How long before its creation a node certificate becomes valid.
 const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 const SERIAL_BYTES: usize = 20;
@@ -293,7 +293,7 @@ fn random_serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
     Ok(serial)
 }
 
-/// Encodes a distinguished name with one attribute per RDN.
+/// Encodes a distinguished name with one attribute per relative distinguished name (RDN).
 fn encode_name(attributes: &[(ObjectIdentifier, &str)]) -> Result<Vec<u8>, IssueError> {
     let mut rdns: Vec<SetOfVec<Attribute>> = Vec::with_capacity(attributes.len());
     for (kind, text) in attributes {

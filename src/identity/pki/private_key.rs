@@ -502,8 +502,9 @@ mod tests {
             openssl_ok(dir.path(), &arguments);
             let opened = PrivateKey::from_der(&read(dir.path(), "out")).unwrap();
             assert_eq!(opened.public_key_info(), pkcs8.public_key_info());
-            let (_, opens) = openssl(dir.path(), &["pkey", "-in", "key", "-passin", "pass:other"]);
-            assert!(!opens);
+            let (_, opens_with_wrong_password) =
+                openssl(dir.path(), &["pkey", "-in", "key", "-passin", "pass:other"]);
+            assert!(!opens_with_wrong_password);
         }
     }
 
@@ -575,7 +576,7 @@ mod tests {
         let key = PrivateKey::generate().unwrap().to_traditional().unwrap();
         for _ in 0..5000 {
             let block = key_cipher::encrypt(&key, b"real").unwrap();
-            let opened = key_cipher::decrypt(&block, Some(b"false"));
+            let opened = key_cipher::decrypt(&block, Some(b"wrong"));
             assert_eq!(opened, Err(KeyError::WrongPassword));
         }
     }
@@ -583,6 +584,7 @@ mod tests {
     #[test]
     fn key_derivation_test_vectors() {
         let iv: [u8; 16] = std::array::from_fn(|at| at as u8);
+        // The expected values are the derived key and the ciphertext.
         let legacy = key_cipher::testutil::legacy(b"swarm", KEK.as_bytes(), &iv);
         assert_eq!(
             (HEXLOWER.encode(&legacy.0), HEXLOWER.encode(&legacy.1)),

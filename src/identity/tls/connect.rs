@@ -133,7 +133,7 @@ impl ConnectError {
         self.refused
     }
 
-    /// Returns whether the server's certificate was rejected, such as one from another cluster.
+    /// Returns whether this node rejected the server's certificate, such as another cluster's.
     pub(crate) fn is_untrusted(&self) -> bool {
         self.untrusted
     }

@@ -1,7 +1,7 @@
 //! The steps from winning an election to serving, and leadership transfer.
 //!
-//! A new leader first applies its whole log, including the empty entry that opens its term. It then
-//! begins the term in the state machine, and only then announces itself to the services.
+//! A new leader first applies its whole log, including the empty entry of its raft term. It then
+//! *begins* the term, which makes the store accept writes, and only then notifies the services.
 
 use crate::raft::error::RaftError;
 use std::time::{Duration, Instant};
@@ -126,7 +126,6 @@ impl LeaderState {
         }
     }
 
-    /// Ends leadership.
     pub fn lose(&mut self) -> Option<Effect> {
         match std::mem::replace(&mut self.phase, Phase::Follower) {
             Phase::Follower => None,
@@ -135,8 +134,8 @@ impl LeaderState {
         }
     }
 
-    /// Returns a leader to `Phase::Elected` in the same raft term. Returns whether the term had
-    /// begun in the state machine.
+    /// Moves a leader back to `Phase::Elected`, so that it begins the same raft term again. Returns
+    /// whether the term had begun in the state machine.
     pub fn restart(&mut self, last_index: u64) -> bool {
         let term = self.term();
         let effect = self.lose();
@@ -194,6 +193,7 @@ mod tests {
     #[test]
     fn leader_is_announced_after_applying_its_log() {
         let mut state = LeaderState::new(1);
+        // Elected in raft term 2, with a log that ends at index 5.
         assert_eq!(state.observe(Some(2), 5), None);
         assert_eq!(state.observe_dispatched(4), None);
         assert_eq!(state.observe_dispatched(5), Some(Effect::Begin { term: 2 }));

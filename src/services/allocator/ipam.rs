@@ -29,7 +29,7 @@ fn to_bits(address: IpAddr) -> u128 {
     }
 }
 
-/// Returns the addresses of a block as integers.
+/// Returns the first to last address of a CIDR block as integers.
 pub(super) fn bounds(block: IpNet) -> RangeInclusive<u128> {
     to_bits(block.network())..=to_bits(block.broadcast())
 }
@@ -188,8 +188,8 @@ impl Ipam {
     /// Returns the number of addresses that tasks may take in a cluster of `nodes` nodes.
     ///
     /// A task starts only if its node has an address in the network too. If tasks could take every
-    /// address, none would start. So one address is held back for each task that may yet be
-    /// assigned to a node without one.
+    /// address, none would start. So one address is held back per unassigned task, up to the number
+    /// of nodes that have none yet.
     pub fn free_for_tasks(&self, nodes: usize) -> u128 {
         let unattached =
             (nodes as u128).saturating_sub(self.addresses_by_holder[Holder::Node as usize]);
@@ -280,7 +280,7 @@ impl Ipam {
         network::name(&self.network).to_owned()
     }
 
-    /// Matches ranges first, because one subnet may be listed with several ranges.
+    /// Finds an address's subnet, first by `range`, since several entries may share one `cidr`.
     fn subnet_index(&self, address: IpAddr) -> Option<usize> {
         let subnets = || self.subnets.iter();
         subnets()

@@ -22,7 +22,7 @@ use crate::storage::tables::Schema as _;
 /// tear a network down asynchronously.
 const REUSE_DELAY: Duration = Duration::from_secs(60);
 
-/// A resource that an object holds.
+/// An address, port or node attachment that an object holds.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Claim {
     Address {
@@ -36,7 +36,7 @@ pub(super) enum Claim {
     NodeAttachment { node_id: String, network_id: String },
 }
 
-/// Returns the resources that an object holds.
+/// Returns the claims of an object. Terminated tasks have none.
 pub(super) fn claims(object: &AnyObject) -> Vec<Claim> {
     match object {
         AnyObject::Node(node) => address_claims(&node.attachments, Holder::Node),
@@ -86,7 +86,7 @@ fn service_claims(service: &Service) -> Vec<Claim> {
 
 fn task_claims(task: &Task) -> Vec<Claim> {
     let assigned = task::observed_state(task) >= ASSIGNED;
-    // A task that is shut down before it reaches a node never becomes terminal.
+    // A task stopped before its assignment may never become terminal, so free its claims now.
     if task::is_terminal(task) || (!assigned && task.desired_state > COMPLETE) {
         return Vec::new();
     }

@@ -134,8 +134,8 @@ impl State {
         updates
     }
 
-    /// Requeues the objects that wait for a specific address or a port, which a planned update may
-    /// have claimed before it was discarded as stale.
+    /// Requeues the objects that wait for a specific address or a port. They may have conflicted
+    /// only with a planned update that was later discarded as stale.
     pub(crate) fn retry_conflicts(&mut self) {
         let waits = self.queue.conditions();
         let waits = waits.filter(|wait| matches!(wait, Wait::Address(_) | Wait::Ports));
@@ -153,7 +153,7 @@ impl State {
             self.ledger.restore_retired(&task.networks, now);
         }
         for claim in &claims {
-            // Both holders keep the resource. Taking it from either could break a working service.
+            // Both holders of a duplicate keep it: taking it away could break a working service.
             if !matches!(claim, Claim::NodeAttachment { .. }) && self.ledger.is_held(claim) {
                 warn!(
                     kind = T::TABLE.name(),
@@ -193,7 +193,7 @@ impl State {
         }
     }
 
-    /// Records a created or updated object, and queues it if its input changed.
+    /// Records a created or updated object, and queues it if it may need a new allocation.
     fn track(&mut self, object: &AnyObject) {
         let id = || object.id().to_owned();
         match object {
@@ -286,10 +286,10 @@ impl State {
         }
     }
 
-    /// Returns each wait for a free address that can now be met, with the number of free addresses.
+    /// Returns each capacity condition whose network now has free addresses, and their number.
     /// Waking only that many objects keeps freeing an address cheap, even if many tasks wait.
     fn available_capacity(&self) -> impl Iterator<Item = (&Wait, usize)> {
-        // Capacity conditions sort first.
+        // `Capacity` and `TaskCapacity` sort first, so stop at the first other condition.
         let counts = self.queue.conditions().map_while(|wait| {
             let free = match wait {
                 Wait::Capacity(id) => self.ledger.ipam(id).map(Ipam::free),
@@ -444,7 +444,7 @@ impl State {
         Some(Update::StartTask { id })
     }
 
-    /// Runs an allocation that takes either all of its resources or none.
+    /// Runs an allocation that takes either all of its addresses and ports or none.
     fn try_allocate<T>(
         &mut self,
         allocate: impl FnOnce(&mut Planner<'_>) -> Result<T, Blocked>,

@@ -139,7 +139,7 @@ impl Planner<'_> {
         // Without a stored key the root is external, unless this request supplies the key.
         if self.stored.ca_key.is_empty() {
             if desired == current && !key.is_empty() {
-                self.load(&desired, key)?;
+                self.load_root(&desired, key)?;
                 return Ok(Some(self.current_root_with_key(key)));
             }
             self.probe_external("current", &self.stored.ca_cert).await?;
@@ -147,7 +147,7 @@ impl Planner<'_> {
         if certificate.is_empty() {
             return self.plan_without_certificate().await;
         }
-        let root = self.load(certificate, key)?;
+        let root = self.load_root(certificate, key)?;
         let [parsed] = root.roots().certificates() else {
             return Err(ChangeError::SeveralCertificates);
         };
@@ -190,8 +190,8 @@ impl Planner<'_> {
         Ok(None)
     }
 
-    /// Validates an operator-supplied root and optional key.
-    fn load(&self, certificate: &[u8], key: &[u8]) -> Result<RootCa, ChangeError> {
+    /// Parses and validates an operator-supplied root and optional key.
+    fn load_root(&self, certificate: &[u8], key: &[u8]) -> Result<RootCa, ChangeError> {
         let parts = RootCaParts {
             roots: certificate,
             signing: Some((certificate, key)).filter(|(_, key)| !key.is_empty()),
@@ -290,7 +290,7 @@ impl Planner<'_> {
         let certificate = certificate.ok_or_else(|| cross_sign_error(RootCaError::NoRoots))?;
         let signed = authority.cross_sign(certificate, &request).await;
         let signed = signed.map_err(cross_sign_error)?;
-        // Check that nodes that trust the current root will accept the new signer.
+        // Nodes trust only the current root, so check that the new signer chains to it.
         let parts = RootCaParts {
             roots: current,
             intermediates: &signed,

@@ -15,7 +15,7 @@ use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
 /// The mode-specific part of an orchestrator. The value holds state that is cached between passes
 /// and reset on reload.
 pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
-    /// Short name for logs.
+    /// Short name for log messages.
     const NAME: &'static str;
     /// Whether this mode removes the tasks of deleted services of any mode. Exactly one does.
     const REMOVES_OWNERLESS_TASKS: bool = false;
@@ -30,7 +30,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
     /// Queues mode-specific work for a task event.
     fn queue_for_task(_pending: &mut Pending, _task: &Task, _action: Action) {}
 
-    /// Forgets a service that has been removed.
+    /// Drops the cached state of a service that has been removed.
     fn forget(&mut self, _service_id: &str) {}
 
     /// Handles a runnable task that has terminated or must leave its node. Restarts it by default.
@@ -43,7 +43,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         restart(tx, task, service, context)
     }
 
-    /// Handles changed nodes. By default, queues their tasks that have terminated or must leave.
+    /// Handles changed nodes. By default, queues their tasks that have terminated or must move.
     fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<Self>,
@@ -54,7 +54,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
 
     /// Reconciles one service. Returns true if another pass is needed.
     ///
-    /// Writes to `batch` are committed at the end of the pass, so that services share log entries.
+    /// Writes to `batch` are committed at the end of the pass, so that services share raft entries.
     fn reconcile(
         store: &Store,
         batch: &mut Batch,
@@ -72,7 +72,7 @@ pub struct Pending {
     pub ownerless: BTreeSet<String>,
     /// Tasks that may need repair.
     pub tasks: BTreeSet<String>,
-    /// Nodes that have changed.
+    /// IDs of the nodes that have changed.
     pub nodes: BTreeSet<String>,
     /// Job slots whose state must be recomputed, by service ID.
     pub slots: BTreeMap<String, BTreeSet<u64>>,
@@ -104,7 +104,6 @@ pub struct Pass<M> {
     pub factory: TaskFactory,
 }
 
-/// The result of a pass.
 pub struct PassResult<M> {
     pub history: RestartHistory,
     pub mode: M,

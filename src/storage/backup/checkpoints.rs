@@ -31,7 +31,7 @@ use crate::storage::{backup, files, recovery};
 
 /// Upper limit on retained checkpoints, regardless of the cluster setting.
 pub const KEPT_MAX: u64 = 100;
-/// The staging directory.
+/// The staging directory, for a checkpoint that is being written or removed.
 const PARTIAL: &str = ".partial";
 /// Maximum size of a `CHECKPOINT` file.
 const METADATA_BYTES_MAX: u64 = 64 << 10;
@@ -50,7 +50,7 @@ pub struct CheckpointMetadata {
 /// The checkpoints of one state directory. Only its running manager modifies them.
 pub struct Checkpoints {
     root: PathBuf,
-    /// Sorted indexes of the existing checkpoints. Locked while one is created or removed.
+    /// Sorted applied indexes of the checkpoints. Locked while one is created or removed.
     indexes: Mutex<Vec<u64>>,
 }
 
@@ -71,8 +71,8 @@ impl Checkpoints {
         (indexes.last().copied(), indexes.len())
     }
 
-    /// Checkpoints the current state, unless that index already has one, and returns the index.
-    /// Blocks on disk I/O.
+    /// Checkpoints the current state, unless it already has a checkpoint, and returns its applied
+    /// index. Blocks on disk I/O.
     pub fn take(&self, store: &Store) -> Result<u64, BackupError> {
         let mut indexes = self.indexes.lock();
         let partial = clear_partial(&self.root)?;
@@ -196,9 +196,9 @@ mod tests {
         let dir = StateDir::open(temp.path()).unwrap();
         let checkpoints = Checkpoints::open(&dir).unwrap();
         let store = TestStore::new();
-        create(&store, service("a", "early")).await;
+        create(&store, service("a", "kept")).await;
         let first = checkpoints.take(&store).unwrap();
-        let created = create(&store, service("b", "wanted")).await;
+        let created = create(&store, service("b", "deleted")).await;
         let second = checkpoints.take(&store).unwrap();
         let again = checkpoints.take(&store).unwrap();
         assert!(first < second && again == second);

@@ -1,4 +1,4 @@
-//! Metadata records stored alongside the log entries.
+//! Metadata records stored alongside the raft log's entries.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +43,8 @@ pub struct HardStateRecord {
 }
 
 impl HardStateRecord {
-    /// Returns the hard state after a reset to `at`. The term never decreases, and the vote is kept
-    /// unless the term changes.
+    /// Returns the hard state after the log is reset to a snapshot at `at`. The term never
+    /// decreases, and the vote is kept unless the term changes.
     pub fn after_reset(self, at: LogPosition) -> HardStateRecord {
         HardStateRecord {
             term: self.term.max(at.term),

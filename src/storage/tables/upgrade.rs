@@ -82,7 +82,7 @@ mod tests {
         let obsolete = OBSOLETE_PREFIXES.iter();
         let obsolete = Vec::from_iter(obsolete.map(|prefix| [prefix, &b"task"[..]].concat()));
 
-        // An interrupted upgrade leaves obsolete entries in layout 3.
+        // Version 3 is the current layout. It has obsolete entries after an interrupted upgrade.
         for version in [2, 3] {
             {
                 let db = store.db();

@@ -118,7 +118,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     {
         bail!("cannot migrate yet: {step} (see docs/migration.md)");
     }
-    // Skip the backup if this manager is already leaving, because it could stop midway.
+    // Skip the backup if this `swarmd` is being demoted, because its manager could stop midway.
     if !steps.is_empty() && state.local_swarmd_is_manager() {
         if args.backup_dir.is_none() {
             let schedule = state

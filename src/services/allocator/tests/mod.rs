@@ -1,4 +1,4 @@
-//! Allocator tests over a real store, in virtual time.
+//! Allocator tests over a real store, in virtual time. Their `restart` command is a leader change.
 
 mod testutil;
 
@@ -28,19 +28,22 @@ fn scripts() {
 }
 
 /// Returns a random command. It draws on few objects, addresses and ports, to cause conflicts.
-/// Networks are replaced over time, since their IDs are never reused.
+/// Network IDs are never reused, so every 40 steps the oldest network is removed and one is added.
 fn random_command(rng: &mut StdRng, step: usize) -> String {
-    let generation = step / 40;
+    let last_removed = step / 40;
     if step.is_multiple_of(40) {
-        return format!("network net{}; rm network net{generation}", generation + 2);
+        return format!(
+            "network net{}; rm network net{last_removed}",
+            last_removed + 2
+        );
     }
     let mut pick = |count: usize| rng.random_range(0..count);
     let (service, node) = (format!("s{}", pick(4)), format!("n{}", pick(3)));
     let task = format!("{service}.{}", pick(5));
     let networks = format!(
         "net=net{} net=net{}",
-        generation + 2,
-        generation + 1 + pick(2)
+        last_removed + 2,
+        last_removed + 1 + pick(2)
     );
     match pick(16) {
         0 => format!("service {service} {networks} port={}/80", 8000 + pick(2)),
@@ -111,14 +114,14 @@ fn leader_change_writes_nothing() {
 fn redeploying_a_stack_leaks_nothing() {
     let mut harness = Harness::new();
     harness.run("network ingress ingress subnet=10.9.0.0/29; node n");
-    let idle = harness.execute("usage ingress");
+    let initial_usage = harness.execute("usage ingress");
     for i in 0..scaled(2000) {
         let deploy = format!("network net{i}; service web net=net{i} port=0/80; task web.1");
         assert!(harness.run(&deploy).contains("PENDING"));
         harness.run(&format!("assign web.1 n; service web net=net{i}"));
         harness.run(&format!("rm service web; rm network net{i}"));
         harness.run("rm task web.1");
-        assert_eq!(harness.execute("usage ingress"), idle);
+        assert_eq!(harness.execute("usage ingress"), initial_usage);
     }
 }
 
@@ -158,6 +161,7 @@ fn audit_repairs_a_leak() {
         changes: vec![Arc::new(change)],
     };
     harness.allocation.observe(&batch, harness.now);
+    // The leak lasts until the audit, which compares the allocator's state with the store.
     assert!(harness.execute("usage a").contains("available=0"));
 
     harness.now.instant += AUDIT_DELAY;
@@ -173,6 +177,7 @@ fn late_write_of_a_failed_pass_is_not_allocated_twice() {
     let mut harness = Harness::new();
     harness.run("network a");
     harness.execute("task late net=a");
+    // This pass is treated as failed, which causes a reload, but its write commits later.
     let failed = harness.plan().unwrap();
     harness.execute("task early net=a");
     harness.reload();
@@ -263,6 +268,7 @@ fn leader_service_does_not_overcommit_a_network() {
 #[test]
 fn oversized_task_reports_an_error() {
     let mut harness = Harness::new();
+    // A task embeds a copy of each of its networks, and these two exceed the raft entry limit.
     for id in ["a", "b"] {
         harness.execute(&format!("network {id}"));
         let mut network = harness.get::<Network>(id).unwrap();

@@ -227,6 +227,7 @@ async fn create_counts_subnets_of_unallocated_networks() {
         ..default_cluster()
     }])
     .await;
+    // No allocator runs, so "first" stays unallocated, but it will need the pool's only subnet.
     ok(create(&env, spec("first")).await);
     assert!(status_text(&create(&env, spec("second")).await).starts_with("ResourceExhausted"));
 }

@@ -168,6 +168,7 @@ async fn large_set_reaches_an_old_engine_in_small_messages() {
     expected.push("+new".into());
 
     let (mut previous, mut feed, _) = harness.open_assignments().await;
+    // The complete set must list the running task, or the Engine would delete its container.
     assert_eq!(changes(&previous), ["+running"]);
     let mut received = Vec::new();
     while received.len() < expected.len() {
@@ -317,7 +318,7 @@ async fn slow_agent_catches_up_without_gap() {
             .await;
         tokio::time::sleep(millis(200)).await;
     }
-    // Overflow the store subscription.
+    // Overflow the store subscription, which holds 10,000 changes.
     for round in 0..11 {
         let flood = harness.store.update(|tx| {
             for step in 0..1000 {
@@ -369,6 +370,7 @@ async fn legacy_stream_sends_full_list() {
     harness.assign("t2").await;
     harness.create(task("t3", "n1", TaskState::Assigned)).await;
     assert_eq!(ids(next(&mut feed).await), ["t1", "t2", "t3"]);
+    // States that the agent itself reports are not sent back to it.
     for state in [TaskState::Accepted, TaskState::Running, TaskState::Failed] {
         harness
             .change::<Task>("t2", |task| {
@@ -395,7 +397,8 @@ fn serve_secret_plugin(dir: &std::path::Path, error: &'static str, task_specific
 
 #[tokio::test]
 async fn driver_secrets_are_fetched_shared_and_released() {
-    // The plugin's response, then the changes expected initially and after `t1` is deleted.
+    // The plugin's error, whether it returns a separate value per task, the expected first message,
+    // and the expected message after `t1` is deleted.
     for (error, task_specific, assigned, released) in [
         ("", false, "+secret +t1 +t2", "-t1"),
         ("", true, "+secret.t1 +secret.t2 +t1 +t2", "-secret.t1 -t1"),

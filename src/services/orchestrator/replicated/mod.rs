@@ -14,7 +14,7 @@ use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Batch, Store, StoreError};
 
-/// The leader service.
+/// The leader service that orchestrates replicated services.
 pub type ReplicatedOrchestrator = OrchestratorService<ReplicatedMode>;
 
 /// The state machine of [`ReplicatedOrchestrator`].

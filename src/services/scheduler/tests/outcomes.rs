@@ -14,6 +14,7 @@ use crate::services::scheduler::commit::DecisionKind;
 use crate::services::scheduler::state::State;
 use crate::services::testutil::objects;
 
+/// Runs a pass and returns, by task ID, the newly written reasons for staying pending.
 fn reasons(state: &mut State, now: Instant) -> BTreeMap<String, String> {
     summarize(&state.pass(now).0).1
 }
@@ -43,7 +44,7 @@ fn share_five_nodes(spec_version: Option<Version>) {
     let counts = |placed: &[(String, String)]| -> Vec<(String, usize)> {
         count_per_node(placed).into_iter().collect()
     };
-    let on = |nodes: &[(&str, usize)]| -> Vec<(String, usize)> {
+    let expected = |nodes: &[(&str, usize)]| -> Vec<(String, usize)> {
         let nodes = nodes.iter();
         nodes
             .map(|(id, count)| ((*id).to_owned(), *count))
@@ -51,13 +52,13 @@ fn share_five_nodes(spec_version: Option<Version>) {
     };
     let first = place(&mut state, "one", 18, "a");
     let uneven = [("n1", 4), ("n2", 4), ("n3", 4), ("n4", 3), ("n5", 3)];
-    assert_eq!(counts(&first), on(&uneven));
+    assert_eq!(counts(&first), expected(&uneven));
     let second = place(&mut state, "two", 2, "a");
-    assert_eq!(counts(&second), on(&[("n4", 1), ("n5", 1)]));
+    assert_eq!(counts(&second), expected(&[("n4", 1), ("n5", 1)]));
     let third = place(&mut state, "one", 3, "b");
-    assert_eq!(counts(&third), on(&[("n1", 1), ("n4", 1), ("n5", 1)]));
+    assert_eq!(counts(&third), expected(&[("n1", 1), ("n4", 1), ("n5", 1)]));
     let fourth = place(&mut state, "two", 1, "b");
-    assert_eq!(counts(&fourth), on(&[("n2", 1)]));
+    assert_eq!(counts(&fourth), expected(&[("n2", 1)]));
 
     // After losing its tasks, n1 gets all four new tasks of "one", and one of the two of "two".
     for (task_id, node_id) in [first, second, third, fourth].concat() {
@@ -66,9 +67,9 @@ fn share_five_nodes(spec_version: Option<Version>) {
         }
     }
     let fifth = place(&mut state, "one", 4, "c");
-    assert_eq!(counts(&fifth), on(&[("n1", 4)]));
+    assert_eq!(counts(&fifth), expected(&[("n1", 4)]));
     let sixth = place(&mut state, "two", 2, "c");
-    assert_eq!(counts(&sixth), on(&[("n1", 1), ("n3", 1)]));
+    assert_eq!(counts(&sixth), expected(&[("n1", 1), ("n3", 1)]));
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn unassigned_task_is_placed_again() {
     assert_eq!(summarize(&state.pass(now).0).0, on_node);
     state.observe_task(&running(pending(), "n1"), now);
     assert!(state.observe_task(&pending(), now));
-    // The node fits only one task.
+    // The node has room for only one task, so the first reservation must have been released.
     assert_eq!(summarize(&state.pass(now).0).0, on_node);
 }
 
@@ -105,15 +106,15 @@ fn reasons_are_counted_and_ordered() {
     drained.spec.get_or_insert_default().availability = Availability::Drain as i32;
     state.observe_node(&Arc::new(drained), false);
     state.observe_task(&task("u", "web", 2, &[]), now);
-    let all = "no suitable node (3 nodes not available for new tasks)";
+    let all_unavailable = "no suitable node (3 nodes not available for new tasks)";
     let (decisions, next_pass_at) = state.pass(now);
     let immediate = summarize(&decisions).1;
     assert_eq!(immediate.keys().collect::<Vec<_>>(), ["u"]);
-    assert_eq!(immediate["u"], all);
+    assert_eq!(immediate["u"], all_unavailable);
     let later = next_pass_at.expect("a later pass should update the reason");
     assert!(later > now && later < now + Duration::from_secs(2));
     let delayed = reasons(&mut state, later);
-    assert_eq!(delayed["t"], all);
+    assert_eq!(delayed["t"], all_unavailable);
     assert!(reasons(&mut state, later + Duration::from_secs(9)).is_empty());
 }
 
@@ -172,11 +173,11 @@ fn reason_texts_for_constraints_platforms_and_empty_cluster() {
         platform,
         "no suitable node (unsupported platform on 3 nodes)"
     );
-    let nowhere = reasons(
+    let without_nodes = reasons(
         &mut state(Vec::new(), vec![task("t", "web", 1, &[])]),
         Instant::now(),
     );
-    assert_eq!(nowhere["t"], "no suitable node");
+    assert_eq!(without_nodes["t"], "no suitable node");
 }
 
 #[test]
@@ -185,6 +186,7 @@ fn tasks_of_removed_services_leave_the_queue() {
     let mut state = state(Vec::new(), vec![task("t", "web", 1, &[])]);
     assert_eq!(reasons(&mut state, now)["t"], "no suitable node");
     assert!(!state.queue.is_empty());
+    // `true` means that the service was removed.
     state.observe_service(&objects::service("web"), true);
     assert!(state.pass(now).0.is_empty());
     assert!(state.queue.is_empty());
@@ -199,6 +201,7 @@ fn tasks_of_removed_services_leave_the_queue() {
 #[test]
 fn withdrawn_task_of_old_version_is_shut_down() {
     let now = Instant::now();
+    // A withdrawn task is one that was told to stop before it was assigned.
     let mut withdrawn = task("t", "web", 1, &[]);
     withdrawn.desired_state = SHUTDOWN;
     let mut state = state(vec![node("n1", 8, &[])], vec![withdrawn]);
@@ -249,8 +252,9 @@ fn two_nodes_one_in_use() -> State {
 fn failing_node_ranks_last() {
     let now = Instant::now();
     let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 8, |_| 1);
+    // The empty n2 is preferred until five tasks have failed on it.
     assert_eq!(sequence, "22222111");
-    // A new service version resets the count.
+    // A new service version resets the failure count.
     let sequence = place_and_fail(&mut two_nodes_one_in_use(), now, 15, |number| {
         if number < 6 { 1 } else { 2 }
     });
@@ -322,8 +326,8 @@ fn terminated_task_releases_everything() {
     use crate::api::types::port_config::PublishMode;
     use crate::api::types::{Endpoint, PortConfig};
     let now = Instant::now();
-    let mut gpus = node("n1", 8, &[]);
-    let resources = gpus.description.as_mut().unwrap().resources.as_mut();
+    let mut gpu_node = node("n1", 8, &[]);
+    let resources = gpu_node.description.as_mut().unwrap().resources.as_mut();
     let resources = resources.unwrap();
     resources.memory_bytes = 100;
     resources.generic = generic::parse("gpu=a,gpu=b,disk=5").unwrap();
@@ -340,7 +344,7 @@ fn terminated_task_releases_everything() {
         }],
         ..Endpoint::default()
     });
-    let mut state = state(vec![gpus], Vec::new());
+    let mut state = state(vec![gpu_node], Vec::new());
     let empty = state.nodes.counts();
     state.observe_task(&holder, now);
     let while_running = state.nodes.counts();
@@ -368,8 +372,9 @@ fn terminated_task_releases_everything() {
 fn named_resources_are_assigned_once() {
     use crate::api::generic;
     let now = Instant::now();
-    let mut gpus = node("n1", 8, &[]);
-    gpus.description
+    let mut gpu_node = node("n1", 8, &[]);
+    gpu_node
+        .description
         .as_mut()
         .unwrap()
         .resources
@@ -385,7 +390,7 @@ fn named_resources_are_assigned_once() {
     let mut holder = running(requesting("holder", 1), "n1");
     holder.assigned_generic_resources = vec![generic::named("gpu", "b")];
     let mut state = state(
-        vec![gpus],
+        vec![gpu_node],
         vec![holder, requesting("t", 1), requesting("u", 1)],
     );
     let (decisions, _) = state.pass(now);

@@ -83,6 +83,7 @@ mod tests {
 
     #[test]
     fn publish_accepts_short_and_long_syntax() {
+        // Each expected port is "PUBLISHED:TARGET protocol mode". Published port 0 is dynamic.
         for (text, expected) in [
             ("80", "0:80 Tcp Ingress"),
             ("5353:53/udp", "5353:53 Udp Ingress"),
