@@ -7,7 +7,7 @@
 //! * at most 700 MB RSS (150 MB with 100,000 tasks, 25 MB empty);
 //! * a cached get in 3 µs, and one node's 100 tasks in 0.5 ms;
 //! * `swarm-db inspect` in 5 s and 300 MB;
-//! * write p99 up by under 10% during log compaction and under 25% during a backup.
+//! * write p99 up by under 10% during raft log compaction and under 25% during a backup.
 
 use criterion::Criterion;
 use std::hint::black_box;
@@ -42,12 +42,12 @@ const PHASE_VARIABLE: &str = "SWARM_BENCH_PHASE";
 fn load_data_keys(certificates: &Path) -> DekRing {
     let file = KeyFile::new(certificates, Kek::default());
     if !file.key_path().exists() {
-        let key = PrivateKey::generate().expect("a key");
-        file.write(b"", &key, None).expect("a key file");
+        let key = PrivateKey::generate().expect("generate a key");
+        file.write(b"", &key, None).expect("write the key file");
     }
     // This fails for lack of a certificate, but still loads the data keys.
     let _ = file.read();
-    file.data_keys().expect("a data key")
+    file.data_keys().expect("load the data keys")
 }
 
 fn task_id(number: u64) -> String {
@@ -111,24 +111,25 @@ fn service(number: u64) -> Service {
 
 /// Starts a single-member raft group in `dir` and waits for leadership.
 async fn start_member(dir: &Path) -> (Handle, Store, Arc<Db>) {
-    let state_dir = StateDir::open(dir).expect("the directory");
+    let state_dir = StateDir::open(dir).expect("open the state directory");
     let ring = load_data_keys(&state_dir.certificates());
     let RaftStores { db, mut log, .. } =
-        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("stores");
+        RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default())
+            .expect("open the raft data");
     let raft_id = match log.identity() {
         Some(identity) => identity.raft_id,
         None => raft::bootstrap(&mut log, "node", "cluster", "127.0.0.1:2377")
             .expect("bootstrap the log"),
     };
-    let store = Store::open(db.clone()).expect("a store");
+    let store = Store::open(db.clone()).expect("open the store");
     let config = raft::Config::new(raft_id, dir.to_owned());
     let member = swarm_manager::raft::start(config, log, store.clone(), Box::new(NoPeers))
-        .expect("a member");
+        .expect("start the raft member");
     let mut leadership = member.leadership();
     leadership
         .wait_for(|state| state.term().is_some())
         .await
-        .expect("leadership");
+        .expect("become the leader");
     // Keep the state directory locked until the process exits.
     std::mem::forget(state_dir);
     (member, store, db)
@@ -166,12 +167,12 @@ async fn measure_load(dir: &Path, tasks: u64) {
         let created = batch
             .update::<_, StoreError>(|tx| tx.create(service(number)))
             .await;
-        created.expect("a service");
+        created.expect("create a service");
     }
     for number in 0..tasks {
         let object = task(number);
         let created = batch.update::<_, StoreError>(|tx| tx.create(object)).await;
-        created.expect("a task");
+        created.expect("create a task");
     }
     batch.commit().await.expect("the batch commits");
     let seconds = start.elapsed().as_secs_f64();
@@ -182,16 +183,17 @@ async fn measure_load(dir: &Path, tasks: u64) {
         memory_breakdown(&store, &db)
     );
     drop(db);
-    member.stop().await.expect("a clean shutdown");
+    member.stop().await.expect("stop the raft member");
 }
 
 async fn measure_open(dir: &Path, tasks: u64) {
     let start = Instant::now();
-    let state_dir = StateDir::open(dir).expect("the directory");
+    let state_dir = StateDir::open(dir).expect("open the state directory");
     let ring = load_data_keys(&state_dir.certificates());
-    let stores = RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default()).expect("stores");
+    let stores = RaftStores::open(&state_dir, &ring, &RaftStoreOptions::default())
+        .expect("open the raft data");
     let open_ms = start.elapsed().as_secs_f64() * 1e3;
-    let store = Store::open(stores.db.clone()).expect("a store");
+    let store = Store::open(stores.db.clone()).expect("open the store");
     if tasks > 0 {
         let found = store.view(|tx| tx.get::<Task>(&task_id(tasks / 2)));
         assert!(found.expect("read succeeds").is_some());
@@ -232,8 +234,8 @@ fn measure_reads(store: &Store, tasks: u64) {
         by_node(n * 7 % (tasks / TASKS_PER_NODE).max(1), tasks_per_node)
     });
     let by_node_warm_us = mean_us(2000, |_| by_node(3 % nodes, tasks_per_node));
-    // Check the counts of the service, slot and state indexes.
-    let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("a count") as u64;
+    // Check the task counts by service, slot and state.
+    let count = |by: By| store.view(|tx| tx.count::<Task>(by)).expect("count tasks") as u64;
     let service_id = service_id(0);
     assert_eq!(
         count(By::ServiceId(service_id.clone())),
@@ -279,7 +281,7 @@ fn measure_inspect(dir: &Path) {
     let status = format!("/proc/{}/status", child.id());
     let mut peak_kb = 0;
     let exit_status = loop {
-        if let Some(exit_status) = child.try_wait().expect("a process") {
+        if let Some(exit_status) = child.try_wait().expect("poll swarm-db") {
             break exit_status;
         }
         let text = std::fs::read_to_string(&status).unwrap_or_default();
@@ -311,7 +313,7 @@ async fn write_latency(store: &Store, next_task_number: &Arc<AtomicU64>) -> (f64
                 let object = task(next_task_number.fetch_add(1, Ordering::Relaxed));
                 let start = Instant::now();
                 let created = store.update::<_, StoreError>(|tx| tx.create(object)).await;
-                created.expect("a task");
+                created.expect("create a task");
                 times.push(start.elapsed());
             }
             times
@@ -320,7 +322,7 @@ async fn write_latency(store: &Store, next_task_number: &Arc<AtomicU64>) -> (f64
     let writers: Vec<_> = writers.collect();
     let mut times = Vec::new();
     for writer in writers {
-        times.extend(writer.await.expect("a writer"));
+        times.extend(writer.await.expect("join a writer"));
     }
     times.sort_unstable();
     let at = |quantile: f64| times[(times.len() as f64 * quantile) as usize].as_secs_f64() * 1e3;
@@ -349,16 +351,16 @@ async fn set_snapshot_interval(store: &Store, snapshot_interval: u64) {
         spec.raft = Some(raft);
         tx.update(cluster).map(drop)
     });
-    set.await.expect("a cluster");
+    set.await.expect("update the cluster");
 }
 
 /// Writes a backup of the running store, as the manager does, and returns its size in bytes.
 fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
     let _ = rustix::process::nice(10);
     let staging = dir.join("raft/backup");
-    store.checkpoint(&staging).expect("a checkpoint");
+    store.checkpoint(&staging).expect("take a checkpoint");
     let directory = dir.with_extension("backups");
-    backup::prepare_directory(&directory).expect("a directory");
+    backup::prepare_directory(&directory).expect("create a directory");
     let source = backup::SourceInfo {
         cluster_id: "cluster".into(),
         node_id: "node".into(),
@@ -381,7 +383,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         ControlFlow::Continue(())
     };
     let written =
-        backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("a backup");
+        backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("write a backup");
     std::fs::remove_dir_all(&staging).expect("remove the checkpoint");
     std::fs::remove_dir_all(&directory).expect("remove the backup");
     written.label.bytes
@@ -417,23 +419,23 @@ async fn measure_writes(dir: &Path, tasks: u64) {
     };
     let (_, backing_up) = write_latency(&store, &next_task_number).await;
     done.store(true, Ordering::Relaxed);
-    let (count, bytes) = backups.join().expect("backups");
+    let (count, bytes) = backups.join().expect("join the backup thread");
     println!(
         "  during {count} backups of {} MB: p99 {backing_up:.2} ms, {:+.0} %",
         bytes >> 20,
         increase(backing_up)
     );
-    member.stop().await.expect("a clean shutdown");
+    member.stop().await.expect("stop the raft member");
 }
 
 /// Runs one phase in a child process.
 fn run_phase(name: &str, dir: &Path, tasks: u64) {
-    let program = std::env::current_exe().expect("this program");
+    let program = std::env::current_exe().expect("find this executable");
     let status = Command::new(program)
         .env(PHASE_VARIABLE, format!("{name} {tasks} {}", dir.display()))
         .stdin(Stdio::null())
         .status()
-        .expect("a process");
+        .expect("run the child process");
     assert!(status.success(), "{name} {tasks}");
 }
 
@@ -442,7 +444,7 @@ fn runtime() -> tokio::runtime::Runtime {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime")
+        .expect("build the runtime")
 }
 
 /// Runs Criterion benchmarks of single operations on a medium-sized store.
@@ -464,7 +466,7 @@ fn run_criterion(dir: &Path, tasks: u64) {
         let mut current: Arc<Task> = store
             .view(|tx| tx.get::<Task>(&task_id(5)))
             .expect("read succeeds")
-            .expect("a task");
+            .expect("the task exists");
         b.iter(|| {
             let update = store.update::<_, StoreError>(|tx| tx.update((*current).clone()));
             current = runtime.block_on(update).expect("update a task");
@@ -479,7 +481,9 @@ fn run_criterion(dir: &Path, tasks: u64) {
             runtime.block_on(create).expect("create a task")
         });
     });
-    runtime.block_on(member.stop()).expect("a clean shutdown");
+    runtime
+        .block_on(member.stop())
+        .expect("stop the raft member");
 }
 
 fn main() {
@@ -497,7 +501,7 @@ fn main() {
     }
     let max_tasks = std::env::var("SWARM_BENCH_TASKS").ok();
     let max_tasks: u64 = max_tasks.and_then(|n| n.parse().ok()).unwrap_or(1_000_000);
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a directory");
     let rate = sync_rate(temp.path(), Duration::from_secs(2)).expect("measure the disk");
     println!(
         "disk, 4 KiB append + fdatasync: {:.0}/s",
@@ -507,7 +511,7 @@ fn main() {
     sizes.dedup();
     for tasks in sizes {
         let dir = temp.path().join(tasks.to_string());
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).expect("create a directory");
         run_phase("load", &dir, tasks);
         run_phase("open", &dir, tasks);
         if tasks == max_tasks / 10 {

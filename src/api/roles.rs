@@ -32,7 +32,7 @@ impl Role {
     }
 }
 
-/// The rule for one method.
+/// The authorization and forwarding rule for one gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MethodAuth {
     /// Request path, such as `/docker.swarmkit.v1.Control/GetNode`.

@@ -22,7 +22,8 @@ fn commands(name: &str) -> String {
         .unwrap_or_else(|| panic!("no recipe {name}"))
 }
 
-/// Returns the recipes' `$FLAGS` for a node. The state directory is passed as `$STATE`.
+/// Returns the recipes' `$FLAGS` for a node, with its listen address if `with_address` is true. The
+/// state directory is passed as `$STATE`.
 fn flags(node: &Swarmd, with_address: bool) -> String {
     let socket = node.socket();
     let mut flags = vec![
@@ -53,7 +54,7 @@ pub fn run_recipe(name: &str, node: &Swarmd, extra_variables: &[(&str, String)])
 /// Kills the process that a recipe started, and restarts the node in the harness.
 fn restart_in_harness(node: &mut Swarmd, jobs: BackgroundJobs) {
     drop(jobs);
-    wait_for("the directory is free", TIMEOUT, || {
+    wait_for("the state directory is unlocked", TIMEOUT, || {
         node.spawn();
         if node.wait_ready_or_exit() {
             Ok(())
@@ -86,7 +87,7 @@ async fn recover_from_a_lost_majority() {
     let mut survivor = nodes.remove(0);
     lost.kill();
     returning.kill();
-    wait_for("the loss is noticed", TIMEOUT, || {
+    wait_for("the loss of quorum is reported", TIMEOUT, || {
         let jobs = run_recipe("look", &survivor, &[]);
         if jobs.output.contains("have no quorum") {
             Ok(())
@@ -130,11 +131,11 @@ async fn recover_from_a_lost_majority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replace_lost_and_corrupt_disks() {
     let mut nodes = start_managers(3);
-    // The leader sees membership changes first.
+    // Make `nodes[0]` the leader, because it sees membership changes first.
     let leader = leader_of(&nodes);
     nodes.swap(0, leader);
     create_config(&nodes[0], "kept").await;
-    let mut lost = nodes.pop().expect("a manager");
+    let mut lost = nodes.pop().expect("there are three managers");
     lost.kill();
     let id = id_of(&lost);
     drop(lost);
@@ -164,6 +165,7 @@ async fn replace_lost_and_corrupt_disks() {
     assert_eq!(config_count(&nodes[1]).await, 1);
     assert_ne!(raft_ids(&nodes[0])[&id], before[&id]);
 
+    // Rotating the root CA also replaces the join tokens.
     let old = nodes[0].token("worker");
     run_recipe("new-root", &nodes[0], &[]);
     assert_ne!(nodes[1].token("worker"), old);
@@ -202,6 +204,7 @@ async fn change_addresses() {
     let manager = [("MANAGER", survivor.remote())];
     let mut rejoined = Vec::new();
     for node in &nodes {
+        // This recipe makes a manager rejoin through `$MANAGER`.
         rejoined.push(run_recipe("split-brain", node, &manager));
     }
     restart_in_harness(&mut survivor, jobs);
@@ -222,7 +225,7 @@ fn wait_addresses(nodes: &[Swarmd]) {
                 .iter()
                 .find(|other| !members.contains(&other.remote()))
             {
-                return Err(format!("{} in {members}", unknown.remote()));
+                return Err(format!("{} is not in {members}", unknown.remote()));
             }
         }
         Ok(())
@@ -297,7 +300,10 @@ fn only_backup(dir: &Path) -> PathBuf {
     let found: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     let is_backup = |path: &&PathBuf| path.join("BACKUP").exists();
     let mut backups = found.iter().filter(is_backup);
-    let backup = backups.next().expect("a backup").clone();
+    let backup = backups
+        .next()
+        .expect("the directory holds a backup")
+        .clone();
     assert!(backups.next().is_none(), "{found:?}");
     backup
 }
@@ -307,7 +313,7 @@ fn only_backup(dir: &Path) -> PathBuf {
 fn readme_failover_example_works() {
     let (_, section) = README
         .split_once("## Three managers on one machine")
-        .expect("the section");
+        .expect("the README has the section");
     let mut commands = recipe::first_block(section);
     for port in ["4001", "4002", "4003"] {
         assert!(commands.contains(port));

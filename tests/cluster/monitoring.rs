@@ -155,6 +155,7 @@ fn doctor_reports_lost_quorum_locked_manager_and_expiring_certificate() {
         findings[1]["fix"].to_string().contains("swarmctl unlock"),
         "{findings:?}"
     );
+    // One manager is reachable and two are needed.
     wait_metric(&nodes[0], "swarm_raft_quorum_margin -1\n");
 
     let [flag, file] = write_unlock_key(&nodes[1], &key);
@@ -208,7 +209,7 @@ fn doctor_reports_stale_backup() {
     let node = start(&["--executor=none", "--backup-dir", backups.to_str().unwrap()]);
     // A request is rejected while a scheduled backup runs.
     let back_up = || {
-        wait_for("a backup", TIMEOUT, || {
+        wait_for("a backup succeeds", TIMEOUT, || {
             crate::harness::stdout(node.ctl_output(&["backup", "create"]))
         })
     };
@@ -299,6 +300,7 @@ fn doctor_reports_blocked_update() {
         &node,
         "swarm_manager_pending_tasks{reason=\"resources\"} 1\n",
     );
+    // Doctor reports pending tasks only after they have waited for a while.
     node.set_clock(60);
     wait_findings(&node, EXIT_WARNING, &["update_blocked", "tasks_pending"]);
     ctl(&node, "service rollback -d web");
@@ -363,7 +365,7 @@ fn restart_is_quiet_and_keeps_the_heartbeat_period() {
     ctl(&node, "cluster update --task-history-limit 3");
     node.stop();
     node.restart();
-    // The bound is a budget for startup noise. Ignore the agent's lines: on a loaded machine, it
+    // A restart may log at most seven INFO lines. Ignore the agent's lines: on a loaded machine, it
     // may register several times.
     let info = node
         .log_lines

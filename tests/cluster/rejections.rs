@@ -10,6 +10,7 @@ use swarm_manager::api::types::*;
 #[test]
 fn garbage_on_the_port_is_harmless() {
     let node = Swarmd::start(&["--executor", "none"]);
+    // Plain HTTP, zeros, and the header of an oversized TLS record.
     for bytes in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
         &[0u8; 4096][..],
@@ -37,6 +38,7 @@ async fn an_oversized_message_is_refused_and_nothing_is_written() {
                 name: "big".to_string(),
                 ..Default::default()
             }),
+            // Exceeds the gRPC message limit.
             data: vec![7; 5 << 20],
             ..Default::default()
         }),

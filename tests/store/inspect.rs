@@ -20,22 +20,26 @@ fn inspect_json(dir: &Path, arguments: &[&str]) -> Value {
     })
 }
 
-/// Creates a stopped manager that has applied entries 1 to `applied` and logged one more. Each
-/// entry but the first creates a service.
+/// Creates a stopped manager that has applied entries 1 to `applied` and has one more in its raft
+/// log. Each entry but the first creates a service.
 fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
-    let dir = StateDir::open(dir).expect("a directory");
+    let dir = StateDir::open(dir).expect("open the state directory");
     let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
     for _ in 0..applied {
         member.create_service();
     }
     member.append();
-    member.stores.log.update_watermark().expect("a watermark");
+    member
+        .stores
+        .log
+        .update_watermark()
+        .expect("write the watermark");
 }
 
 #[test]
 fn inspect_reports_state_without_modifying_it() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 6, None);
     let before = read_files(temp.path());
 
@@ -46,6 +50,7 @@ fn inspect_reports_state_without_modifying_it() {
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
+    // "abc" and "dead" are raft IDs in hexadecimal.
     for expected in [
         "Status OK (applied index 6, 1 unapplied log entries)",
         "Raft member abc of node node1, 127.0.0.1:2377",
@@ -80,7 +85,7 @@ fn inspect_reports_state_without_modifying_it() {
     assert_eq!(found["tables"]["service"]["count"], 5);
     let objects = found["tables"]["service"]["objects"]
         .as_array()
-        .expect("a list");
+        .expect("objects is an array");
     assert_eq!(objects.len(), 2);
     assert_eq!(objects[0]["name"], service_name(2));
     assert_eq!(objects[0]["version"], 1);
@@ -96,9 +101,9 @@ fn inspect_reports_state_without_modifying_it() {
 
 #[test]
 fn inspect_works_on_read_only_mount() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 3, None);
-    let dir = temp.path().to_str().expect("a printable path");
+    let dir = temp.path().to_str().expect("the path is UTF-8");
     let command = [env!("CARGO_BIN_EXE_swarm-db"), "inspect", dir];
     if let Some(output) = run_with_read_only_dir(temp.path(), &command) {
         assert!(output.status.success(), "{}", stderr(&output));
@@ -108,14 +113,15 @@ fn inspect_works_on_read_only_mount() {
 
 #[test]
 fn inspect_reports_corruption_and_lists_objects() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 6, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
-    let mut content = std::fs::read(&log).expect("a log");
+    let mut content = std::fs::read(&log).expect("read the raft log");
     content[100] ^= 1;
     std::fs::write(&log, content).expect("the log is writable");
     let before = read_files(temp.path());
     let output = inspect(&[], temp.path());
+    // Exit code 2 means corruption.
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     let text = stdout(&output);
     assert!(text.contains("0000000000000001.raftlog"), "{text}");
@@ -129,7 +135,7 @@ fn inspect_reports_corruption_and_lists_objects() {
 
 #[test]
 fn locked_node_needs_its_unlock_key() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let kek: Vec<u8> = (0..32).collect();
     create_stopped_manager(temp.path(), 3, Some(&kek));
     let output = inspect(&[], temp.path());
@@ -139,6 +145,7 @@ fn locked_node_needs_its_unlock_key() {
         "{}",
         stderr(&output)
     );
+    // The text form of `kek`.
     let key = "SWMKEY-1-AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
     let found = inspect_json(temp.path(), &["--unlock-key", key]);
     assert_eq!(found["tables"]["service"]["count"], 2);
@@ -148,10 +155,10 @@ fn locked_node_needs_its_unlock_key() {
 
 #[test]
 fn non_manager_directory_gives_one_line_error() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let missing = temp.path().join("missing");
     let worker = temp.path().join("worker");
-    drop(StateDir::open(&worker).expect("a directory"));
+    drop(StateDir::open(&worker).expect("open the state directory"));
     for (dir, expected) in [
         (&missing, "there is no state directory"),
         (&worker, "node key"),
@@ -179,7 +186,7 @@ fn swarm_db(verb: &str, dir: &Path, arguments: &[&str]) -> Output {
 
 #[test]
 fn objects_are_listed_by_name_and_printed_in_full() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 6, None);
     let before = read_files(temp.path());
     let name = service_name(3);
@@ -188,19 +195,22 @@ fn objects_are_listed_by_name_and_printed_in_full() {
         let arguments = [&["service", "--format", "json"], arguments].concat();
         let output = swarm_db("ls", temp.path(), &arguments);
         assert!(output.status.success(), "{}", stderr(&output));
-        serde_json::from_slice(&output.stdout).expect("JSON")
+        serde_json::from_slice(&output.stdout).expect("the output is JSON")
     };
     assert_eq!(listed(&[]).len(), 5);
     let named = listed(&["--name", &name]);
     assert_eq!(named.len(), 1);
-    let id = named[0]["id"].as_str().expect("an ID").to_owned();
+    let id = named[0]["id"]
+        .as_str()
+        .expect("the ID is a string")
+        .to_owned();
     assert_eq!(listed(&["--id", &id]), named);
     assert!(listed(&["--prefix", &name]).contains(&named[0]));
     assert!(listed(&["--name", "missing"]).is_empty());
 
     for object in [&id, &name] {
         let output = swarm_db("get", temp.path(), &["service", object]);
-        let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let found: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
         assert_eq!(found["id"], id.as_str());
         assert_eq!(found["spec"]["annotations"]["name"], name.as_str());
     }

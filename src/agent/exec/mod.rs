@@ -31,7 +31,7 @@ pub enum TaskError {
     /// The step was interrupted and will be retried.
     #[error("cancelled")]
     Cancelled,
-    /// Nothing to prepare; counts as success.
+    /// The task has already been prepared; counts as success.
     #[error("already prepared")]
     AlreadyPrepared,
     /// The task has already been started; counts as success.

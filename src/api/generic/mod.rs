@@ -96,7 +96,7 @@ pub fn amount(available: &[GenericResource], kind: &str) -> Option<i64> {
     ))
 }
 
-/// Returns true if the node advertises a resource assigned to a task. The first entry of a kind
+/// Returns true if the node still advertises the `assigned` resource. The first entry of a kind
 /// determines whether it is discrete or named.
 pub(crate) fn has_resource(advertised: &[GenericResource], assigned: &GenericResource) -> bool {
     let mut candidates = of_kind(advertised, kind(assigned));
@@ -163,7 +163,7 @@ fn choose(
     }
 }
 
-/// Removes a task's resources from `available`, skipping missing or mismatched entries.
+/// Removes a task's resources from `available`. Ignores those that `available` does not list.
 pub(crate) fn consume(available: &mut Vec<GenericResource>, claimed: &[GenericResource]) {
     for entry in claimed {
         match &entry.resource {

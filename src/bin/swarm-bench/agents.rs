@@ -50,7 +50,7 @@ pub struct AgentsArgs {
     /// Hostname prefix
     #[arg(long, default_value = "sim")]
     name: String,
-    /// Task behaviour; repeatable. By default tasks start immediately and run until stopped
+    /// Simulated task behaviour; repeatable. By default tasks start at once and run until stopped
     #[arg(long, value_name = "KEY=VALUE")]
     sim: Vec<String>,
     /// CPUs per node

@@ -68,8 +68,8 @@ pub async fn run(format: Format, args: ElectionsArgs) -> anyhow::Result<()> {
     args.cluster.require_swarmd()?;
     let disk = DiskSpeed::baseline(&args.cluster.dir)?;
     let cluster = Cluster::start(&args.cluster, managers).await?;
-    let initial_term = highest_term(&cluster).await?;
-    let count_elections = async || anyhow::Ok(highest_term(&cluster).await? - initial_term);
+    let initial_term = max_raft_term(&cluster).await?;
+    let count_elections = async || anyhow::Ok(max_raft_term(&cluster).await? - initial_term);
 
     let start = Instant::now();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -123,7 +123,7 @@ pub async fn run(format: Format, args: ElectionsArgs) -> anyhow::Result<()> {
     disk.print_with_result(format, &text, json)
 }
 
-async fn highest_term(cluster: &Cluster) -> anyhow::Result<u64> {
+async fn max_raft_term(cluster: &Cluster) -> anyhow::Result<u64> {
     let mut highest = 0;
     for manager in &cluster.managers {
         highest = highest.max(manager.status().await?.term);

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use swarm_manager::docker_api::{LocalNode, NodeState};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// systemd discards messages larger than 4 KiB.
+/// The status text is truncated to this length, because systemd discards messages over 4 KiB.
 const STATUS_CHARS_MAX: usize = 500;
 
 /// Reports each state of the node to systemd, if `NOTIFY_SOCKET` is set. Never returns.

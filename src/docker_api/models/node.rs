@@ -1,4 +1,4 @@
-//! The JSON form of nodes. See [`super::json`] for the table syntax.
+//! The JSON form of nodes. See [`super::json`] for the syntax of `model!` and `output!`.
 
 use super::json::*;
 use crate::api::types::*;

@@ -16,8 +16,9 @@ static SCHEMAS: LazyLock<Value> = LazyLock::new(|| {
     serde_json::from_str(include_str!("../../../tests/data/docker-api/schemas.json")).unwrap()
 });
 
-/// Generates documents from a schema. `""` is any text, `"a|b"` a choice and `"$Name"` a reference.
-/// A non-negative integer is a lower bound. Members are optional unless their key ends with `!`.
+/// Generates random JSON documents. In the schema, `""` is any text, `"a|b"` a choice and `"$Name"`
+/// a reference. A non-negative integer is a lower bound. Object fields are optional unless their
+/// key ends with `!`.
 fn documents(schema: &Value) -> BoxedStrategy<Value> {
     if let Some(choices) = schema["$oneOf"].as_array() {
         return Union::new(choices.iter().map(documents)).boxed();
@@ -62,6 +63,7 @@ fn encode(value: &dyn ToJson) -> Value {
     serde_json::from_slice(&value.to_json()).unwrap()
 }
 
+/// Asserts that `returned` contains everything in `sent`. It may have additional fields.
 fn assert_preserved(sent: &Value, returned: &Value, path: &str) {
     match (sent, returned) {
         (Value::Object(members), Value::Object(_)) => {
@@ -161,6 +163,7 @@ fn type_errors_name_the_key_but_not_the_value() {
 
 #[test]
 fn fields_newer_than_the_request_version_are_ignored() {
+    // Each field was added in API version 1.`minor`.
     for (minor, body) in [
         (40, json!({ "Sysctls": { "a": "b" } })),
         (41, json!({ "CapabilityAdd": ["CAP_CHOWN"] })),

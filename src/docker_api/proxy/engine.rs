@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 
 use crate::docker_api::error::{Error, Result};
 
-/// Timeout of `get` and `post`; streams have none. Exceeds the Engine's 20 s join timeout.
+/// Timeout of `get` and `post`; streams have none. The Engine's `swarm join` may take 20 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_JSON_BYTES: usize = 64 << 20;
 

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "SWMKEY-1-";
 /// Length of a new key.
 const KEY_BYTES: usize = 32;
-/// Maximum number of keys read from one input. The rest is ignored.
+/// Maximum number of keys read from one input. Further keys are ignored.
 const KEYS_MAX: usize = 16;
 
 /// An error parsing or generating an unlock key. It never includes the input.

@@ -1,4 +1,4 @@
-//! The leader's configuration changes, one at a time.
+//! Raft membership changes, which the leader makes one at a time.
 //!
 //! The caller gets its response when the change is applied on the leader. If leadership is lost
 //! first, the outcome is unknown.
@@ -123,7 +123,7 @@ impl ConfChanges {
         matches!(self.current, Some((_, Stage::Probing { .. })))
     }
 
-    /// Counts the sender of a response as reachable. `message` must be of the current term.
+    /// Counts the sender of a response as reachable. `message` must be of the current raft term.
     pub fn observe(&mut self, message: &Message) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
         if let Some((_, Stage::Probing { responded, .. })) = &mut self.current

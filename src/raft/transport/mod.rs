@@ -35,7 +35,7 @@ use crate::storage::Store;
 use handshake::{Capabilities, PeerDirectory};
 use peer::Peer;
 
-/// The shortest interval between attempts to reach a peer at its other address.
+/// The shortest interval between switches of a failing link to another address; see `reroute`.
 const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
@@ -48,7 +48,7 @@ pub struct Transport {
     next_reroute: Instant,
 }
 
-/// The state shared by the peer tasks.
+/// The state shared by the tokio tasks that send to the peers.
 struct Shared {
     security: Arc<SecurityConfig>,
     runtime: tokio::runtime::Handle,
@@ -102,7 +102,6 @@ impl Shared {
         }
     }
 
-    /// Reports that a peer's process has exited.
     fn report_peer_exited(&self, raft_id: u64) {
         if let Some(member) = self.member.get() {
             member.report_peer_exited(raft_id);
@@ -257,7 +256,7 @@ impl Outbox for Transport {
 pub trait Outbox: Send + 'static {
     fn send(&mut self, messages: Vec<raftpb::Message>);
 
-    /// Applies a new configuration.
+    /// Applies a new raft membership.
     fn set_members(&mut self, _members: &Members) {}
 
     /// Returns whether a peer is reachable, if known.

@@ -9,7 +9,7 @@ use crate::api::network::is_ingress_port;
 use crate::api::types::PortConfig;
 use crate::api::types::port_config::Protocol;
 
-/// Ports for services that do not specify a published port.
+/// The range from which a port is chosen if a service does not specify a published port.
 const DYNAMIC_PORTS: RangeInclusive<u128> = 30000..=32767;
 
 /// A published port: protocol and number.

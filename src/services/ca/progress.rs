@@ -1,4 +1,4 @@
-//! Progress reporting for root rotations.
+//! Progress reporting for root CA rotations.
 
 use super::rotation::Issuer;
 use crate::api::types::issuance_status::State;
@@ -8,7 +8,7 @@ use crate::api::types::{Cluster, Node};
 /// The progress of a root rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Total number of nodes.
+    /// Total number of nodes, including those that have already rotated.
     pub nodes: usize,
     /// Nodes whose certificate is not from the new root. The rotation ends when none remain.
     pub pending: Vec<PendingNode>,

@@ -18,7 +18,7 @@ use crate::storage::{By, Tx};
 
 /// Maximum lifetime of a token.
 const LIFETIME_SECONDS_MAX: u64 = 365 * 86_400;
-/// Time for which an unusable token remains listed.
+/// Time for which an unusable token, such as an expired or revoked one, remains listed.
 const RETENTION_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of tokens per cluster, including unusable ones.
 const TOKENS_MAX: usize = 1000;
@@ -194,7 +194,7 @@ fn purge_unusable(tx: &mut Tx, root_hash: &str, now: i64) -> ControlResult<()> {
     Ok(())
 }
 
-/// Returns the latest time at which a token may have become unusable.
+/// Returns when a token was revoked or used up, or else its expiry time.
 fn unusable_since(stored: &StoredJoinToken) -> i64 {
     let token = stored.token.clone().unwrap_or_default();
     let last_use = token.joined.last().map(|node| node.joined_unix_seconds);

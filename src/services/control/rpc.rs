@@ -6,7 +6,7 @@ use super::{ControlError, ControlResult, ControlService};
 use crate::api::types::*;
 
 /// Implements each method by calling the handler of the same name. Handlers after `@with_metadata`
-/// receive the request with its metadata. Methods after `@lists` are served by [`super::list`].
+/// receive the request with its metadata. Methods after `@lists` go instead to [`super::list`].
 macro_rules! control_service {
     (
         $($method:ident($request:ty) -> $response:ty;)+

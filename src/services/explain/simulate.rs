@@ -59,7 +59,7 @@ pub(super) fn run(
     if placed.len() < tasks.len()
         && let Some(task) = tasks.first()
     {
-        // A global service needs no second task on a node.
+        // For a global service, explain only the nodes that received no task.
         let is_global = !task.node_id.is_empty();
         let except: HashSet<Arc<str>> = if is_global {
             per_node.keys().cloned().collect()

@@ -54,7 +54,7 @@ pub struct Placement {
 /// The result of committing a decision.
 #[derive(Debug, Clone)]
 pub enum CommitResult {
-    /// The decision is stored, or was a pending reason or shutdown that is no longer needed.
+    /// The decision is stored, or was a `KeepPending` or `ShutDown` that is no longer needed.
     Done,
     /// The placement is stale or the write failed. Holds the current task, if it still exists.
     Rejected(Option<Arc<Task>>),
@@ -154,7 +154,7 @@ fn assign(task: &mut Task, placement: &Placement, message: &str, now: Timestamp)
     task::is_runnable(task)
 }
 
-/// Returns whether the reason changed.
+/// Stores the reason for staying pending as the task's error. Returns whether it changed.
 fn set_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     let status = task.status.get_or_insert_default();
     if status.err == reason {

@@ -1,4 +1,4 @@
-//! The scheduler's model of tasks and nodes.
+//! The scheduler's in-memory state of tasks and nodes.
 //!
 //! Every task from `PENDING` to `RUNNING` is queued, awaiting confirmation on its preassigned node,
 //! withdrawn (told to stop while still pending), or holding resources. A decision counts against
@@ -22,7 +22,6 @@ use crate::storage::{Action, AnyObject, Change};
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
 const RECOUNT_MAX: usize = 1000;
 
-/// The scheduler's model.
 #[derive(Debug, Default)]
 pub struct State {
     /// Whether the initial load has completed.
@@ -42,7 +41,7 @@ pub struct State {
 #[derive(Debug)]
 struct TrackedTask {
     stage: Stage,
-    /// Whether the task was created with a node.
+    /// Whether the task was created with its node already set, as for a global service.
     preassigned: bool,
 }
 
@@ -163,7 +162,7 @@ impl State {
     pub fn observe_node(&mut self, node: &Arc<Node>, removed: bool) -> bool {
         if removed {
             self.nodes.remove_node(&node.id);
-            // The explanations of pending tasks include node counts.
+            // The "no suitable node" errors of pending tasks include node counts.
             return !self.queue.is_empty();
         }
         self.nodes.set_node(node);
@@ -248,7 +247,7 @@ impl State {
         }
     }
 
-    /// Checks node usage against a recount, for assertions. Skipped if there are many tasks.
+    /// Checks node usage against a recount, for assertions. Always true above `RECOUNT_MAX` tasks.
     pub(crate) fn usage_matches_recount(&self) -> bool {
         if self.tasks.len() > RECOUNT_MAX {
             return true;

@@ -136,7 +136,7 @@ struct MessageCounter {
 }
 
 impl MessageCounter {
-    /// Returns the number of message prefixes that end in `data`.
+    /// Consumes the next bytes and returns the number of messages whose prefix they complete.
     fn count(&mut self, mut data: &[u8]) -> u64 {
         let mut messages = 0;
         loop {
@@ -206,6 +206,7 @@ mod tests {
 
     #[test]
     fn messages_are_counted_across_frame_boundaries() {
+        // Three messages: an empty one, a compressed one of 258 (0x0102) bytes, and one of 1 byte.
         let stream = [
             &[0, 0, 0, 0, 0][..],
             &[1, 0, 0, 1, 2],

@@ -41,7 +41,7 @@ fn detail_shows_state_but_no_secret_data_or_error_text() {
         ..Node::default()
     };
     assert_eq!(line(&any_object(node)).detail, "MANAGER UNKNOWN 10.0.0.1");
-    // An unknown role and a missing status.
+    // 77 is not a valid role, and the status is missing.
     let node = Node {
         role: 77,
         ..Node::default()

@@ -34,9 +34,9 @@ struct Shard {
 
 /// An LRU cache of the latest version of each object, with a byte budget.
 ///
-/// A view at index S may use an entry written at or before S, since any later change would have
-/// replaced it. A view may insert what it read only if the shard has not changed after S. The apply
-/// thread updates the cache *before* publishing a state, so no view sees a stale object.
+/// A view at index S may use a cached object written at or before S, since any later change would
+/// have replaced it. A view may insert what it read only if the shard has not changed after S. The
+/// apply thread updates the cache *before* publishing a state, so no view sees a stale object.
 ///
 /// Tasks get half of the budget, so that scanning them cannot evict other objects.
 pub(crate) struct ObjectCache {
@@ -161,7 +161,7 @@ fn evict(shard: &mut Shard, row: &[u8]) {
     }
 }
 
-/// Words per block. Blocks are allocated lazily to keep an idle manager small.
+/// 64-bit words per Bloom filter block. Blocks are allocated lazily to keep an idle manager small.
 const BLOCK_WORDS: usize = 512;
 /// Number of blocks, 1 MiB in total: 1% false positives at 500,000 objects.
 const FILTER_BLOCKS: usize = 256;
@@ -228,6 +228,7 @@ mod tests {
     fn view_sees_neither_newer_nor_stale_objects() {
         let cache = ObjectCache::new(1 << 20);
         let (row, object) = node("a");
+        // A 10-byte object is written at raft index 5.
         cache.apply_change(&row, Some((&object, 10)), 5);
         assert!(cache.get(&row, 4).is_none());
         assert_eq!(cache.get(&row, 5), Some(object.clone()));
@@ -269,6 +270,7 @@ mod tests {
         (0..100_000).for_each(|number| filter.add(&row(number)));
         assert!((0..100_000).all(|number| filter.may_contain(&row(number))));
         let false_positives = (100_000..200_000).filter(|number| filter.may_contain(&row(*number)));
+        // Under 0.2%: the filter holds only a fifth of the objects that it is sized for.
         assert!(false_positives.count() < 200);
     }
 }

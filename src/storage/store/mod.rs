@@ -3,7 +3,7 @@
 //! Reads never block: the apply thread publishes an immutable state after each batch of entries,
 //! and a view holds a reference to one. Writers are serialized only while their closure runs and
 //! the proposal is queued. The next transaction runs on top of the uncommitted ones (see
-//! `pipeline.rs`), so many transactions share one log sync.
+//! `pipeline.rs`), so many transactions share one raft log fsync.
 
 pub(crate) mod apply;
 pub(super) mod batch;
@@ -67,7 +67,7 @@ pub struct Store {
     pub(super) inner: Arc<Inner>,
 }
 
-/// The state at a marker: an empty log entry at which all managers hash their objects.
+/// The state at a marker: an empty raft entry at which all managers hash their objects.
 pub struct MarkerState(pub(super) Arc<State>);
 
 /// The state shared by all clones of a [`Store`].
@@ -273,7 +273,7 @@ impl Store {
         Store::load(db, options)
     }
 
-    /// Opens a store without the one-way layout upgrade, which must precede the first write.
+    /// Opens a store without the irreversible layout upgrade. Call `upgrade_layout` before writing.
     pub(crate) fn load(db: Arc<Db>, options: &StoreOptions) -> Result<Store, StoreError> {
         let state = State::load(&db, options.object_cache_bytes)?;
         let membership = rows::read_membership(&state.view)?;
@@ -422,7 +422,7 @@ impl Store {
         db.checkpoint(target)
     }
 
-    /// Deletes a snapshot's `INSTALLING` record. Call it once the log has been durably reset.
+    /// Deletes a snapshot's `INSTALLING` record. Call it once the raft log is durably reset.
     pub fn finish_install(&self) -> Result<(), StoreError> {
         let db = self.db();
         let mut changes = db.changes();
@@ -466,8 +466,8 @@ impl Store {
         })
     }
 
-    /// Subscribes to the state at each marker, replacing any previous subscriber. Markers are
-    /// skipped while one is queued.
+    /// Subscribes to the state at each marker, replacing any previous subscriber. A marker is
+    /// skipped if the previous state has not been received yet.
     pub(crate) fn marker_states(&self) -> mpsc::Receiver<MarkerState> {
         let (sender, receiver) = mpsc::channel(1);
         *self.inner.marker_states.lock() = Some(sender);

@@ -12,12 +12,12 @@ use crate::storage::db::{Db, Rows, View};
 use crate::storage::tables::object::{AnyObject, Table};
 use crate::storage::tables::rows::{self, DecryptedRow};
 
-/// An object that differs between the two sides.
+/// An object that differs between the two databases.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Difference {
-    /// Only the second side has it.
+    /// Only the second database has it.
     Added(AnyObject),
-    /// Only the first side has it.
+    /// Only the first database has it.
     Removed(AnyObject),
     Changed {
         old: AnyObject,

@@ -8,11 +8,11 @@ use crate::storage::db::ColumnFamily;
 use crate::storage::testutil::TestStore;
 use crate::storage::{By, StoreError, Table};
 
-/// Returns the size of the database's WAL files.
+/// Returns the size of RocksDB's WAL files.
 fn wal_bytes(database: &Path) -> u64 {
     let files = std::fs::read_dir(database).unwrap().flatten();
-    let logs = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
-    logs.map(|file| file.metadata().unwrap().len()).sum()
+    let wal_files = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
+    wal_files.map(|file| file.metadata().unwrap().len()).sum()
 }
 
 /// Builds a task of about 700 bytes.
@@ -60,11 +60,11 @@ async fn status_change_is_small() {
         let sealed = store.db().sealer().seal(&[b"entry"], b"", data);
         sealed.unwrap().len() as u64
     });
-    let log_bytes = sealed.sum::<u64>() / changes;
-    println!("{db_bytes} bytes to the tables and {log_bytes} to the log for each change");
+    let raft_log_bytes = sealed.sum::<u64>() / changes;
+    println!("{db_bytes} bytes to RocksDB and {raft_log_bytes} to the raft log per change");
     assert!(
-        db_bytes < 1024 && log_bytes < 1024,
-        "{db_bytes}, {log_bytes}"
+        db_bytes < 1024 && raft_log_bytes < 1024,
+        "{db_bytes}, {raft_log_bytes}"
     );
 }
 

@@ -233,7 +233,7 @@ fn check_mounts(
     Ok(())
 }
 
-/// Parses the spec's environment. Entries without `=` unset a variable, so they are skipped.
+/// Parses the spec's environment. Skips entries without `=`, by which Docker unsets a variable.
 fn environment(container: &ContainerSpec) -> Vec<(String, String)> {
     container
         .env
@@ -455,12 +455,12 @@ mod tests {
 
     #[test]
     fn host_image_may_have_the_default_tag() {
-        for (image, runs) in [("host:latest", true), ("host:1", false)] {
+        for (image, is_accepted) in [("host:latest", true), ("host:1", false)] {
             let mut spec = container();
             spec.image = image.to_owned();
             assert_eq!(
                 plan(&task(spec), &node(), Strictness::default()).is_ok(),
-                runs
+                is_accepted
             );
         }
     }
@@ -488,7 +488,7 @@ mod tests {
         assert_eq!(plan_of(spec.clone()).unwrap().argv, ["a", "b"]);
         spec.args.clear();
         assert_eq!(plan_error(spec), "process: no command");
-        // A network attachment has no command either.
+        // A network attachment task is rejected too, because it has no container spec.
         let mut attachment = task(container());
         attachment.spec = Some(TaskSpec {
             runtime: Some(Runtime::Attachment(NetworkAttachmentSpec::default())),
@@ -642,6 +642,7 @@ mod tests {
         ] {
             assert_eq!(stop_signal(text), Ok(number), "{text}");
         }
+        // SEGV is a real signal, but not one of the accepted `SIGNALS`.
         for text in ["SIGNOPE", "0", "99", "-1", "SEGV"] {
             assert!(stop_signal(text).is_err(), "{text}");
         }
@@ -652,6 +653,7 @@ mod tests {
             nanos: 0,
         });
         assert_eq!(plan_of(spec.clone()).unwrap().grace, Duration::ZERO);
+        // -1 means unlimited, here and in `pids_limit`.
         let ulimit = |name: &str| Ulimit {
             name: name.to_owned(),
             soft: 10,
@@ -669,8 +671,8 @@ mod tests {
             }]
         );
         assert_eq!(plan.cgroup_limits, Limits::default());
-        spec.ulimits = vec![ulimit("beer")];
-        assert!(plan_error(spec).contains("beer"));
+        spec.ulimits = vec![ulimit("bogus")];
+        assert!(plan_error(spec).contains("bogus"));
     }
 
     #[test]

@@ -39,11 +39,11 @@ pub use stopped::{OfflineBackupOptions, back_up_stopped};
 const STAGING_DIR: &str = "backup";
 /// Interval for rereading the wall clock, in case it has been changed.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Poll interval while the manager has no state yet.
+/// Poll interval while a joining manager's store has no cluster object yet.
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PASSPHRASE_FILE_BYTES_MAX: u64 = 4096;
 
-/// The backup schedule of a manager.
+/// The backup settings of a manager.
 #[derive(Debug, Clone, Default)]
 pub struct BackupOptions {
     /// Default destination. If unset, each request must name one.
@@ -253,7 +253,7 @@ impl Backups {
                     failures = 0;
                     self.prune(written.path).await;
                 }
-                // The backup in progress also counts for the schedule.
+                // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => {
                     if shared.sleep_until(unix_now() + 1).await.is_break() {
                         return;
@@ -334,7 +334,7 @@ impl Shared {
         }
     }
 
-    /// Returns the requested passphrase, or else the configured one for the default directory.
+    /// Returns the requested passphrase. The configured one applies only if no directory was named.
     fn passphrase(
         &self,
         requested: Option<Passphrase>,

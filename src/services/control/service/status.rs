@@ -37,7 +37,7 @@ impl ControlService {
     }
 }
 
-/// Counts a service's tasks. Reads them only for jobs, since the store's counts ignore iterations.
+/// Counts a service's tasks. Uses the store's counters, except for jobs, which count per iteration.
 fn status_of(tx: &ReadTx, id: &str) -> ControlResult<ServiceStatus> {
     let on_down_nodes = tx.running_on_down_nodes()?;
     let on_down_nodes = |iteration| {

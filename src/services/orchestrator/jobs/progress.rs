@@ -1,4 +1,4 @@
-//! Slot accounting for one iteration of a replicated job. A restarted task keeps its slot.
+//! Slot accounting for one iteration (run) of a replicated job. A restarted task keeps its slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use crate::api::types::{ReplicatedJob, Service, Task};
 use crate::services::orchestrator::history::RestartHistory;
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, SlotKey};
 
-/// The state of an occupied slot. If the slot's tasks differ, the greatest variant wins.
+/// The state of an occupied slot. If the slot's tasks differ, the variant listed last wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotState {
     /// A task that may still complete.

@@ -20,7 +20,8 @@ fn job(max_concurrent: u64, total_completions: u64) -> ReplicatedJob {
     }
 }
 
-/// Builds the progress from (slot, desired state, observed state) triples.
+/// Builds the progress from (slot, desired state, observed state) triples. A job task that should
+/// run has the desired state `COMPLETE`.
 fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
     let mut progress = JobProgress::new(0);
     for (slot, desired, observed) in tasks {
@@ -29,7 +30,7 @@ fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
     progress
 }
 
-/// Returns the slots that get a task now.
+/// Returns the slots in which a task should be created now.
 fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
     let count = progress.vacancies(job).expect("no excess slots");
     progress.lowest_free_slots(count)
@@ -142,6 +143,7 @@ fn slot_state_is_derived_from_tasks() {
     // A task that was told to stop has not failed by itself.
     assert_eq!(classify(&[task("a", SHUTDOWN, RUNNING, Never)]), None);
     assert_eq!(classify(&[task("a", SHUTDOWN, SHUTDOWN, Never)]), None);
+    // A task of an earlier job iteration does not occupy its slot.
     let mut old = Task::clone(&task("a", COMPLETE, COMPLETE, Any));
     old.job_iteration = Some(Version { index: 0 });
     assert_eq!(classify(&[Arc::new(old)]), None);

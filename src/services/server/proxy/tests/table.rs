@@ -67,6 +67,7 @@ impl RequestFactory {
             })),
             _ => None,
         };
+        // A one-byte dummy stands in for the certificate.
         let chain: &[u8] = match peer {
             PeerCert::NoCert => &[],
             _ => &[0],
@@ -142,7 +143,7 @@ async fn status_code(
 ) -> Code {
     let response = manager.oneshot(request).await.unwrap();
     let status = Status::from_header_map(response.headers());
-    status.expect("a status").code()
+    status.expect("the response has a gRPC status").code()
 }
 
 #[tokio::test]
@@ -155,10 +156,11 @@ async fn every_method_admits_only_its_allowed_callers() {
     let foreign = [WORKER, MANAGER].map(|unit| Named("peer", unit, "another"));
     // The codes for a caller that reaches only the `Access::Anyone` methods.
     let open_only = [Ok, Denied, Denied];
-    // Name, peer, claimed origin, and the expected codes in the order of `Access`.
+    // Columns: case name, the TLS peer, the caller for which it claims to forward, and the expected
+    // codes for `Anyone`, `Nodes` and `Managers` methods. "Foreign" means from another cluster.
     let callers: [(&str, PeerCert, Option<PeerCert>, [Code; 3]); 20] = [
         ("anonymous", NoCert, None, open_only),
-        ("no names", Nameless, None, open_only),
+        ("incomplete subject", Nameless, None, open_only),
         ("worker", worker, None, [Ok, Ok, Denied]),
         ("manager", manager, None, [Ok, Ok, Ok]),
         (
@@ -196,22 +198,42 @@ async fn every_method_admits_only_its_allowed_callers() {
             Some(removed[1]),
             open_only,
         ),
-        ("worker for a manager", worker, Some(manager), open_only),
-        ("worker for itself", worker, Some(worker), open_only),
-        ("anonymous for a manager", NoCert, Some(manager), open_only),
         (
-            "foreign manager for a manager",
+            "worker forwarding for a manager",
+            worker,
+            Some(manager),
+            open_only,
+        ),
+        (
+            "worker forwarding for itself",
+            worker,
+            Some(worker),
+            open_only,
+        ),
+        (
+            "anonymous forwarding for a manager",
+            NoCert,
+            Some(manager),
+            open_only,
+        ),
+        (
+            "foreign manager forwarding for a manager",
             foreign[1],
             Some(manager),
             open_only,
         ),
         (
-            "removed manager for a manager",
+            "removed manager forwarding for a manager",
             removed[1],
             Some(manager),
             open_only,
         ),
-        ("no names for a manager", Nameless, Some(manager), open_only),
+        (
+            "incomplete subject forwarding for a manager",
+            Nameless,
+            Some(manager),
+            open_only,
+        ),
     ];
     let cluster = TestCluster::new();
     let node = cluster.node("node1", Role::Manager);
