@@ -1,4 +1,4 @@
-//! The worker of a simulated node: one tokio task runs all its tasks, without using the disk.
+//! The worker of a simulated node: one tokio task runs all its Swarm tasks, in memory only.
 //!
 //! It uses the same request type, task state machine and reporter as the real worker. After a run
 //! of steps that take no time, it reports only the last state, as a real worker does under load.
@@ -315,6 +315,7 @@ mod tests {
         }
     }
 
+    /// Records a report as "ID STATE", followed by the exit code unless that is 0.
     fn record(reported: &RefCell<Vec<String>>, id: &str, status: &TaskStatus) {
         assert!(status.timestamp.is_some());
         let code = match &status.runtime_status {

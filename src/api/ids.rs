@@ -18,7 +18,6 @@ const CHUNK_DIGITS: usize = 6;
 
 const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// Generates a random ID.
 pub fn new_id() -> String {
     let mut bytes = [0u8; RANDOM_BYTES];
     rand::rng().fill_bytes(&mut bytes);

@@ -69,7 +69,7 @@ fn leaving_worker_stops_its_tasks_and_erases_its_state() {
         "{:?}",
         remaining_files(&worker)
     );
-    // The node has already left.
+    // Leaving a second time fails.
     let text = failure_stderr(&leave(&worker, &[]));
     assert!(text.contains("start it first"), "{text}");
     // The directory is reusable.

@@ -47,7 +47,7 @@ pub fn stderr(output: &Output) -> String {
 }
 
 pub fn path_text(dir: &Path) -> &str {
-    dir.to_str().expect("a printable path")
+    dir.to_str().expect("the path is UTF-8")
 }
 
 fn json(arguments: &[&str]) -> Value {
@@ -59,7 +59,7 @@ fn json(arguments: &[&str]) -> Value {
 /// Creates a stopped manager with `applied` applied entries, followed by a committed empty entry
 /// and an uncommitted membership change.
 pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
-    let dir = StateDir::open(dir).expect("a directory");
+    let dir = StateDir::open(dir).expect("open the state directory");
     let ring = create_node_key(&dir, kek);
     let mut member = Member::open(dir, &ring);
     for _ in 0..applied {
@@ -106,7 +106,7 @@ pub fn create_stopped_manager(dir: &Path, applied: u64, kek: Option<&[u8]>) {
 
 #[test]
 fn log_describes_each_entry() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 5, None);
     let before = read_files(temp.path());
     let dir = path_text(temp.path());
@@ -116,7 +116,7 @@ fn log_describes_each_entry() {
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
-    // A header and seven entries.
+    // A header and seven entries. The columns are index, term, kind, bytes, committed and changes.
     assert_eq!(lines.len(), 8, "{text}");
     let fifth = format!("create service {}", service(5).id);
     assert!(
@@ -133,7 +133,11 @@ fn log_describes_each_entry() {
     assert!(!text.contains("needle"), "{text}");
 
     let found = json(&["log", dir, "--from", "4", "--to", "7", "--limit", "3"]);
-    let entries: Vec<_> = found.as_array().expect("a list").iter().collect();
+    let entries: Vec<_> = found
+        .as_array()
+        .expect("the value is an array")
+        .iter()
+        .collect();
     assert_eq!(entries.len(), 3);
     assert_eq!(entries[0]["index"], 4);
     assert_eq!(entries[0]["actions"][0]["table"], "service");
@@ -148,10 +152,10 @@ fn log_describes_each_entry() {
 
 #[test]
 fn log_reports_corrupt_entry() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 5, None);
     let log = temp.path().join("raft/log/0000000000000001.raftlog");
-    let mut content = std::fs::read(&log).expect("a log");
+    let mut content = std::fs::read(&log).expect("read the raft log");
     // This offset is inside the third entry's ciphertext.
     content[700] ^= 1;
     std::fs::write(&log, content).expect("write succeeds");
@@ -163,7 +167,7 @@ fn log_reports_corrupt_entry() {
 
 #[test]
 fn objects_are_found_through_indexes() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 6, None);
     let dir = path_text(temp.path());
     let all = json(&["ls", dir, "service", "--index", "name"]);
@@ -204,7 +208,7 @@ fn objects_are_found_through_indexes() {
 
 #[test]
 fn yaml_output() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_stopped_manager(temp.path(), 3, None);
     let dir = path_text(temp.path());
     let id = service(2).id;
@@ -224,7 +228,7 @@ fn yaml_output() {
 
 #[test]
 fn the_unlock_key_may_come_from_a_file() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let state = temp.path().join("state");
     create_stopped_manager(&state, 3, Some(&kek()));
     let dir = path_text(&state);
@@ -245,12 +249,12 @@ fn the_unlock_key_may_come_from_a_file() {
         .stdout(Stdio::null())
         .spawn()
         .expect("swarm-db runs");
-    let mut stdin = child.stdin.take().expect("a pipe");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     stdin
         .write_all(UNLOCK_KEY.as_bytes())
         .expect("write succeeds");
     drop(stdin);
-    assert!(child.wait().expect("an exit status").success());
+    assert!(child.wait().expect("swarm-db exits").success());
 
     std::fs::write(&file, "\n").expect("write succeeds");
     let output = swarm_db(&["log", dir, "--unlock-key-file", path_text(&file)]);
@@ -270,7 +274,7 @@ fn the_unlock_key_may_come_from_a_file() {
 
 #[test]
 fn unlock_key_flag_overrides_environment() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (locked, unlocked) = (temp.path().join("locked"), temp.path().join("open"));
     create_stopped_manager(&locked, 3, Some(&kek()));
     create_stopped_manager(&unlocked, 3, None);
@@ -300,7 +304,7 @@ fn unlock_key_flag_overrides_environment() {
 
 /// Appends and applies an entry with the given request.
 fn append_request(dir: &Path, ring: &DekRing, request: InternalRaftRequest) {
-    let dir = StateDir::open(dir).expect("a directory");
+    let dir = StateDir::open(dir).expect("open the state directory");
     let mut member = Member::open(dir, ring);
     let data = request.encode_to_vec();
     let log = &mut member.stores.log;
@@ -348,7 +352,7 @@ fn create_secret_request() -> InternalRaftRequest {
 
 /// Creates a stopped manager with services 2 to 6 and a secret.
 fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
-    let state_dir = StateDir::open(dir).expect("a directory");
+    let state_dir = StateDir::open(dir).expect("open the state directory");
     let ring = create_node_key(&state_dir, kek);
     let mut member = Member::open(state_dir, &ring);
     for _ in 0..6 {
@@ -361,7 +365,7 @@ fn create_manager_with_secret(dir: &Path, kek: Option<&[u8]>) -> DekRing {
 
 #[test]
 fn diff_lists_changed_objects() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let ring = create_manager_with_secret(&first, None);
     copy(&first, &second);
@@ -396,6 +400,7 @@ fn diff_lists_changed_objects() {
         },
     );
     let output = swarm_db(&["diff", a, b]);
+    // Exit status 3 means that there are differences.
     assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
     let text = stdout(&output);
     let lines: Vec<String> = text
@@ -410,7 +415,7 @@ fn diff_lists_changed_objects() {
         format!("removed service {} needle-service-4", service(4).id),
         format!("added service {} needle-service-1000", service(1000).id),
         "changed secret secret-1 password spec.data".to_owned(),
-        // The summary rows, with counts per table.
+        // The summary rows: table, same, added, removed, changed, unreadable.
         "service 3 1 1 1 0".to_owned(),
         "secret 0 0 0 1 0".to_owned(),
     ] {
@@ -418,7 +423,7 @@ fn diff_lists_changed_objects() {
     }
     let output = swarm_db(&["diff", b, a, "--format", "json"]);
     assert_eq!(output.status.code(), Some(3));
-    let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let found: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
     assert_eq!(found["differences"].as_array().map(Vec::len), Some(4));
     let text = stdout(&output);
     assert!(
@@ -440,7 +445,7 @@ fn diff_lists_changed_objects() {
 
 #[test]
 fn directories_with_different_unlock_keys_are_compared() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     let other: Vec<u8> = (100..132).collect();
     create_stopped_manager(&first, 4, Some(&kek()));
@@ -462,7 +467,7 @@ fn directories_with_different_unlock_keys_are_compared() {
 
 #[test]
 fn diff_exit_status_survives_closed_pipe() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     create_stopped_manager(&first, 2, None);
     // Enough differences to overflow the output buffer.
@@ -478,12 +483,12 @@ fn diff_exit_status_survives_closed_pipe() {
     .spawn()
     .expect("swarm-db runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("an exit status").code(), Some(3));
+    assert_eq!(child.wait().expect("swarm-db exits").code(), Some(3));
 }
 
 #[test]
 fn one_key_on_standard_input_opens_several_directories() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (first, second) = (temp.path().join("first"), temp.path().join("second"));
     create_stopped_manager(&first, 4, Some(&kek()));
     copy(&first, &second);
@@ -495,12 +500,12 @@ fn one_key_on_standard_input_opens_several_directories() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("swarm-db runs");
-        let mut stdin = child.stdin.take().expect("a pipe");
+        let mut stdin = child.stdin.take().expect("stdin is piped");
         stdin
             .write_all(UNLOCK_KEY.as_bytes())
             .expect("write succeeds");
         drop(stdin);
-        child.wait_with_output().expect("an exit status")
+        child.wait_with_output().expect("swarm-db exits")
     };
     let output = with_key(&["diff", first, second]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -515,25 +520,27 @@ fn one_key_on_standard_input_opens_several_directories() {
 
 #[test]
 fn statistics_add_up() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     create_manager_with_secret(temp.path(), None);
-    std::fs::create_dir(temp.path().join("raft/db/7")).expect("a directory");
+    // An unused database of 100 bytes, which the next start would remove.
+    std::fs::create_dir(temp.path().join("raft/db/7")).expect("create the directory");
     std::fs::write(temp.path().join("raft/db/7/x.sst"), [0; 100]).expect("write succeeds");
     let found = json(&["stats", path_text(temp.path())]);
-    let tables = found["tables"].as_array().expect("a list");
+    let tables = found["tables"].as_array().expect("the value is an array");
     let table = |name: &str| tables.iter().find(|table| table["table"] == name);
-    let services = table("service").expect("a table");
+    let services = table("service").expect("the table is listed");
     let live: usize = (2..=6)
         .map(|index| service(index).encode_to_vec().len())
         .sum();
     assert_eq!(services["rows"], 5);
     assert_eq!(services["live_bytes"], live);
     assert!(services["sealed_bytes"].as_u64() > Some(live as u64));
-    assert_eq!(table("secret").expect("a table")["rows"], 1);
-    let largest = found["largest"].as_array().expect("a list");
+    assert_eq!(table("secret").expect("the table is listed")["rows"], 1);
+    let largest = found["largest"].as_array().expect("the value is an array");
     assert_eq!(largest.len(), 6);
     let sizes = largest.iter().map(|object| object["bytes"].as_u64());
     assert!(sizes.is_sorted_by(|a, b| a >= b));
+    // The raft log has six service creations, although the fixture never applies the first.
     let changed = &found["log"]["changes"];
     assert_eq!(changed[0]["table"], "secret");
     assert_eq!(
@@ -543,7 +550,7 @@ fn statistics_add_up() {
     assert_eq!(found["log"]["entries"], 7);
     assert_eq!(found["reclaimable"]["leftover_bytes"], 100);
     assert_eq!(found["unreadable_rows"], 0);
-    let kinds = found["files"].as_array().expect("a list");
+    let kinds = found["files"].as_array().expect("the value is an array");
     let bytes: u64 = kinds.iter().filter_map(|kind| kind["bytes"].as_u64()).sum();
     let all: usize = read_files(temp.path()).values().map(Vec::len).sum();
     assert_eq!(bytes, all as u64);
@@ -555,13 +562,14 @@ fn statistics_add_up() {
 fn decode_entries(mut content: &[u8]) -> Vec<raftpb::Entry> {
     let mut found = Vec::new();
     while !content.is_empty() {
-        found.push(raftpb::Entry::decode_length_delimited(&mut content).expect("an entry"));
+        found
+            .push(raftpb::Entry::decode_length_delimited(&mut content).expect("the entry decodes"));
     }
     found
 }
 
 fn mode_of(file: &Path) -> u32 {
-    std::fs::metadata(file).expect("a file").mode() & 0o777
+    std::fs::metadata(file).expect("the file exists").mode() & 0o777
 }
 
 fn service_names(snapshot: &Snapshot) -> Vec<String> {
@@ -577,7 +585,7 @@ fn service_names(snapshot: &Snapshot) -> Vec<String> {
 
 #[test]
 fn export_writes_swarmkit_snapshot() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let state = temp.path().join("state");
     create_manager_with_secret(&state, Some(&kek()));
     let before = read_files(&state);
@@ -600,16 +608,16 @@ fn export_writes_swarmkit_snapshot() {
         stderr(&output)
     );
     assert_eq!(mode_of(&file), 0o600);
-    let content = std::fs::read(&file).expect("a file");
-    let snapshot = Snapshot::decode(content.as_slice()).expect("a snapshot");
+    let content = std::fs::read(&file).expect("the file exists");
+    let snapshot = Snapshot::decode(content.as_slice()).expect("the snapshot decodes");
     let expected: Vec<String> = (2..=6).map(service_name).collect();
     assert_eq!(service_names(&snapshot), expected);
-    let secrets = &snapshot.store.as_ref().expect("a store").secrets;
+    let secrets = &snapshot.store.as_ref().expect("the store is set").secrets;
     assert_eq!(
-        secrets[0].spec.as_ref().expect("a spec").data,
+        secrets[0].spec.as_ref().expect("the spec is set").data,
         b"needle-one"
     );
-    let members = snapshot.membership.expect("members");
+    let members = snapshot.membership.expect("the membership is set");
     assert_eq!(
         (members.members[0].raft_id, &members.removed[..]),
         (0xabc, &[0xdead][..])
@@ -634,12 +642,13 @@ fn export_writes_swarmkit_snapshot() {
 
 #[test]
 fn state_and_log_are_decrypted() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let state = temp.path().join("state");
     create_stopped_manager(&state, 5, Some(&kek()));
     let before = read_files(&state);
     let plain = temp.path().join("plain");
     let (dir, out) = (path_text(&state), path_text(&plain));
+    // Without the unlock key, the command fails and leaves nothing beside `state`.
     assert_eq!(swarm_db(&["decrypt", dir, out]).status.code(), Some(1));
     assert_eq!(
         std::fs::read_dir(temp.path())
@@ -659,7 +668,7 @@ fn state_and_log_are_decrypted() {
     ];
     let output = swarm_db(&arguments);
     assert!(output.status.success(), "{}", stderr(&output));
-    let printed: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let printed: Value = serde_json::from_slice(&output.stdout).expect("the output is JSON");
     assert_eq!(
         (&printed["applied"], &printed["log"]["entries"]),
         (&5.into(), &7.into())
@@ -669,15 +678,16 @@ fn state_and_log_are_decrypted() {
     let read = |name: &str| {
         let file = plain.join(name);
         assert_eq!(mode_of(&file), 0o600);
-        std::fs::read(&file).expect("a file")
+        std::fs::read(&file).expect("the file exists")
     };
-    let snapshot = Snapshot::decode(read("snapshot.pb").as_slice()).expect("a snapshot");
+    let snapshot = Snapshot::decode(read("snapshot.pb").as_slice()).expect("the snapshot decodes");
+    // Every applied entry but the first created a service.
     assert_eq!(service_names(&snapshot).len(), 4);
     let entries = decode_entries(&read("entries.pb"));
     let indexes: Vec<u64> = entries.iter().map(|entry| entry.index()).collect();
     assert_eq!(indexes, (1..=7).collect::<Vec<_>>());
     assert_eq!(entries[2].data(), request(3));
-    let change = ConfChange::decode(entries[6].data()).expect("a change");
+    let change = ConfChange::decode(entries[6].data()).expect("the change decodes");
     assert_eq!(change.node_id(), 0xbee);
     assert_eq!(
         swarm_db(&arguments).status.code(),
@@ -695,7 +705,7 @@ fn state_and_log_are_decrypted() {
 
 #[test]
 fn commands_accept_a_backup_as_directory() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let state = temp.path().join("state");
     let ring = create_manager_with_secret(&state, None);
     let backups = temp.path().join("backups");

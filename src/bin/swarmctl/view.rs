@@ -143,7 +143,7 @@ pub struct InspectArgs {
 }
 
 impl InspectArgs {
-    /// Converts `api_object` to JSON. With `--raw`, converts `stored`, of protobuf type `kind`.
+    /// Returns the JSON of `api_object` or, with `--raw`, of `stored` (a protobuf `kind` message).
     pub fn document(
         &self,
         kind: &str,

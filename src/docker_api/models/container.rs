@@ -133,8 +133,8 @@ model!(Mount {
     "VolumeOptions" => volume_options,
     "TmpfsOptions" => tmpfs_options,
 } read |this, input| {
-    // Drop empty options: their propagation would default to "rprivate", which an Engine rejects if
-    // the mount's source contains the Engine's data directory.
+    // Drop empty bind options: their propagation would default to "rprivate", which an Engine
+    // rejects if the mount's source contains the Engine's data directory.
     let propagation: String = input.field("BindOptions").field("Propagation").decode()?;
     if propagation.is_empty() && this.bind_options == Some(Default::default()) {
         this.bind_options = None;

@@ -255,7 +255,7 @@ fn load(
     Ok(security)
 }
 
-/// Adds the sealed CA key, in case the node stopped before storing the cluster object.
+/// Adds the sealed CA key to `root`, in case the node stopped before storing the cluster object.
 fn with_pending_ca_key(
     dir: &Path,
     root: RootCa,
@@ -573,6 +573,8 @@ mod tests {
             force_new_cluster,
             ..StartOptions::new(dir.path())
         };
+        // The certificate expires after 90 days. `force_new_cluster` accepts an expired one,
+        // but still rejects one from the future.
         let error = load_or_create(&options_after_days(100, false))
             .await
             .unwrap_err()

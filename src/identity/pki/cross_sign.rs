@@ -141,8 +141,8 @@ mod tests {
         let dir = dir.path();
         let generate_root = || RootCa::generate(SystemTime::now()).unwrap();
         let roots = [
-            ("own", generate_root()),
-            ("own-next", generate_root()),
+            ("generated", generate_root()),
+            ("generated-next", generate_root()),
             // The key formats are, in order: SEC1 with parameters, PKCS#8, PKCS#8 and PKCS#1.
             (
                 "p256",
@@ -199,6 +199,7 @@ mod tests {
                 for verifier in [old, new] {
                     verifier.verify(&issued, SystemTime::now(), false).unwrap();
                 }
+                // The old root alone must not suffice. `.1` is whether `openssl` succeeded.
                 let without_intermediate =
                     ["verify", "-CAfile", &format!("{old_name}.root"), "issued"];
                 assert!(

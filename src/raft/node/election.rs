@@ -22,6 +22,7 @@ pub(super) struct ElectionTimer {
     timeout_ticks: usize,
     /// True until the entries that were committed at startup are applied.
     starting: bool,
+    /// The time of the early campaign that follows the leader's exit.
     campaign_at: Option<Instant>,
 }
 
@@ -111,7 +112,7 @@ impl ElectionTimer {
         }
     }
 
-    /// Returns whether to campaign now.
+    /// Returns whether to campaign now, ahead of the election timeout. Each cause fires once.
     pub fn should_campaign<S: Storage>(
         &mut self,
         raft: &Raft<S>,
@@ -139,6 +140,7 @@ mod tests {
         let config = Config::new(1, Default::default());
         let second = Duration::from_secs(1);
         // How long an Engine is a member, and the bounds of the election timeout, in seconds.
+        // The timeout is 10 to 19 ticks, which take 1 s each with an Engine and 100 ms without.
         for (engine_member_secs, min, max) in [(0, 1, 2), (5, 5, 7), (60, 9, 20)] {
             let storage = raft::storage::MemStorage::new_with_conf_state((vec![1, 2], vec![]));
             let logger = crate::raft::logging::logger();

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use super::faulty_group::{Faults, FaultyGroup, Net, write_once};
 use super::*;
 
-/// How long one fault lasts, in ticks: several elections.
+/// How long one fault lasts, in ticks: long enough for several elections.
 const FAULT_TICKS: u32 = 40;
 
 /// Two writers and a reader, each on its own thread.
@@ -120,10 +120,12 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
             edit_faults(&|f| f.cut_links.extend(ids.iter().map(|id| (victim, *id))));
             wait_out_fault();
         }
+        // Message loss on all links.
         3 => {
             edit_faults(&|f| f.loss_percent = 25);
             wait_out_fault();
         }
+        // Delayed and reordered messages.
         4 => {
             edit_faults(&|f| f.delay_max = 4 * TICK);
             wait_out_fault();
@@ -150,6 +152,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
                 }
             }
         }
+        // A crash, which in half of the cases loses the state machine.
         7 => {
             let saved_data = group.crash(victim);
             wait_out_fault();
@@ -159,6 +162,7 @@ fn inject_fault(group: &mut FaultyGroup, rng: &mut StdRng) {
                 group.restart_without_state(victim, saved_data);
             }
         }
+        // A leadership transfer.
         _ => {
             if let Some(node) = group.nodes.get(&victim) {
                 let transfer = node.member.transfer_leadership();
@@ -190,10 +194,12 @@ fn run_chaos(members: u64, unscaled_fault_count: u32, seed: u64) {
 
 #[test]
 fn three_members_under_random_faults() {
-    run_chaos(3, 160, 1);
+    let (fault_count, seed) = (160, 1);
+    run_chaos(3, fault_count, seed);
 }
 
 #[test]
 fn five_members_under_random_faults() {
-    run_chaos(5, 120, 2);
+    let (fault_count, seed) = (120, 2);
+    run_chaos(5, fault_count, seed);
 }

@@ -21,7 +21,7 @@ pub(super) struct Pool {
     cursor: u128,
 }
 
-/// Compares only the used values. The cursor cannot be derived from the store.
+/// Compares only the used values, because a pool rebuilt from the store has a different cursor.
 impl PartialEq for Pool {
     fn eq(&self, other: &Pool) -> bool {
         self.runs == other.runs && self.duplicates == other.duplicates
@@ -125,7 +125,9 @@ mod tests {
     proptest! {
         #[test]
         fn matches_reference_counts(
+            // Both ends of `u128`, to provoke overflows.
             base in prop_oneof![Just(0), Just(u128::MAX - 11)],
+            // (operation, value), where operation 0 inserts, 1 removes and 2 calls `next_free`.
             steps in prop::collection::vec((0..3, 0..12_usize), 0..200),
         ) {
             let mut pool = Pool::new(base + 2..=base + 11);

@@ -1,4 +1,4 @@
-//! The allocator's work queue, and the objects that wait for a resource.
+//! The allocator's work queue, and the objects that wait for an address, port or other object.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,12 +14,12 @@ pub(super) enum Key {
     Task(String),
 }
 
-/// A condition that an object waits for. Strings are network IDs, except in `Service` and `Node`.
+/// A condition that an object waits for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// Any free address.
+    /// Any free address in the network with this ID.
     Capacity(String),
-    /// A free address that is not held back for nodes.
+    /// Like `Capacity`, but excluding the addresses that are held back for nodes.
     TaskCapacity(String),
     /// The release of a specific address.
     Address(IpAddr),

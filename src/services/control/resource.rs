@@ -1,4 +1,4 @@
-//! Extension and resource RPCs. An extension registers a kind of user-defined resource.
+//! The RPCs for `Resource` objects, which hold user data, and the extensions that name their kinds.
 //!
 //! The manager stores its own records, such as join tokens, as resources of reserved kinds (see
 //! [`records`]). These RPCs can read such records but not change them.

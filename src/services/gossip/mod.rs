@@ -1,7 +1,7 @@
 //! The gossip rendezvous, through which Docker Engines find each other.
 //!
 //! Engines exchange overlay endpoints by gossip, and enter the gossip cluster only through port
-//! 7946 of the managers. Every manager therefore runs a minimal member that joins no overlay.
+//! 7946 of the managers. Every manager therefore runs a minimal gossip member, on no overlay.
 //!
 //! An Engine that finds the port taken runs without gossip. The rendezvous therefore holds the port
 //! only while the cluster has Engines and none of them is on this host; a local Engine serves as
@@ -26,7 +26,7 @@ use crate::api::naming::is_docker_engine;
 use crate::api::types::{Cluster, Node, WeightedPeer, node_status};
 use crate::storage::{Action, By, Interest, RecvError, Store, Table};
 
-/// The TCP and UDP port on which Engines expect every member.
+/// The TCP and UDP port on which Engines expect every gossip member.
 const PORT: u16 = 7946;
 /// Interval between attempts to bind the port or to read the nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

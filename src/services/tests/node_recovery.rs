@@ -47,7 +47,7 @@ fn replicated(replicas: u64) -> Service {
 }
 
 fn set_node_state(world: &mut World, id: &str, state: NodeState) {
-    let mut node = world.get::<Node>(id).expect("node");
+    let mut node = world.get::<Node>(id).expect("the node exists");
     node.status.get_or_insert_default().state = state as i32;
     world.put(node);
 }
@@ -97,8 +97,8 @@ fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
         .view(|view| view.find::<Task>(By::NodeId(id.to_owned())));
     let mut set = AssignmentSet::default();
     let tasks: Result<_, StoreError> = tasks;
-    set.resync(&tasks.expect("tasks"), &NoDependencies)
-        .expect("assignments");
+    set.resync(&tasks.expect("the tasks can be read"), &NoDependencies)
+        .expect("the assignments are computed");
     let changes = set.take_message().changes.into_iter();
     let items = changes.filter_map(|change| change.assignment?.item);
     let desired = items.filter_map(|item| match item {
@@ -161,10 +161,14 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let tasks = world.tasks();
     let is_updated = |task: &&Arc<Task>| crate::services::testutil::image(task) == Some("v2");
     let stopping = tasks.iter().find(|task| task.desired_state > RUNNING);
-    world.report(&stopping.expect("an old task").id, task::SHUTDOWN, "");
+    world.report(
+        &stopping.expect("an old task is stopping").id,
+        task::SHUTDOWN,
+        "",
+    );
     world.advance(SECOND);
     let tasks = world.tasks();
-    let new = tasks.iter().find(is_updated).expect("a new task");
+    let new = tasks.iter().find(is_updated).expect("a new task exists");
     world.report(&new.id, task::FAILED, "exit code 3: no configuration");
     world.agents = Agents::Obedient;
     world.advance(60 * SECOND);
@@ -226,7 +230,7 @@ fn terminated_tasks_release_resources() {
     description.resources.get_or_insert_default().nano_cpus = CPU;
     world.put(node);
     let cycles = scaled(1_000);
-    let duration = SECOND * u32::try_from(cycles).expect("a number of cycles") * 2;
+    let duration = SECOND * u32::try_from(cycles).expect("the count fits in u32") * 2;
     world.advance(duration);
     let created = crate::services::testutil::NEXT_TASK_ID.get();
     assert!(created > cycles, "{created} tasks in {duration:?}");
@@ -255,13 +259,18 @@ fn crash_loop_backs_off() {
         let mut tasks = world.tasks().into_iter();
         tasks.find(|task| task.desired_state == state)
     };
+    // Seconds for which a task runs before it fails, and the restart delay that must follow.
     for (ran_s, delay_s) in [(1, 2), (1, 4), (1, 8), (1, 12), (1, 12), (60, 2), (1, 4)] {
         world.advance(ran_s * SECOND);
-        let failing = find_by_desired_state(&world, RUNNING).expect("a running task");
+        let failing = find_by_desired_state(&world, RUNNING).expect("a task is running");
         world.report(&failing.id, FAILED, "");
         world.settle();
-        let next = find_by_desired_state(&world, READY).expect("its successor");
-        let labels = &next.annotations.as_ref().expect("labels").labels;
+        let next = find_by_desired_state(&world, READY).expect("the task was replaced");
+        let labels = &next
+            .annotations
+            .as_ref()
+            .expect("the task has labels")
+            .labels;
         assert_eq!(labels[DELAY_LABEL], format!("{delay_s}s"));
         world.change_leader();
         world.advance(delay_s * SECOND - SECOND / 2);
@@ -280,7 +289,7 @@ fn paused_nodes_catch_up_with_an_update() {
     global.spec.get_or_insert_default().mode = Some(Mode::Global(GlobalService {}));
     let mut world = start_world(&["n1", "n2", "n3"], global);
     let set_availability = |world: &mut World, id: &str, availability: Availability| {
-        let mut node = world.get::<Node>(id).expect("node");
+        let mut node = world.get::<Node>(id).expect("the node exists");
         node.spec.get_or_insert_default().availability = availability as i32;
         world.put(node);
         world.advance(SECOND);
@@ -309,7 +318,7 @@ fn paused_nodes_catch_up_with_an_update() {
 fn full_node_does_not_block_global_update() {
     const CPU: i64 = 1_000_000_000;
     let add_capacity = |world: &World, id: &str| {
-        let mut node = world.get::<Node>(id).expect("node");
+        let mut node = world.get::<Node>(id).expect("the node exists");
         let description = node.description.get_or_insert_default();
         description.resources.get_or_insert_default().nano_cpus = CPU;
         world.put(node);
@@ -350,7 +359,7 @@ fn full_node_does_not_block_global_update() {
     add_capacity(&world, "n1");
     world.advance(30 * SECOND);
     assert_eq!(running_with_image(&world, Some("v3")), 3, "{}", world.trace);
-    let service = world.get::<Service>("global").expect("service");
+    let service = world.get::<Service>("global").expect("the service exists");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Completed));
 }
@@ -388,7 +397,7 @@ fn update_survives_node_removal() {
         });
         world.agents = Agents::Obedient;
         world.advance(60 * SECOND);
-        let service = world.get::<Service>("web").expect("service");
+        let service = world.get::<Service>("web").expect("the service exists");
         let state = service.update_status.map(|status| status.state());
         assert_eq!(state, Some(UpdateState::Completed), "{}", world.trace);
         assert_eq!(running_with_image(&world, Some("v2")), 3, "{}", world.trace);
@@ -444,6 +453,7 @@ fn update_waits_until_missing_image_is_available() {
     let mut world = start_world(&["n1"], replicated(1));
     update_with_continue(&world, 20 * SECOND);
     world.agents = Agents::Silent;
+    // Reject the new task, then its replacement, which is waiting out the restart delay.
     for desired in [RUNNING, task::READY] {
         world.advance(SECOND);
         let mut tasks = world.tasks();
@@ -453,7 +463,7 @@ fn update_waits_until_missing_image_is_available() {
         world.report(&tasks[0].id, task::REJECTED, "no such image");
     }
     world.advance(10 * SECOND);
-    let service = world.get::<Service>("web").expect("service");
+    let service = world.get::<Service>("web").expect("the service exists");
     let state = service.update_status.map(|status| status.state());
     assert_eq!(state, Some(UpdateState::Updating), "{}", world.trace);
     world.agents = Agents::Obedient;
@@ -462,7 +472,7 @@ fn update_waits_until_missing_image_is_available() {
     assert_eq!(running_with_image(&world, None), 0, "{}", world.trace);
 }
 
-/// A task and its replacement together exceed the log entry limit.
+/// A task and its replacement together exceed the size limit of a raft entry.
 #[test]
 fn oversized_task_does_not_block_other_services() {
     let mut large = service("large");
@@ -493,6 +503,7 @@ fn new_leader_does_not_evict_tasks_that_await_a_constraint_update() {
         task.placement.get_or_insert_default().constraints = vec!["node.id == n2".to_owned()];
     });
     world.advance(SECOND);
+    // The first of n1's four tasks has moved.
     assert_eq!(running_on(&world, "n1"), 3);
     world.change_leader();
     world.advance(SECOND);
@@ -519,7 +530,7 @@ fn node_loss_does_not_consume_restart_attempts() {
     let running = |world: &World| {
         let mut tasks = world.tasks();
         tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) == RUNNING);
-        tasks.pop().expect("a running task")
+        tasks.pop().expect("a task is running")
     };
     let first = running(&world).id.clone();
     world.report(&first, task::FAILED, "");
@@ -556,11 +567,12 @@ fn task_completed_elsewhere_is_not_rerun() {
     world.advance(SECOND);
     world.change_leader();
     world.advance(10 * SECOND);
+    // Only the original task and its completed replacement.
     assert_eq!(world.tasks().len(), 2, "{}", world.trace);
 }
 
-/// The wait continues even if the first replacement is itself replaced, by a drain or another
-/// update, before it runs.
+/// No replacement starts until the original task has stopped, even if the first replacement is
+/// itself replaced, by a drain or another update, before it runs.
 #[test]
 fn replacement_waits_for_slow_stopping_task() {
     for (by_update, leader_changes) in [(false, false), (true, false), (false, true), (true, true)]
@@ -583,7 +595,7 @@ fn replacement_waits_for_slow_stopping_task() {
                         }));
                 });
             } else {
-                let mut node = world.get::<Node>(&task.node_id).expect("node");
+                let mut node = world.get::<Node>(&task.node_id).expect("the node exists");
                 node.spec.get_or_insert_default().availability = Availability::Drain as i32;
                 world.put(node);
             }

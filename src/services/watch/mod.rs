@@ -1,8 +1,8 @@
 //! The Watch API: committed changes, streamed from the local store of any manager.
 //!
 //! Each message holds the matching changes of one transaction and its raft index as the version. A
-//! client can resume from a version on any manager whose log still reaches back to it. The response
-//! metadata `swarm-applied-index` gives the version after which the stream starts.
+//! client can resume from a version on any manager whose raft log still reaches back to it. The
+//! response metadata `swarm-applied-index` gives the version after which the stream starts.
 //!
 //! A stream never ends silently:
 //!

@@ -120,6 +120,7 @@ pub struct MemberReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DbReport {
     pub path: String,
+    /// The schema version.
     pub layout: u32,
     /// Release that created it.
     pub created_by: String,
@@ -166,7 +167,7 @@ impl Inspection {
         }
     }
 
-    /// Returns the log's first index, or 1 if the log is unreadable.
+    /// Returns the raft log's first index, or 1 if the log is unreadable.
     pub fn first_index(&self) -> u64 {
         self.stores.log.as_ref().map_or(1, RaftLog::first_index)
     }
@@ -185,7 +186,7 @@ impl Inspection {
                 .is_ok_and(|log| matches!(log.marker(RESTORED_MARKER), Ok(Some(_))))
     }
 
-    /// Returns problems that do not prevent a start. Reads the whole log.
+    /// Returns problems that do not prevent a start. Reads the whole raft log.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if snapshot::space_needed_to_install(&self.dir) > 0 {
@@ -296,7 +297,7 @@ impl Inspection {
         recovery::active_database(&self.dir)
     }
 
-    /// Lists databases that were replaced or left by an interrupted install.
+    /// Lists databases that were replaced or left by an interrupted snapshot install.
     pub(super) fn unused_databases(&self) -> Vec<PathBuf> {
         let active = self.active_database().ok().flatten();
         let entries = fs::read_dir(self.dir.raft_db()).into_iter().flatten();
@@ -313,7 +314,7 @@ impl Inspection {
         self.stores.status.as_ref().err()
     }
 
-    /// Describes the first corruption in the log files, if any.
+    /// Describes the first corruption in the raft log's files, if any.
     pub fn log_corruption(&self) -> Result<Option<String>, OpenError> {
         let log_scan = scan::scan(
             &self.dir.raft_log(),

@@ -5,7 +5,6 @@ use crate::storage::codec::CodecError;
 use crate::storage::crypto::seal::SealError;
 use crate::storage::failure::FailureKind;
 
-/// A raft log error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LogError {
     /// Nothing was acknowledged; the same write may be tried again.

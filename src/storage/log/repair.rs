@@ -1,4 +1,4 @@
-//! Log repairs made at startup, either to match the database or for `--accept-log-loss`.
+//! Raft log repairs made at startup, either to match the database or for `--accept-log-loss`.
 
 use raft_engine::LogBatch;
 

@@ -40,6 +40,7 @@ async fn view_plus_events_equals_final_state() {
         let store = store.store();
         async move {
             for number in 0..transactions {
+                // Cycle through 97 tasks, so that each is created, updated and deleted repeatedly.
                 let id = format!("{:03}", number % 97);
                 let changed =
                     store.update::<_, StoreError>(|tx| match (tx.get::<Task>(&id)?, number % 5) {
@@ -108,6 +109,7 @@ async fn resumed_watch_replays_then_goes_live() {
     }
     let nodes = [Interest::Table(Table::Node)];
     let services = [Interest::Table(Table::Service)];
+    // The transactions have the indexes 3, 6, 9, 12 and 15.
     let mut node_events = store.watch_from(10, &nodes).await.unwrap();
     let mut service_events = store.watch_from(13, &services).await.unwrap();
     let ids = |id: &str| vec![id.to_owned()];
@@ -125,7 +127,7 @@ async fn resumed_watch_replays_then_goes_live() {
     next = summarize(&service_events.recv().await.unwrap());
     assert_eq!(next, (18, ids("id5")));
 
-    // The current version is valid even if the log is fully compacted.
+    // The current version is valid even if the raft log is fully compacted.
     store.proposer().compact(18);
     let mut current_events = store.watch_from(18, &nodes).await.unwrap();
     create_node_and_service(&store, 6).await;
@@ -170,7 +172,7 @@ async fn replay_contains_only_effective_changes() {
     let mut old_leader_entries = store.lose_leadership();
     assert!(pending_create.await.unwrap().is_err());
     // Another service takes the name before the old leader's entry commits, so applying that entry
-    // discards it.
+    // discards it. Entry 10 is not added to the history, so it is not replayed either.
     let same_name = store_action::Target::Service(service("c", "TWO"));
     store.apply(vec![entry(10, [(CREATE, same_name)])]).unwrap();
     old_leader_entries[0].index = 12;
@@ -232,6 +234,7 @@ async fn only_the_slow_subscriber_lags() {
         written.unwrap();
         assert_eq!(task_events.recv().await.unwrap().changes.len(), 100);
     }
+    // The last transaction overflowed the queue. Every later `recv` repeats the error.
     let overflow_index = transactions as u64 * 3;
     assert_eq!(
         never_read.recv().await.unwrap_err(),

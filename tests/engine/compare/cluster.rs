@@ -34,6 +34,7 @@ fn nodes() -> Vec<Case> {
             filters: Some(filters()),
         })
     };
+    // The last argument of `remove` is the request's `force` flag.
     let remove = |name, id: fn(&LastObjects) -> String, force| {
         case(name, move |objects| RemoveNodeRequest {
             node_id: id(objects),
@@ -248,6 +249,7 @@ fn cluster() -> Vec<Case> {
             },
             |_| {},
         ),
+        // "Unlocked" means that autolock is off.
         update_with_rotation(
             "rotate the unlock key while unlocked",
             KeyRotation {

@@ -5,9 +5,8 @@
 //!
 //! To avoid scanning all services on every write, an index lists the services that *may* use each
 //! port, and the transaction checks only those. The index allows false positives but no false
-//! negatives: a service is added before its transaction starts, and committed changes are published
-//! before they are acknowledged. Of two concurrent writes, the second therefore always sees the
-//! first.
+//! negatives: a service is added before its transaction starts, and the store sends the event of a
+//! write before acknowledging it. Of two concurrent writes, the second always sees the first.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -105,6 +105,7 @@ async fn demotion_keeps_the_quorum() {
     let env = Fixture::new();
     env.put(["m1", "m2", "m3"].map(|id| node(id, Manager, Ready)))
         .await;
+    // Sets the raft members from (raft ID, is reachable).
     let set_members = |reachable: &[(u64, bool)]| {
         let members = reachable
             .iter()
@@ -338,6 +339,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
     let env = Fixture::new();
     let root =
         crate::identity::pki::root_ca::RootCa::generate(std::time::SystemTime::now()).unwrap();
+    // A root certificate, which is valid for 20 years, stands in for the node's.
     let mut with_certificate = node("n1", Worker, Down);
     with_certificate.certificate = Some(Certificate {
         certificate: root.roots_pem().to_vec(),
@@ -422,6 +424,7 @@ async fn removal_revokes_certificate_and_orphans_tasks() {
 #[tokio::test]
 async fn removal_record_is_purged_with_its_revocation() {
     let env = Fixture::new();
+    // A root certificate is valid for 20 years, so this one has long expired.
     let thirty_years = std::time::Duration::from_secs(30 * 365 * 86_400);
     let long_ago = std::time::SystemTime::now() - thirty_years;
     let root = crate::identity::pki::root_ca::RootCa::generate(long_ago).unwrap();
@@ -469,7 +472,7 @@ async fn excess_revocations_are_stored_outside_the_cluster_object() {
         LISTED_REVOCATIONS_MAX
     );
 
-    // The resource API cannot lift a revocation.
+    // The excess revocations are `Resource` objects, which clients cannot remove.
     let request = Request::new(RemoveResourceRequest {
         resource_id: "n1".into(),
     });
@@ -498,7 +501,7 @@ async fn excess_revocations_are_stored_outside_the_cluster_object() {
     }
 }
 
-/// Together, the tasks are several times the size limit of a log entry.
+/// Together, the tasks are several times the size limit of a raft entry.
 #[tokio::test]
 async fn removal_orphans_many_tasks_in_batches() {
     let env = Fixture::new();

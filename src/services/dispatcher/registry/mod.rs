@@ -1,4 +1,4 @@
-//! The sessions, deadlines and registration counts of all nodes during one term.
+//! The sessions, deadlines and registration counts of all nodes during one leadership term.
 //!
 //! The registry does no I/O: callers pass in the deadlines and perform the writes that it returns.
 //! Each node has at most one deadline, and one timer serves them all. Replacing a session replaces
@@ -37,7 +37,7 @@ enum Presence {
     /// Expected to register: loaded from the store, or disconnected by this leader.
     Unknown,
     Registered(Arc<LiveSession>),
-    /// The heartbeat expired in this or an earlier term.
+    /// The heartbeat expired in this or an earlier leadership term.
     Down,
     /// Down for so long that its tasks were orphaned.
     Orphaned,
@@ -51,7 +51,7 @@ struct Entry {
     late: bool,
     /// Whether the extra grace period has been granted since the last heartbeat.
     grace_granted: bool,
-    /// Sequence number of the latest request that received a session.
+    /// Sequence number of this node's latest `Session` call that was granted a session.
     latest_request: u64,
     /// The follower through which the node last registered.
     forwarder: Option<String>,
@@ -98,7 +98,7 @@ pub struct Registry {
     deadlines: BTreeSet<(Instant, Arc<str>)>,
     /// Whether the timer must be reset.
     deadline_moved_earlier: bool,
-    /// Sequence number of the latest session request.
+    /// Sequence number of the latest `Session` call of any node.
     last_request_number: u64,
 }
 
@@ -661,6 +661,7 @@ mod tests {
         let mut registry = Registry::default();
         let mut clock = Clock::start();
         registry.add_unknown("n1", clock.0 + 2 * GRACE);
+        // The deadline is 30 s away.
         assert_eq!(registry.expire(clock.advance(29), DAY), []);
         let message = "heartbeat failure for node in \"unknown\" state";
         assert_eq!(
@@ -710,7 +711,7 @@ mod tests {
         let mut clock = Clock::start();
         register(&mut registry, "n1", clock.0, LIMIT).unwrap();
         assert_eq!(registry.mark_late(clock.advance(10) + GRACE).len(), 1);
-        // The registration's own write covers a heartbeat missed before admission.
+        // A heartbeat missed before admission does not count: registering marks the node ready.
         registry
             .admit("n1", clock.0, LIMIT, clock.0 + GRACE)
             .unwrap();

@@ -180,7 +180,7 @@ impl Shared {
         match leader {
             // Elected, but not ready yet.
             Some(id) if id == self.group.raft_id() => Ok(None),
-            // If the leader's address is unknown, wait for it to arrive through the log.
+            // If the leader's address is unknown, wait for it to arrive through the raft log.
             Some(id) => Ok(members
                 .into_iter()
                 .find(|member| member.raft_id == id)
@@ -190,7 +190,8 @@ impl Shared {
                         addr: member.addr,
                     })
                 })),
-            // The other member may be an Engine that needs its raft ID before it can vote.
+            // Serve the join here: the caller may be the other member, an Engine that cannot vote
+            // until it is told its raft ID.
             None if self.is_quorum_lost() && members.len() == 2 && path.ends_with("/Join") => {
                 Ok(Some(Route::Local))
             }
