@@ -94,6 +94,7 @@ pub struct Pass<M> {
     pub pending: Pending,
     /// The service to begin with, or empty for the one with the lowest ID.
     pub first_service_id: String,
+    /// Tasks whose start was delayed and should be tried now.
     pub starts: Vec<DueStart>,
     pub history: RestartHistory,
     pub mode: M,
