@@ -79,7 +79,7 @@ fn write_log(tasks: &[Task]) -> Writer {
         );
         writer.commit(index, 2);
         if writer.segment.len() > SEGMENT_BYTES {
-            writer.cut(index + 1);
+            writer.start_segment(index + 1);
         }
     }
     writer

@@ -386,7 +386,7 @@ fn back_up(store: &Store, dir: &Path, ring: &DekRing) -> u64 {
         backup::write(&plan, &source, &[], &staging, ring, on_progress).expect("write a backup");
     std::fs::remove_dir_all(&staging).expect("remove the checkpoint");
     std::fs::remove_dir_all(&directory).expect("remove the backup");
-    written.label.bytes
+    written.header.bytes
 }
 
 /// Measures write latency without background work, during log compactions and during backups.

@@ -259,7 +259,7 @@ async fn receive_assignments(
             Ok(stream) => stream.into_inner(),
             Err(status) => return rpc_failure("cannot open assignment stream", &status),
         };
-        let mut sequence = Sequence::default();
+        let mut sequence = GapDetector::default();
         loop {
             let message = match stream.message().await {
                 Ok(Some(message)) => message,
@@ -368,12 +368,12 @@ pub(crate) enum SequenceCheck {
 /// The gap detector of an assignment stream. The stream starts with a complete set, and each later
 /// message's `applies_to` must equal the previous `results_in`.
 #[derive(Debug, Default)]
-pub(crate) struct Sequence {
+pub(crate) struct GapDetector {
     /// The last `results_in`, or `None` at the start and after a gap.
     last_results_in: Option<String>,
 }
 
-impl Sequence {
+impl GapDetector {
     pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
         let complete = message.r#type == Type::Complete as i32;
         let is_in_sequence = match &self.last_results_in {
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn consecutive_messages_are_accepted() {
-        let mut sequence = Sequence::default();
+        let mut sequence = GapDetector::default();
         let complete = message(Type::Complete, "", "1");
         assert_eq!(sequence.check(&complete), SequenceCheck::Complete);
         for n in 1..5 {
@@ -425,7 +425,7 @@ mod tests {
 
     #[test]
     fn gap_requires_complete_set() {
-        let mut sequence = Sequence::default();
+        let mut sequence = GapDetector::default();
         assert_eq!(
             sequence.check(&message(Type::Incremental, "1", "2")),
             SequenceCheck::Gap,

@@ -41,7 +41,7 @@ impl Failures {
     }
 
     /// Returns the failures up to and including a task that has exited.
-    pub(crate) fn including(task: &Task) -> Failures {
+    pub(crate) fn up_to_and_including(task: &Task) -> Failures {
         Failures {
             count: Failures::before(task).map_or(1, |earlier| earlier.count.saturating_add(1)),
             error: cause(task),

@@ -15,7 +15,7 @@ pub enum Role {
 
 impl Role {
     /// Returns the role's organizational unit.
-    pub const fn unit(self) -> &'static str {
+    pub const fn organizational_unit(self) -> &'static str {
         match self {
             Role::Worker => "swarm-worker",
             Role::Manager => "swarm-manager",
@@ -23,7 +23,7 @@ impl Role {
     }
 
     /// Parses an organizational unit. Returns `None` if it is not a node role.
-    pub(crate) fn from_unit(unit: &str) -> Option<Role> {
+    pub(crate) fn from_organizational_unit(unit: &str) -> Option<Role> {
         match unit {
             "swarm-worker" => Some(Role::Worker),
             "swarm-manager" => Some(Role::Manager),
@@ -133,8 +133,11 @@ mod tests {
     #[test]
     fn units_and_roles_match() {
         for role in [Role::Worker, Role::Manager] {
-            assert_eq!(Role::from_unit(role.unit()), Some(role));
+            assert_eq!(
+                Role::from_organizational_unit(role.organizational_unit()),
+                Some(role)
+            );
         }
-        assert_eq!(Role::from_unit("swarm-ca"), None);
+        assert_eq!(Role::from_organizational_unit("swarm-ca"), None);
     }
 }

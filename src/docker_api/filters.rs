@@ -97,7 +97,11 @@ impl Filters {
     }
 
     /// Converts the values of a key to enum numbers.
-    pub(crate) fn enums(&self, key: &str, parse: fn(&str) -> Option<i32>) -> Result<Vec<i32>> {
+    pub(crate) fn enum_numbers(
+        &self,
+        key: &str,
+        parse: fn(&str) -> Option<i32>,
+    ) -> Result<Vec<i32>> {
         let invalid = |value| Error::internal(format!("Invalid {key} filter: '{value}'"));
         self.get(key)
             .iter()

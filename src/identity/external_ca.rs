@@ -112,7 +112,7 @@ impl ExternalCa {
 
     /// Requests a node certificate. Returns the unverified PEM.
     pub async fn sign(&self, csr: &[u8], names: NodeNames<'_>) -> Result<Vec<u8>, ExternalError> {
-        let mut hosts = vec![names.role.unit(), names.node_id];
+        let mut hosts = vec![names.role.organizational_unit(), names.node_id];
         if names.role == Role::Manager {
             hosts.push(CA_NAME);
         }
@@ -121,7 +121,7 @@ impl ExternalCa {
             "certificate_request": String::from_utf8_lossy(csr),
             "subject": {
                 "CN": names.node_id,
-                "names": [{ "OU": names.role.unit(), "O": names.organization }],
+                "names": [{ "OU": names.role.organizational_unit(), "O": names.organization }],
                 "SerialNumber": "",
             },
             "profile": "",

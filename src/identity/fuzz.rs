@@ -265,7 +265,7 @@ fn metadata_of_forwarded_calls() {
             node_id: "worker".into(),
             organization: "cluster".into(),
             role: Some(Role::Worker),
-            units: vec![Role::Worker.unit().into()],
+            units: vec![Role::Worker.organizational_unit().into()],
         })),
         ..Connection::local(CancellationToken::new())
     };
@@ -282,9 +282,9 @@ fn metadata_of_forwarded_calls() {
             (&*origin.node_id, &*origin.organization),
             ("worker", "cluster")
         );
-        assert_eq!(origin.units, [Role::Worker.unit()]);
+        assert_eq!(origin.units, [Role::Worker.organizational_unit()]);
         assert_eq!(origin.remote_addr, worker.remote_addr);
-        forwarded::strip(&mut headers);
+        forwarded::strip_metadata(&mut headers);
         assert_eq!(forwarded::read(&headers), None);
     });
 }

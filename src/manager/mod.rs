@@ -29,7 +29,7 @@ use crate::services::admin::checkpoints::CheckpointKeeper;
 use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::reclaim;
 use crate::services::control::{DirectReader, removed_node_predicate};
-use crate::services::keys::dek_rotation::Rekey;
+use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::kek_rotation::Autolock;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
@@ -63,7 +63,7 @@ enum Failure {
 pub struct Manager {
     member: Handle,
     store: Store,
-    rekey: Rekey,
+    rekey: DekRotator,
     backups: Backups,
     checkpoints: CheckpointKeeper,
     state_hasher: StateHasher,
@@ -122,7 +122,7 @@ impl Manager {
 
         // Start the services that run regardless of leadership.
         let liveness = Liveness::start(member.clone(), store.clone(), stop_serving.clone());
-        let rekey = Rekey::start(
+        let rekey = DekRotator::start(
             config.security.key_file().clone(),
             store.clone(),
             member.clone(),
@@ -210,7 +210,7 @@ impl Manager {
             ),
         ];
         let terms = tokio::spawn(terms::run(
-            terms::Terms {
+            terms::LeaderTermContext {
                 member: member.clone(),
                 store: store.clone(),
                 security: config.security.clone(),
@@ -294,7 +294,7 @@ impl Manager {
     }
 
     /// Returns the data key rotation service.
-    pub fn rekey(&self) -> &Rekey {
+    pub fn rekey(&self) -> &DekRotator {
         &self.rekey
     }
 
@@ -335,7 +335,7 @@ impl Manager {
         let voters = status.members.iter().filter(|member| !member.learner);
         let stays_up = voters.map(|voter| voter.reachable && voter.raft_id != status.raft_id);
         let remaining = QuorumStatus::of(stays_up);
-        if remaining.voters > 1 && !remaining.holds() {
+        if remaining.voters > 1 && !remaining.has_quorum() {
             tracing::warn!("stopping this manager loses the quorum ({remaining})");
         }
     }

@@ -33,7 +33,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// The state shared by all terms of a manager.
-pub struct Terms {
+pub struct LeaderTermContext {
     pub member: Handle,
     pub store: Store,
     pub security: Arc<SecurityConfig>,
@@ -51,7 +51,7 @@ pub struct Terms {
 }
 
 /// Runs terms until `stop` fires.
-pub async fn run(terms: Terms, stop: CancellationToken) {
+pub async fn run(terms: LeaderTermContext, stop: CancellationToken) {
     let mut leadership = terms.member.leadership();
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     while let Some(raft_term) = await_leadership(&mut leadership, &stop).await {
@@ -93,7 +93,7 @@ pub async fn run(terms: Terms, stop: CancellationToken) {
     }
 }
 
-impl Terms {
+impl LeaderTermContext {
     /// Runs one term: bootstraps the cluster objects, then runs the services until they stop.
     async fn run_one(&self, raft_term: u64, cancel: CancellationToken) -> TermEnd {
         let credentials = self.security.current();

@@ -32,14 +32,14 @@ use crate::services::dispatcher::MANAGER_WEIGHT;
 use crate::services::dispatcher::{Dispatcher, Settings};
 use crate::services::explain::Explainer;
 use crate::services::gossip::Rendezvous;
-use crate::services::keys::dek_rotation::Rekey;
+use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::network::KeyManager;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
 use crate::services::leader::role_manager::{GroupControl, RoleManager};
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
-use crate::services::monitor::{Collector, Sources};
+use crate::services::monitor::{Collector, FactSources};
 use crate::services::orchestrator::enforcer::ConstraintEnforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
@@ -78,7 +78,7 @@ pub struct Services {
 
 /// The services that run on every manager, regardless of leadership.
 pub struct LocalServices<'a> {
-    pub rekey: &'a Rekey,
+    pub rekey: &'a DekRotator,
     pub backups: &'a Backups,
     pub state_hashes: &'a StateHashes,
     pub liveness: &'a Liveness,
@@ -124,7 +124,7 @@ impl Services {
         });
         let dispatcher = Dispatcher::new(Settings::default(), managers);
         Services {
-            collector: Collector::running(Sources {
+            collector: Collector::running(FactSources {
                 admin: admin.parts(),
                 security: config.security.clone(),
                 allocator: allocator.clone(),
@@ -228,7 +228,7 @@ impl Services {
         };
         let peer = PeerService::new(capabilities, Some(self.raft.clone()), stop.clone());
         self.migration
-            .intercept(self.shared_routes(health, stop))
+            .add_mixed_group_checks(self.shared_routes(health, stop))
             .add_service(peer.server())
             .add_service(self.consistency.server())
             .add_service(self.raft.raft_server())

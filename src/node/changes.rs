@@ -67,7 +67,7 @@ impl ChangeHandler {
         if desired == self.security.current().role() {
             self.renew.clear_expected_role();
         } else if self.renew.expected_role() != Some(desired) {
-            tracing::info!(role = desired.unit(), "desired role changed");
+            tracing::info!(role = desired.organizational_unit(), "desired role changed");
             self.renew.expect_role(desired);
         }
     }

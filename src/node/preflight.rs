@@ -136,7 +136,7 @@ pub async fn check_join_flags(
         }
         _ => {
             tracing::info!(
-                role = credentials.role().unit(),
+                role = credentials.role().organizational_unit(),
                 "join token not used: node has already joined; change its role with `swarmctl node \
                  promote` or `demote`"
             );

@@ -186,7 +186,8 @@ impl JoinContext<'_> {
         let dir = Path::new("");
         let key_file = Arc::new(KeyFile::new(dir, Kek::default()));
         let (root, clock) = (self.root.clone(), self.clock.clone());
-        let security = SecurityConfig::new(dir, key_file, root, &obtained.pair, clock, false);
+        let security =
+            SecurityConfig::new(dir, key_file, root, &obtained.cert_and_key, clock, false);
         let security = security.map_err(|source| FleetError::Security {
             name: name.to_owned(),
             source,

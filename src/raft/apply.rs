@@ -202,7 +202,7 @@ impl ApplyQueue {
     }
 
     /// Returns the last index sent to the applier.
-    pub fn dispatched(&self) -> u64 {
+    pub fn dispatched_index(&self) -> u64 {
         self.dispatched
     }
 

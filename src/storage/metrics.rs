@@ -105,7 +105,7 @@ pub(super) fn timed<R>(histogram: &LatencyHistogram, f: impl FnOnce() -> R) -> R
 
 /// Runs `f` and occasionally records its duration. Timing every call would double the cost of a
 /// cached read.
-pub(super) fn sampled<R>(histogram: &LatencyHistogram, f: impl FnOnce() -> R) -> R {
+pub(super) fn time_occasionally<R>(histogram: &LatencyHistogram, f: impl FnOnce() -> R) -> R {
     thread_local!(static CALLS: Cell<u32> = const { Cell::new(0) });
     if CALLS.replace((CALLS.get() + 1) % SAMPLE_PERIOD) == 0 {
         timed(histogram, f)

@@ -88,7 +88,7 @@ impl OneShotFlag {
     }
 
     /// Durably disarms a flag that has not acted.
-    pub(crate) fn withdraw(self, dir: &StateDir) -> Result<(), StateDirError> {
+    pub(crate) fn disarm(self, dir: &StateDir) -> Result<(), StateDirError> {
         state_dir::create_dir(&dir.safety())?;
         state_dir::write_atomic(&self.withdrawn_path(dir), b"", FILE_MODE)
     }

@@ -93,8 +93,8 @@ impl TestStore {
     }
 
     /// Returns the number of read-only or failed transactions that wait for a pending one.
-    pub fn dependents(&self) -> usize {
-        self.store.inner.pipeline.lock().dependents()
+    pub fn dependent_tx_count(&self) -> usize {
+        self.store.inner.pipeline.lock().dependent_tx_count()
     }
 
     /// Returns the database directory.

@@ -1,8 +1,8 @@
 //! Recovery from expired certificates and wrong clocks.
 
 use super::autolock::{enable_autolock, write_unlock_key};
+use super::doc_recipes::run_recipe;
 use super::forced::start_error;
-use super::handbook::run_recipe;
 use super::leave::failure_stderr;
 use super::nodes::{join_worker, wait_state};
 use crate::harness::group::Group;

@@ -12,7 +12,9 @@ mod cli;
 mod cli_services;
 mod clocks;
 mod crash;
+mod data_key_rotation;
 mod disk_full;
+mod doc_recipes;
 mod docker_api;
 mod expired;
 mod explain;
@@ -22,7 +24,6 @@ mod failpoints;
 mod forced;
 #[cfg(feature = "failpoints")]
 mod forced_failpoints;
-mod handbook;
 #[cfg(feature = "failpoints")]
 mod hangs;
 mod history_checker;
@@ -34,7 +35,6 @@ mod learners;
 mod leave;
 mod linearizability;
 mod membership;
-mod modes;
 #[cfg(feature = "failpoints")]
 mod monitoring;
 mod networks;
@@ -46,14 +46,14 @@ mod orchestrate;
 mod partitions;
 mod process;
 mod promotions;
+mod random_credential_rotations;
 mod recovery;
 mod rejections;
 mod rejoin;
-mod rekey;
 mod roles;
 mod root_rotation;
-mod rotations;
 mod secrecy;
+mod service_modes;
 mod stack;
 #[cfg(feature = "failpoints")]
 mod streams;

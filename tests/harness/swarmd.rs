@@ -68,7 +68,8 @@ impl Swarmd {
     /// Like [`Swarmd::start`], in the network namespace of `host`.
     pub fn start_on(host: &Host, flags: &[&str]) -> Swarmd {
         let mut node = Swarmd::prepare_on(host, flags);
-        node.restart();
+        node.spawn();
+        node.wait_ready();
         node
     }
 
@@ -314,7 +315,7 @@ impl Swarmd {
     }
 
     /// Runs `swarmctl`, which must succeed; returns what it printed. Retries during an election
-    /// and while the manager restarts to install a snapshot.
+    /// and while the control socket is unreachable.
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
         let output = super::wait_for(&format!("swarmctl {args:?}"), TIMEOUT, || {

@@ -300,8 +300,8 @@ fn corrupt_source_is_rejected_unless_the_loss_is_accepted() {
     assert_eq!(config_ids(&writer.dir, "new"), "ab");
 
     let mut writer = sample(Cipher::Secretbox);
-    writer.cut(8);
-    let middle_segment = writer.cut(8);
+    writer.start_segment(8);
+    let middle_segment = writer.start_segment(8);
     writer.key = Dek::generate().unwrap();
     writer.create_config(8, 2, "d");
     writer.flush();

@@ -300,7 +300,11 @@ fn role_table_matches_schema() {
         .iter()
         .filter(|method| !method.path.starts_with("/swarmmanager."))
         .map(|method| {
-            let mut org_units: Vec<_> = method.roles.iter().map(|role| role.unit()).collect();
+            let mut org_units: Vec<_> = method
+                .roles
+                .iter()
+                .map(|role| role.organizational_unit())
+                .collect();
             org_units.sort_unstable();
             (
                 method.path.to_owned(),

@@ -143,7 +143,7 @@ impl Driver {
         loop {
             match self.executor.controller(self.current.clone()).await {
                 Ok(controller) => {
-                    let accepted = machine::accepted(&self.status.borrow());
+                    let accepted = machine::accepted_status(&self.status.borrow());
                     if let Some(status) = accepted {
                         self.publish(status);
                     }
@@ -244,7 +244,7 @@ impl Driver {
     }
 
     fn publish(&self, status: TaskStatus) {
-        let stamped = machine::timestamped(&self.status.borrow(), status, time::now());
+        let stamped = machine::timestamp_if_changed(&self.status.borrow(), status, time::now());
         if let Some(status) = stamped {
             self.status.send_replace(status.clone());
             self.sink.put(&self.current.id, status);

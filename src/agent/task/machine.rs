@@ -145,7 +145,7 @@ fn succeeded(step: Step, before: &TaskStatus) -> TaskStatus {
 }
 
 /// Returns the `ACCEPTED` status, or `None` if the task is already in or past that state.
-pub fn accepted(before: &TaskStatus) -> Option<TaskStatus> {
+pub fn accepted_status(before: &TaskStatus) -> Option<TaskStatus> {
     (before.state < TaskState::Accepted as i32)
         .then(|| succeeded(Step::Advance(TaskState::Accepted, "accepted"), before))
 }
@@ -168,7 +168,7 @@ pub fn controller_failed(before: &TaskStatus, reason: &str) -> Option<TaskStatus
 }
 
 /// Timestamps a changed status. Returns `None` if it is unchanged or would move backwards.
-pub fn timestamped(
+pub fn timestamp_if_changed(
     before: &TaskStatus,
     mut after: TaskStatus,
     now: Timestamp,
@@ -355,9 +355,9 @@ mod tests {
                 assert_eq!(after.err, "no driver");
             }
         }
-        assert!(accepted(&status(Accepted, "accepted")).is_none());
+        assert!(accepted_status(&status(Accepted, "accepted")).is_none());
         assert_eq!(
-            accepted(&status(Assigned, "scheduler assigned task to node")),
+            accepted_status(&status(Assigned, "scheduler assigned task to node")),
             Some(status(Accepted, "accepted"))
         );
     }
@@ -367,13 +367,13 @@ mod tests {
         let now = |seconds| Timestamp { seconds, nanos: 0 };
         let mut before = status(Running, "started");
         before.timestamp = Some(now(1));
-        assert_eq!(timestamped(&before, before.clone(), now(2)), None);
+        assert_eq!(timestamp_if_changed(&before, before.clone(), now(2)), None);
         let mut changed = before.clone();
         changed.err = "x".to_owned();
-        let stamped = timestamped(&before, changed, now(2)).unwrap();
+        let stamped = timestamp_if_changed(&before, changed, now(2)).unwrap();
         assert_eq!(stamped.timestamp, Some(now(2)));
         assert_eq!(
-            timestamped(&before, status(Starting, "starting"), now(2)),
+            timestamp_if_changed(&before, status(Starting, "starting"), now(2)),
             None,
             "the state must not move backwards"
         );

@@ -30,7 +30,7 @@ impl DiskSpeed {
     }
 
     /// Takes the short measurement that precedes a benchmark.
-    pub fn baseline(dir: &Path) -> anyhow::Result<DiskSpeed> {
+    pub fn measure_briefly(dir: &Path) -> anyhow::Result<DiskSpeed> {
         DiskSpeed::measure(dir, Duration::from_secs(1))
     }
 

@@ -66,7 +66,7 @@ pub async fn run(format: Format, args: ElectionsArgs) -> anyhow::Result<()> {
         ..
     } = args;
     args.cluster.require_swarmd()?;
-    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     let cluster = Cluster::start(&args.cluster, managers).await?;
     let initial_term = max_raft_term(&cluster).await?;
     let count_elections = async || anyhow::Ok(max_raft_term(&cluster).await? - initial_term);

@@ -33,7 +33,7 @@ pub async fn run(format: Format, args: RecoveryArgs) -> anyhow::Result<()> {
         managers, objects, ..
     } = args;
     args.cluster.require_swarmd()?;
-    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     let elapsed = measure(&args).await?;
     let text = format!(
         "{objects} objects, 1 survivor of {managers}: first acknowledged write {elapsed:.2?} \

@@ -49,7 +49,7 @@ pub async fn run(format: Format, args: WritesArgs, stop: &CancellationToken) -> 
         "--follower needs at least 2 managers"
     );
     args.cluster.prepare()?;
-    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     // Declared here to keep the managers running until the function returns.
     let cluster;
     let control = match args.managers {

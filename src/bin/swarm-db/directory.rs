@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 
-use crate::docker::{Mode, OnCorruption, Scratch, Source, is_docker_directory};
+use crate::docker::{Mode, OnCorruption, Source, TempConversion, is_docker_directory};
 use crate::keys::node_keys;
 use swarm_manager::identity::UnlockKey;
 use swarm_manager::storage::RaftStoreOptions;
@@ -16,7 +16,7 @@ use swarm_manager::storage::state_dir::StateDir;
 pub struct Directory {
     pub inspection: Inspection,
     /// The temporary conversion; `None` for a `swarmd` state directory.
-    pub docker: Option<Scratch>,
+    pub docker: Option<TempConversion>,
 }
 
 impl Directory {
@@ -24,7 +24,7 @@ impl Directory {
     pub fn open(path: &Path, keys: &[UnlockKey]) -> anyhow::Result<Directory> {
         if is_docker_directory(path) {
             let mut source = Source::open(path, keys, OnCorruption::Fail)?;
-            let (inspection, scratch) = Scratch::create(&mut source, Mode::InPlace)?;
+            let (inspection, scratch) = TempConversion::create(&mut source, Mode::InPlace)?;
             for warning in &scratch.summary.warnings {
                 eprintln!("warning: {warning}");
             }

@@ -31,10 +31,12 @@ pub struct FormatArgument {
 }
 
 /// Buffered standard output.
-pub type Out = BufWriter<StdoutLock<'static>>;
+pub type BufferedStdout = BufWriter<StdoutLock<'static>>;
 
 /// Runs `print` on buffered standard output, ignoring a broken pipe.
-pub fn to_stdout(print: impl FnOnce(&mut Out) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn to_stdout(
+    print: impl FnOnce(&mut BufferedStdout) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
     let result = print(&mut out).and_then(|()| Ok(out.flush()?));
     match result {

@@ -11,7 +11,7 @@ const HOLD_VARIABLE: &str = "SWARM_TEST_HOLD_AT";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arms the failpoints named in the environment.
-pub fn arm() {
+pub fn arm_failpoints() {
     arm_one(KILL_VARIABLE, |fatal_hit: usize| {
         let hits = AtomicUsize::new(0);
         move || {

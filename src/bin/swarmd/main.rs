@@ -54,7 +54,7 @@ fn main() -> ExitCode {
     // task processes set their own modes.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     #[cfg(feature = "failpoints")]
-    crash::arm();
+    crash::arm_failpoints();
     let cli = match config_file::extend_args(std::env::args_os().collect()) {
         Ok(args) => Cli::parse_from(args),
         Err(error) => {

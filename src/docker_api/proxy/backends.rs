@@ -30,6 +30,6 @@ impl Backends {
 }
 
 /// Returns the elements of a JSON array. The Engine encodes some empty arrays as `null`.
-pub fn elements(value: &Value) -> impl Iterator<Item = Value> {
+pub fn array_elements(value: &Value) -> impl Iterator<Item = Value> {
     value.as_array().into_iter().flatten().cloned()
 }

@@ -10,7 +10,7 @@ use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::backends::{Backends, elements};
+use super::backends::{Backends, array_elements};
 use super::engine::decode;
 use crate::docker_api::models::Input;
 use crate::docker_api::request::Call;
@@ -75,8 +75,8 @@ async fn list(backends: &Backends, uri: &str) -> Result<Value> {
     let (cluster, engine) = tokio::join!(backends.swarm_get(uri), backends.engine.get(uri));
     let engine = engine?;
     match cluster {
-        Ok(cluster) => Ok(elements(&cluster)
-            .chain(elements(&engine).filter(is_local))
+        Ok(cluster) => Ok(array_elements(&cluster)
+            .chain(array_elements(&engine).filter(is_local))
             .collect()),
         // Local containers must remain manageable without a quorum.
         Err(error) if error.status.is_server_error() => Ok(engine),
@@ -145,8 +145,8 @@ async fn prune(backends: &Backends, uri: &str) -> Result<Value> {
     const KEY: &str = "NetworksDeleted";
     let engine = backends.engine.post(uri, None).await?;
     let cluster = decode(backends.swarm_request(Method::POST, uri).await?).await?;
-    let deleted: Vec<Value> = elements(&cluster[KEY])
-        .chain(elements(&engine[KEY]))
+    let deleted: Vec<Value> = array_elements(&cluster[KEY])
+        .chain(array_elements(&engine[KEY]))
         .collect();
     Ok(serde_json::json!({ KEY: (!deleted.is_empty()).then_some(deleted) }))
 }

@@ -11,7 +11,7 @@ use axum::response::Response;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::Value;
 
-use super::backends::{Backends, elements};
+use super::backends::{Backends, array_elements};
 use crate::docker_api::routes::response::json;
 use crate::docker_api::{ApiVersion, Result};
 
@@ -53,13 +53,15 @@ pub async fn info(backends: &Backends, uri: &str) -> Result<Response> {
     let ours = ours?;
     let swarm = ours["Swarm"].clone();
     let (mut info, extra_warnings) = match engine_info {
-        Ok(info) => (info, elements(&swarm["Warnings"]).collect()),
+        Ok(info) => (info, array_elements(&swarm["Warnings"]).collect()),
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
             (ours, vec![Value::from(format!("WARNING: {error}"))])
         }
         Err(error) => return Err(error),
     };
-    let warnings = elements(&info["Warnings"]).chain(extra_warnings).collect();
+    let warnings = array_elements(&info["Warnings"])
+        .chain(extra_warnings)
+        .collect();
     if let Some(info) = info.as_object_mut() {
         info.insert("Swarm".into(), swarm);
         info.insert("Warnings".into(), warnings);

@@ -15,8 +15,8 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
         call,
         &["id", "name", "label", "node.label", "role", "membership"],
     )?;
-    let roles = filters.enums("role", |name| ROLE.value(name))?;
-    let memberships = filters.enums("membership", |name| MEMBERSHIP.value(name))?;
+    let roles = filters.enum_numbers("role", |name| ROLE.value(name))?;
+    let memberships = filters.enum_numbers("membership", |name| MEMBERSHIP.value(name))?;
     let nodes = client.pages(ListNodesRequest::default()).await?;
     let nodes = retain(nodes, move |node| {
         let (spec, description) = (node.spec.as_ref(), node.description.as_ref());

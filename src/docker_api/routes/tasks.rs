@@ -28,7 +28,7 @@ pub async fn list(client: Client, call: &Call) -> Result<Response> {
         id_prefixes: filters.get("id").to_vec(),
         name_prefixes: filters.get("name").to_vec(),
         labels: filters.labels(),
-        desired_states: filters.enums("desired-state", state)?,
+        desired_states: filters.enum_numbers("desired-state", state)?,
         up_to_date: !filters.get("_up-to-date").is_empty(),
         ..Default::default()
     };

@@ -228,7 +228,9 @@ impl Authorizer {
 
 /// Returns the most privileged role in `accepted` that is among a certificate's OUs (`units`).
 fn highest_role(units: &[String], accepted: &[Role]) -> Option<NodeRole> {
-    let has = |role: Role| accepted.contains(&role) && units.iter().any(|unit| unit == role.unit());
+    let has = |role: Role| {
+        accepted.contains(&role) && units.iter().any(|unit| unit == role.organizational_unit())
+    };
     if has(Role::Manager) {
         Some(NodeRole::Manager)
     } else if has(Role::Worker) {
@@ -287,7 +289,10 @@ fn format_like_grpc_go(inner: &Status) -> String {
 
 /// Formats roles like a Go slice: `[a b]`.
 fn role_list(roles: &[Role]) -> String {
-    let units: Vec<&str> = roles.iter().map(|role| role.unit()).collect();
+    let units: Vec<&str> = roles
+        .iter()
+        .map(|role| role.organizational_unit())
+        .collect();
     format!("[{}]", units.join(" "))
 }
 
@@ -402,7 +407,7 @@ mod tests {
             let subject = Subject {
                 node_id: node_id.into(),
                 organization: organization.into(),
-                role: Role::from_unit(unit),
+                role: Role::from_organizational_unit(unit),
                 units: vec![unit.into()],
             };
             Connection {

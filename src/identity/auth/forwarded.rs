@@ -66,7 +66,7 @@ pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
 }
 
 /// Removes all forwarding metadata, so that the request runs under this manager's identity.
-pub fn strip(headers: &mut HeaderMap) {
+pub fn strip_metadata(headers: &mut HeaderMap) {
     for key in HEADERS {
         headers.remove(key);
     }
@@ -95,7 +95,7 @@ pub fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<()
             "remote addr is not found in context",
         ));
     };
-    strip(headers);
+    strip_metadata(headers);
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|_| {
             Status::invalid_argument("client certificate subject contains invalid characters")
@@ -128,7 +128,7 @@ mod tests {
                 node_id: "node".into(),
                 organization: "cluster".into(),
                 role: Some(role),
-                units: vec![role.unit().into()],
+                units: vec![role.organizational_unit().into()],
             })
         });
         Connection {

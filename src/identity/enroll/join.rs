@@ -197,7 +197,7 @@ pub enum JoinCredential {
 /// that key. A worker's KEK is empty.
 #[derive(Debug)]
 pub struct IssuedCertificate {
-    pub pair: CertAndKey,
+    pub cert_and_key: CertAndKey,
     /// The role in the certificate.
     pub role: Role,
     pub kek: Kek,
@@ -221,16 +221,16 @@ pub async fn obtain_certificate(
         return Err(JoinError::KeyMismatch);
     }
     let subject = leaf.node_subject().map_err(JoinError::Certificate)?;
-    let pair = CertAndKey {
+    let cert_and_key = CertAndKey {
         certificate_pem,
         key,
     };
     let kek = match subject.role {
-        Some(Role::Manager) => fetch_kek(managers, root, &pair, clock).await?,
+        Some(Role::Manager) => fetch_kek(managers, root, &cert_and_key, clock).await?,
         _ => Kek::default(),
     };
     Ok(IssuedCertificate {
-        pair,
+        cert_and_key,
         role: subject.role.unwrap_or(Role::Worker),
         kek,
     })
@@ -446,10 +446,10 @@ impl CertificateRequest<'_> {
 async fn fetch_kek(
     managers: &dyn Managers,
     root: &RootCa,
-    pair: &CertAndKey,
+    cert_and_key: &CertAndKey,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
-    (|| fetch_kek_once(managers, root, pair, clock))
+    (|| fetch_kek_once(managers, root, cert_and_key, clock))
         .retry(RETRY)
         .notify(|error, _| tracing::warn!(%error, "failed to fetch unlock key"))
         .await
@@ -458,17 +458,17 @@ async fn fetch_kek(
 async fn fetch_kek_once(
     managers: &dyn Managers,
     root: &RootCa,
-    pair: &CertAndKey,
+    cert_and_key: &CertAndKey,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
     let address = managers.pick(false).ok_or(JoinError::NoManager)?;
     let transport = match &address {
         Address::Unix(_) => TransportSecurity::Plain,
         Address::Tcp(_) => {
-            let chain = crate::identity::pki::pem::blocks(&pair.certificate_pem)
+            let chain = crate::identity::pki::pem::blocks(&cert_and_key.certificate_pem)
                 .map(|block| CertificateDer::from(block.der.to_vec()))
                 .collect();
-            let key = PrivateKeyDer::Pkcs8(pair.key.to_pkcs8()?.der().to_vec().into());
+            let key = PrivateKeyDer::Pkcs8(cert_and_key.key.to_pkcs8()?.der().to_vec().into());
             let config = tls::fixed_client_config(root, chain, key, clock)?;
             TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
         }

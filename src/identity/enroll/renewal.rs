@@ -44,7 +44,7 @@ pub enum RenewalError {
     Save(#[from] KeyFileError),
     #[error("cannot use the new certificate: {0}")]
     Use(#[from] SecurityError),
-    #[error("the CA has not issued a {} certificate yet", .0.unit())]
+    #[error("the CA has not issued a {} certificate yet", .0.organizational_unit())]
     RolePending(Role),
 }
 
@@ -148,8 +148,9 @@ impl Renewer {
         }
     }
 
-    /// Returns whether the clock has jumped, leaving the certificate invalid or the retry further
-    /// away than any backoff.
+    /// Returns whether a clock jump requires rescheduling the next attempt, due in `wait`.
+    /// Normally the sign of a jump is that the certificate is not valid now. After a failed
+    /// attempt, the sign is that `wait` exceeds the longest backoff.
     fn schedule_is_outdated(&self, wait: Duration) -> bool {
         match self.status.borrow().failures {
             0 => !self.certificate_is_valid(),
@@ -218,19 +219,22 @@ impl Renewer {
         {
             return Err(RenewalError::RolePending(role));
         }
-        let mut pair = issued.pair;
+        let mut cert_and_key = issued.cert_and_key;
         if issued.role == Role::Manager {
             let current = self.security.current();
-            pair.certificate_pem = current.with_intermediates(&pair.certificate_pem);
+            cert_and_key.certificate_pem =
+                current.with_intermediates(&cert_and_key.certificate_pem);
         }
-        self.security
-            .key_file()
-            .write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
-        self.security.replace_certificate(&pair)?;
+        self.security.key_file().write(
+            &cert_and_key.certificate_pem,
+            &cert_and_key.key,
+            Some(issued.kek),
+        )?;
+        self.security.replace_certificate(&cert_and_key)?;
         let (_, not_after) = self.security.current().validity();
         tracing::info!(
             not_after,
-            role = issued.role.unit(),
+            role = issued.role.organizational_unit(),
             "renewed the node certificate"
         );
         match pending_role {
@@ -328,9 +332,9 @@ mod tests {
             ..RootCaParts::default()
         };
         cluster.root = RootCa::new(parts, now).unwrap();
-        let pair = cluster.cert_and_key("node", Role::Worker);
+        let cert_and_key = cluster.cert_and_key("node", Role::Worker);
         let clock = Clock::following_tokio(now + age);
-        (cluster.node_with(&pair, clock.clone()), clock)
+        (cluster.node_with(&cert_and_key, clock.clone()), clock)
     }
 
     struct Fixture {
@@ -425,8 +429,8 @@ mod tests {
         let clock = Clock::following_tokio(SystemTime::now());
         // A long-lived certificate, so no scheduled renewal interferes.
         let cluster = TestCluster::new();
-        let pair = cluster.cert_and_key("node", Role::Worker);
-        let node = cluster.node_with(&pair, clock.clone());
+        let cert_and_key = cluster.cert_and_key("node", Role::Worker);
+        let node = cluster.node_with(&cert_and_key, clock.clone());
         let managers = Arc::new(NoManagers {
             attempts: Mutex::default(),
             clock,

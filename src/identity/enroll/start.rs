@@ -178,11 +178,11 @@ async fn load_create_or_join(options: &StartOptions) -> Result<SecurityConfig, S
     key_file.migrate_legacy_key()?;
 
     let root = load_root(&dir, &options.clock)?;
-    let pair = key_file.read();
-    if let (Some(root), Ok(pair)) = (&root, &pair) {
-        return load(options, key_file, root.clone(), pair);
+    let cert_and_key = key_file.read();
+    if let (Some(root), Ok(cert_and_key)) = (&root, &cert_and_key) {
+        return load(options, key_file, root.clone(), cert_and_key);
     }
-    match pair {
+    match cert_and_key {
         Err(KeyFileError::InvalidKek(_)) => return Err(StartError::Locked),
         Err(error) if root.is_some() && !error.is_missing() => {
             return Err(StartError::Load {
@@ -236,7 +236,7 @@ fn load(
     options: &StartOptions,
     key_file: Arc<KeyFile>,
     root: RootCa,
-    pair: &CertAndKey,
+    cert_and_key: &CertAndKey,
 ) -> Result<SecurityConfig, StartError> {
     let dir = certificates_dir(&options.state_dir);
     let path = key_file.certificate_path();
@@ -247,7 +247,7 @@ fn load(
     };
     let clock = options.clock.clone();
     let allow_expired = options.force_new_cluster;
-    let security = SecurityConfig::new(&dir, key_file, root, pair, clock, allow_expired)
+    let security = SecurityConfig::new(&dir, key_file, root, cert_and_key, clock, allow_expired)
         .map_err(|source| StartError::Load { path, source })?;
     if security.current().cluster_id().starts_with(FIPS_PREFIX) {
         return Err(StartError::FipsRequired);
@@ -295,7 +295,7 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     let certificate_pem = root
         .issue_for_key(&key.public_key_info()?, names, now)
         .map_err(StartError::Create)?;
-    let pair = CertAndKey {
+    let cert_and_key = CertAndKey {
         certificate_pem,
         key,
     };
@@ -313,11 +313,16 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     save_pending_ca_key(dir, &root, &dek)?;
     tls::save_root(dir, root.roots_pem())?;
     key_file.set_initial_dek(dek);
-    key_file.write(&pair.certificate_pem, &pair.key, None)?;
+    key_file.write(&cert_and_key.certificate_pem, &cert_and_key.key, None)?;
     tracing::info!(%cluster_id, %node_id, "created a new cluster");
     let clock = options.clock.clone();
     Ok(SecurityConfig::new(
-        dir, key_file, root, &pair, clock, false,
+        dir,
+        key_file,
+        root,
+        &cert_and_key,
+        clock,
+        false,
     )?)
 }
 
@@ -375,10 +380,14 @@ async fn join_cluster(
     let issued = join::obtain_certificate(&managers, &root, &credential, &options.clock)
         .await
         .map_err(join_error(JoinStage::Certificate))?;
-    let pair = issued.pair;
-    key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
+    let cert_and_key = issued.cert_and_key;
+    key_file.write(
+        &cert_and_key.certificate_pem,
+        &cert_and_key.key,
+        Some(issued.kek),
+    )?;
     let clock = options.clock.clone();
-    let security = SecurityConfig::new(&dir, key_file, root, &pair, clock, false)?;
+    let security = SecurityConfig::new(&dir, key_file, root, &cert_and_key, clock, false)?;
     let credentials = security.current();
     tracing::info!(
         cluster_id = credentials.cluster_id(),
@@ -483,7 +492,7 @@ mod tests {
             .current()
             .root()
             .signing_pem()
-            .map(|pair| pair.1.to_vec());
+            .map(|cert_and_key| cert_and_key.1.to_vec());
         // Before the cluster is stored, the CA key survives a crash.
         let second = start(&dir).await.unwrap();
         assert_eq!(second.current().node_id(), first.current().node_id());
@@ -494,7 +503,7 @@ mod tests {
                 .current()
                 .root()
                 .signing_pem()
-                .map(|pair| pair.1.to_vec()),
+                .map(|cert_and_key| cert_and_key.1.to_vec()),
             key
         );
         remove_pending_ca_key(dir.path()).unwrap();
@@ -534,11 +543,11 @@ mod tests {
     async fn locked_node_requires_unlock_key() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(&dir).await.unwrap();
-        let pair = first.key_file().read().unwrap();
+        let cert_and_key = first.key_file().read().unwrap();
         let kek = Kek::new(b"unlock", 5);
         first
             .key_file()
-            .write(&pair.certificate_pem, &pair.key, Some(kek))
+            .write(&cert_and_key.certificate_pem, &cert_and_key.key, Some(kek))
             .unwrap();
         for unlock_key in [None, UnlockKey::from_bytes(b"wrong")] {
             let options = StartOptions {
@@ -619,8 +628,9 @@ mod tests {
     #[tokio::test]
     async fn fips_clusters_are_rejected() {
         let cluster = TestCluster::new();
-        let pair = cluster.cert_and_key_in_organization("node", Role::Worker, "FIPS.cluster");
-        let node = cluster.node_with(&pair, Clock::system());
+        let cert_and_key =
+            cluster.cert_and_key_in_organization("node", Role::Worker, "FIPS.cluster");
+        let node = cluster.node_with(&cert_and_key, Clock::system());
         let error = start(&node.dir).await.unwrap_err();
         assert_eq!(
             error.to_string(),

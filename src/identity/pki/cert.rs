@@ -224,7 +224,10 @@ impl Certificate {
         Ok(Subject {
             node_id: self.common_name.clone(),
             organization: organization.clone(),
-            role: self.units.iter().find_map(|unit| Role::from_unit(unit)),
+            role: self
+                .units
+                .iter()
+                .find_map(|unit| Role::from_organizational_unit(unit)),
             units: self.units.clone(),
         })
     }

@@ -162,7 +162,7 @@ pub(crate) fn node_certificate(
 ) -> Result<Certificate, IssueError> {
     let subject = encode_name(&[
         (ORGANIZATION, names.organization),
-        (ORGANIZATIONAL_UNIT, names.role.unit()),
+        (ORGANIZATIONAL_UNIT, names.role.organizational_unit()),
         (COMMON_NAME, names.node_id),
     ])?;
     let start = floor_to_minute(now);
@@ -187,7 +187,7 @@ pub(crate) fn node_certificate(
         };
         extensions.push(extension(&authority, false)?);
     }
-    let mut dns_names = vec![names.role.unit(), names.node_id];
+    let mut dns_names = vec![names.role.organizational_unit(), names.node_id];
     if names.role == Role::Manager {
         dns_names.push(CA_NAME);
     }

@@ -502,7 +502,7 @@ mod tests {
             let subject = format!(
                 "Subject: CN={},OU={},O={}\n",
                 names(role).node_id,
-                role.unit(),
+                role.organizational_unit(),
                 names(role).organization
             );
             for expected in [

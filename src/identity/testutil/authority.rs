@@ -186,7 +186,7 @@ fn sign_node(root: &RootCa, csr: &str, subject: &Value) -> Vec<u8> {
     let name = &subject["names"][0];
     let names = NodeNames {
         node_id: subject["CN"].as_str().unwrap(),
-        role: Role::from_unit(name["OU"].as_str().unwrap()).unwrap(),
+        role: Role::from_organizational_unit(name["OU"].as_str().unwrap()).unwrap(),
         organization: name["O"].as_str().unwrap(),
     };
     root.issue(csr.as_bytes(), names, SystemTime::now())

@@ -123,7 +123,7 @@ pub fn disarm_force_new_cluster(dir: &StateDir) {
         return;
     }
     let rearm = flag.rearm_command(dir.path());
-    match flag.withdraw(dir) {
+    match flag.disarm(dir) {
         Ok(()) => tracing::error!(%flag, rearm, "start failed; rearm the flag to use it again"),
         Err(error) => tracing::error!(%flag, %error, "cannot disarm the flag; remove it"),
     }

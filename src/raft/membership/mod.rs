@@ -226,13 +226,13 @@ impl QuorumStatus {
     }
 
     /// Returns the size of a quorum.
-    pub const fn needed(self) -> usize {
+    pub const fn quorum_size(self) -> usize {
         quorum(self.voters)
     }
 
     /// Returns whether a quorum is reachable.
-    pub const fn holds(self) -> bool {
-        self.reachable >= self.needed()
+    pub const fn has_quorum(self) -> bool {
+        self.reachable >= self.quorum_size()
     }
 }
 
@@ -242,7 +242,7 @@ impl fmt::Display for QuorumStatus {
         write!(
             f,
             "{voters} managers, {reachable} reachable, {} needed",
-            self.needed()
+            self.quorum_size()
         )
     }
 }
@@ -265,12 +265,12 @@ pub fn check_removal(
 ) -> Result<(), QuorumShortage> {
     let remaining = voters.into_iter().filter(|(id, _)| *id != raft_id);
     let remaining = QuorumStatus::of(remaining.map(|(_, reachable)| reachable));
-    if remaining.holds() {
+    if remaining.has_quorum() {
         return Ok(());
     }
     Err(QuorumShortage {
         reachable: remaining.reachable,
-        needed: remaining.needed(),
+        needed: remaining.quorum_size(),
     })
 }
 
@@ -385,10 +385,10 @@ mod tests {
                 }
                 for joiner_is_up in [false, true] {
                     let majority = 2 * (up + u64::from(joiner_is_up)) > count + 1;
-                    let result = status.with_voter(joiner_is_up).holds();
+                    let result = status.with_voter(joiner_is_up).has_quorum();
                     assert_eq!(result, majority, "{count}, {up} up, {joiner_is_up}");
                     // Adding a reachable voter never costs the quorum.
-                    assert!(result || !joiner_is_up || !status.holds());
+                    assert!(result || !joiner_is_up || !status.has_quorum());
                 }
             }
         }

@@ -264,7 +264,7 @@ impl<L: LogStore> Node<L> {
         }
         if let Some(effect) = self
             .leader_state
-            .observe_dispatched(self.apply.dispatched())
+            .observe_dispatched(self.apply.dispatched_index())
         {
             self.apply_effect(effect, ProposeError::LostLeadership)?;
         }
@@ -285,7 +285,7 @@ impl<L: LogStore> Node<L> {
         self.compactor.tick(self.raw.mut_store(), now)?;
         self.poll_learners(now);
         let can_transfer = self.is_leader() && !self.is_sole_voter();
-        let (committed, applied) = (self.apply.dispatched(), self.apply.applied());
+        let (committed, applied) = (self.apply.dispatched_index(), self.apply.applied());
         if self.watchdog.observe(committed, applied, can_transfer, now) {
             tracing::error!(
                 applied,
@@ -1039,7 +1039,7 @@ impl<L: LogStore> Node<L> {
         let log = &self.raw.raft.raft_log;
         let in_flight = self.shared.inbox.has_proposals()
             || (self.is_leader() && log.committed < log.last_index())
-            || self.apply.dispatched() < log.committed;
+            || self.apply.dispatched_index() < log.committed;
         if in_flight && now < deadline && !self.disk_space.is_log_full() {
             return Ok(Step::Continue);
         }

@@ -117,9 +117,9 @@ impl Shared {
 }
 
 /// A handle for giving a transport its raft member, which is started after the transport.
-pub struct Attach(Arc<Shared>);
+pub struct AttachHandle(Arc<Shared>);
 
-impl Attach {
+impl AttachHandle {
     pub fn attach(self, member: &Handle) {
         let _ = self.0.member.set(member.clone());
     }
@@ -131,7 +131,7 @@ impl Transport {
         directory: Arc<PeerDirectory>,
         security: Arc<SecurityConfig>,
         store: Store,
-    ) -> (Transport, Attach) {
+    ) -> (Transport, AttachHandle) {
         let local_id = directory.hello().raft_id;
         let shared = Arc::new(Shared {
             security,
@@ -150,7 +150,7 @@ impl Transport {
             configured_addrs: BTreeMap::new(),
             next_reroute: Instant::now(),
         };
-        (transport, Attach(shared))
+        (transport, AttachHandle(shared))
     }
 
     /// Ensures that there is a link to member `id` at `addr`.
@@ -215,8 +215,8 @@ impl Outbox for Transport {
                 self.connect(member.raft_id, &member.addr);
             }
         }
-        // A removed leader stops at once. `Peer::retire` keeps its links open briefly, so that the
-        // final commit index reaches the other members.
+        // A removed leader stops at once. `Peer::stop_after_grace_period` keeps its links open
+        // briefly, so that the final commit index reaches the other members.
         let is_removed = members.is_removed(self.local_id);
         if members.member(self.local_id).is_none() && !is_removed {
             // This member is still joining, so the configuration may not list its leader yet.
@@ -230,7 +230,7 @@ impl Outbox for Transport {
             .collect();
         for id in removed_ids {
             if let Some(peer) = self.peers.remove(&id) {
-                peer.retire();
+                peer.stop_after_grace_period();
             }
             self.shared.reachable.lock().remove(&id);
             self.shared.capabilities.lock().remove(&id);

@@ -106,7 +106,7 @@ impl Peer {
     }
 
     /// Stops the task after a grace period for queued messages.
-    pub fn retire(mut self) {
+    pub fn stop_after_grace_period(mut self) {
         self.retired = true;
         let cancel = self.cancel.clone();
         self.link.shared.runtime.spawn(async move {

@@ -20,7 +20,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
-use super::snapshot::{self, Assembly, ChunkError};
+use super::snapshot::{self, ChunkAssembler, ChunkError};
 use crate::api::admin::peer_server::{Peer, PeerServer};
 use crate::api::admin::{
     CapabilitiesRequest, PeerAck, PeerMessage, SendSnapshotResponse, SnapshotChunk,
@@ -293,7 +293,7 @@ impl RaftRpc {
         caller: &Caller,
         mut chunks: Streaming<StreamRaftMessageRequest>,
     ) -> Result<raftpb::Message, Status> {
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         let mut permit = None;
         let mut count = 0;
         while let Some(chunk) = chunks.message().await.map_err(map_size_error)? {

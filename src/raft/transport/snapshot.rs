@@ -237,11 +237,11 @@ pub enum ChunkError {
 
 /// A message that is being assembled from chunks.
 #[derive(Default)]
-pub struct Assembly {
+pub struct ChunkAssembler {
     message: Option<Message>,
 }
 
-impl Assembly {
+impl ChunkAssembler {
     /// Appends the next chunk.
     pub fn push(&mut self, chunk: Option<Message>) -> Result<(), ChunkError> {
         let Some(message) = &mut self.message else {
@@ -458,7 +458,7 @@ mod tests {
 
     #[test]
     fn chunks_are_joined() {
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         for data in [b"ab", b"cd", b"ef"] {
             assembly.push(chunk(MessageType::MsgSnap, 3, data)).unwrap();
         }
@@ -469,7 +469,7 @@ mod tests {
     #[test]
     fn invalid_chunks_are_rejected() {
         let snap = |index| chunk(MessageType::MsgSnap, index, b"x");
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         assembly.push(snap(0)).unwrap();
         assert_eq!(
             assembly.push(snap(1)).unwrap_err().to_string(),
@@ -477,7 +477,7 @@ mod tests {
              index 0"
         );
         let app = || chunk(MessageType::MsgApp, 0, b"x");
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         assembly.push(app()).unwrap();
         assert_eq!(
             assembly.push(app()).unwrap_err().to_string(),
@@ -487,17 +487,17 @@ mod tests {
         if let Some(message) = &mut without_snapshot {
             message.snapshot = None;
         }
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         assembly.push(without_snapshot).unwrap();
         assert_eq!(assembly.push(snap(0)), Err(ChunkError::NoSnapshot));
         assert_eq!(assembly.push(None), Err(ChunkError::NoMessage));
-        assert_eq!(Assembly::default().finish(), Err(ChunkError::Empty));
+        assert_eq!(ChunkAssembler::default().finish(), Err(ChunkError::Empty));
     }
 
     #[test]
     fn assembly_is_bounded() {
         let piece = vec![0; ASSEMBLED_BYTES_MAX / 4];
-        let mut assembly = Assembly::default();
+        let mut assembly = ChunkAssembler::default();
         for _ in 0..4 {
             assembly
                 .push(chunk(MessageType::MsgSnap, 0, &piece))

@@ -339,7 +339,7 @@ mod tests {
     use crate::identity::testutil::TestCluster;
     use crate::services::server::{bind_remote, serve};
     use crate::storage::inspect::state_hash::StateHasher;
-    use crate::storage::inspect::state_hash::tests::overwrite;
+    use crate::storage::inspect::state_hash::tests::rename_service_in_db;
     use crate::storage::testutil::TestStore;
     use crate::storage::{CommittedEntry, Payload, StoreError};
 
@@ -512,7 +512,7 @@ mod tests {
         assert_eq!((still_leader, report.outcome.as_str()), (true, "same"));
         assert!(report.members.iter().all(|member| member.error.is_empty()));
 
-        overwrite(&group.replicas[0].store, "b", "altered");
+        rename_service_in_db(&group.replicas[0].store, "b", "altered");
         let (still_leader, report) = group.compare().await;
         assert_eq!(
             (still_leader, report.outcome.as_str()),
@@ -522,7 +522,7 @@ mod tests {
         assert_eq!(*group.transfers.lock(), 1);
 
         // A second, different divergence leaves no majority.
-        overwrite(&group.replicas[1].store, "b", "altered otherwise");
+        rename_service_in_db(&group.replicas[1].store, "b", "altered otherwise");
         let (still_leader, report) = group.compare().await;
         assert_eq!(
             (still_leader, report.outcome.as_str()),
@@ -536,7 +536,7 @@ mod tests {
     #[tokio::test]
     async fn diverged_follower_is_reported() {
         let group = Group::new().await;
-        overwrite(&group.replicas[2].store, "a", "altered");
+        rename_service_in_db(&group.replicas[2].store, "a", "altered");
         let (still_leader, report) = group.compare().await;
         assert_eq!((still_leader, report.outcome.as_str()), (true, "different"));
         assert_eq!(diverged(&report), ["n3"]);

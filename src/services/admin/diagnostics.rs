@@ -60,9 +60,9 @@ impl Group for Diagnostics {
             .collect();
         if let Some(other) = other_side.first() {
             warnings.push(format!(
-                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at {}. To give \
-                 up this side, restart its managers with --rejoin --join-addr {other}; to give up \
-                 the other side, restart those with --rejoin --join-addr {}",
+                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at {}. To \
+                 discard this side, restart its managers with --rejoin --join-addr {other}; to \
+                 discard the other side, restart those with --rejoin --join-addr {}",
                 other_side.join(", "),
                 self.directory.hello().addr
             ));
@@ -91,7 +91,7 @@ impl Group for Diagnostics {
         if let Some(rearm) = &self.rearm_force_command
             && warnings.is_empty()
             && status.leader.is_none()
-            && !quorum.holds()
+            && !quorum.has_quorum()
         {
             warnings.push(format!(
                 "--force-new-cluster is set but was already used; if the missing managers are lost \

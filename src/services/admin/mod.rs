@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
-use super::keys::dek_rotation::Rekey;
+use super::keys::dek_rotation::DekRotator;
 use super::keys::root_key::RootKeyService;
 use super::server::health::{Liveness, Unhealthy};
 use super::server::proxy::{Group, LeaderLookup};
@@ -35,7 +35,7 @@ use crate::raft::transport::handshake;
 use crate::raft::{Handle, MemberView};
 use crate::runtime::blocking;
 use crate::storage::backup::{
-    BackupError, BackupStatus, Label, ListedBackup, Manifest, Passphrase,
+    BackupError, BackupHeader, BackupStatus, ListedBackup, Manifest, Passphrase,
 };
 use crate::storage::dek_rotation::RotationProgress;
 use crate::storage::files::disk_usage;
@@ -59,7 +59,7 @@ pub struct AdminParts {
     pub state_dir: PathBuf,
     pub member: Handle,
     pub store: Store,
-    pub rekey: Rekey,
+    pub rekey: DekRotator,
     pub backups: Backups,
     pub root_key: RootKeyService,
     pub consistency: ConsistencyCheck,
@@ -169,7 +169,7 @@ impl Admin for AdminService {
             let final_event = match result {
                 Ok(written) => {
                     let manifest = (!written.sealed).then_some(&written.manifest);
-                    let info = complete_backup_info(&written.path, &written.label, manifest);
+                    let info = complete_backup_info(&written.path, &written.header, manifest);
                     Ok(CreateBackupResponse {
                         event: Some(Event::Finished(info)),
                     })
@@ -225,19 +225,23 @@ fn backup_error_status(error: BackupFailure) -> Status {
 }
 
 /// Describes a complete backup. `manifest` is `None` if it is sealed with a passphrase.
-fn complete_backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>) -> BackupInfo {
+fn complete_backup_info(
+    path: &Path,
+    header: &BackupHeader,
+    manifest: Option<&Manifest>,
+) -> BackupInfo {
     BackupInfo {
         path: path.display().to_string(),
         state: "complete".to_owned(),
         reason: String::new(),
-        node_id: label.node_id.clone(),
-        created_unix_seconds: label.created_unix_s,
-        cluster_id: label.cluster_id.clone(),
-        applied_index: label.applied,
-        bytes: label.bytes,
+        node_id: header.node_id.clone(),
+        created_unix_seconds: header.created_unix_s,
+        cluster_id: header.cluster_id.clone(),
+        applied_index: header.applied,
+        bytes: header.bytes,
         sealed: manifest.is_none(),
         locked: manifest.is_some_and(|manifest| manifest.locked),
-        version: label.product_version.clone(),
+        version: header.product_version.clone(),
         object_counts: manifest
             .map(|manifest| manifest.objects.clone())
             .unwrap_or_default(),
@@ -247,8 +251,8 @@ fn complete_backup_info(path: &Path, label: &Label, manifest: Option<&Manifest>)
 /// Converts a backup directory entry to its API form. Also used for offline listing.
 pub fn to_backup_info(listed: &ListedBackup) -> BackupInfo {
     let (state, reason) = match &listed.status {
-        BackupStatus::Complete { label, manifest } => {
-            return complete_backup_info(&listed.path, label, manifest.as_deref());
+        BackupStatus::Complete { header, manifest } => {
+            return complete_backup_info(&listed.path, header, manifest.as_deref());
         }
         BackupStatus::Partial => ("partial", String::new()),
         BackupStatus::Unusable(reason) => ("unusable", reason.clone()),

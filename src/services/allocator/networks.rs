@@ -108,7 +108,7 @@ impl AddressSpace {
     }
 
     /// Makes automatic allocation skip a network's VXLAN IDs and, if possible, its subnets.
-    pub(super) fn avoid(&mut self, network: &Network) {
+    pub(super) fn exclude_from_allocation(&mut self, network: &Network) {
         self.avoided.insert(network);
     }
 

@@ -35,7 +35,7 @@ impl Blocked {
 
 /// A network that awaits allocation, with the error of the last attempt.
 #[derive(Debug)]
-pub(super) struct Unallocated {
+pub(super) struct UnallocatedNetwork {
     pub network: Arc<Network>,
     pub error: Option<AllocError>,
 }
@@ -44,7 +44,7 @@ pub(super) struct Unallocated {
 /// that none is chosen twice. The caller must remove those claims (see `into_claims`) afterwards.
 pub(super) struct Planner<'a> {
     ledger: &'a mut Ledger,
-    unallocated: &'a BTreeMap<String, Unallocated>,
+    unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
     node_count: usize,
     tentative: Vec<Claim>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Planner<'a> {
 impl<'a> Planner<'a> {
     pub fn new(
         ledger: &'a mut Ledger,
-        unallocated: &'a BTreeMap<String, Unallocated>,
+        unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
         node_count: usize,
     ) -> Planner<'a> {
         Planner {

@@ -9,7 +9,7 @@ use tracing::warn;
 use super::ipam::Ipam;
 use super::ledger::{Claim, Ledger, claims};
 use super::networks::AddressSpace;
-use super::planner::{Blocked, Planner, Unallocated, can_keep_address};
+use super::planner::{Blocked, Planner, UnallocatedNetwork, can_keep_address};
 use super::queue::{Key, Queue, Wait};
 use super::update::{AttachmentKey, ServiceInput, TaskInput, Update, attachment_key, awaits_start};
 use super::{AllocError, metrics};
@@ -41,7 +41,7 @@ pub(super) struct State {
     queue: Queue,
     /// The cluster object, for its address pools, which are fixed when the cluster is created.
     cluster: Option<Arc<Cluster>>,
-    unallocated: BTreeMap<String, Unallocated>,
+    unallocated: BTreeMap<String, UnallocatedNetwork>,
     nodes: HashMap<String, Vec<AttachmentKey>>,
     services: HashMap<String, (Arc<ServiceInput>, ServiceStatus)>,
     new_tasks: BTreeMap<String, TaskInput>,
@@ -204,7 +204,7 @@ impl State {
             AnyObject::Network(network) => {
                 self.unallocated.insert(
                     id(),
-                    Unallocated {
+                    UnallocatedNetwork {
                         network: network.clone(),
                         error: None,
                     },
@@ -316,10 +316,10 @@ impl State {
             .for_each(|network| space.insert(network));
         self.ledger
             .retired_networks(now)
-            .for_each(|network| space.avoid(network));
+            .for_each(|network| space.exclude_from_allocation(network));
         self.unallocated
             .values()
-            .for_each(|entry| space.avoid(&entry.network));
+            .for_each(|entry| space.exclude_from_allocation(&entry.network));
         space
     }
 

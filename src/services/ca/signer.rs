@@ -191,10 +191,17 @@ impl Signer {
                 subject.units.join(",")
             ));
         }
-        if leaf.dns_names.iter().any(|name| name == names.role.unit()) {
+        if leaf
+            .dns_names
+            .iter()
+            .any(|name| name == names.role.organizational_unit())
+        {
             Ok(())
         } else {
-            Err(format!("missing DNS name {}", names.role.unit()))
+            Err(format!(
+                "missing DNS name {}",
+                names.role.organizational_unit()
+            ))
         }
     }
 }

@@ -18,11 +18,11 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
-use super::batching::Batching;
+use super::batching::BatchTimer;
 use super::counters::add;
 use super::driver_secrets::{DriverSecrets, item_of};
 use super::error::DispatcherError;
-use super::feed::{Feed, Outbox, feed};
+use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::writes::observed_state;
 use crate::api::types::assignment::Item;
@@ -365,27 +365,27 @@ pub async fn start(
         set,
         driver_secrets: DriverSecrets::default(),
         events,
-        batching: Batching::new(active.settings.assignment_events_max),
+        batching: BatchTimer::new(active.settings.assignment_events_max),
         node_id: Arc::clone(&session.node_id),
         active: Arc::clone(active),
     };
-    let (outbox, feed) = feed();
-    active.tracker.spawn(run(session, stream, outbox));
+    let (feed_sender, feed) = feed();
+    active.tracker.spawn(run(session, stream, feed_sender));
     Ok(feed)
 }
 
 async fn run(
     session: OpenStream,
     mut stream: AssignmentStream,
-    outbox: Outbox<AssignmentsMessage>,
+    feed_sender: FeedSender<AssignmentsMessage>,
 ) {
     let error = tokio::select! {
         biased;
-        () = outbox.closed() => return,
+        () = feed_sender.closed() => return,
         reason = session.ended() => reason.error(),
-        error = stream.send_updates(&outbox) => error,
+        error = stream.send_updates(&feed_sender) => error,
     };
-    outbox.end(error);
+    feed_sender.end(error);
 }
 
 struct AssignmentStream {
@@ -395,21 +395,24 @@ struct AssignmentStream {
     driver_secrets: DriverSecrets,
     /// Changes to the node's tasks.
     events: Subscription,
-    batching: Batching,
+    batching: BatchTimer,
 }
 
 impl AssignmentStream {
     /// Sends the complete set and then changes, until an error occurs.
-    async fn send_updates(&mut self, outbox: &Outbox<AssignmentsMessage>) -> DispatcherError {
-        self.send(outbox).await;
+    async fn send_updates(
+        &mut self,
+        feed_sender: &FeedSender<AssignmentsMessage>,
+    ) -> DispatcherError {
+        self.send(feed_sender).await;
         loop {
             let handled = tokio::select! {
                 biased;
                 () = self.batching.due() => {
-                    self.send(outbox).await;
+                    self.send(feed_sender).await;
                     Ok(())
                 }
-                batch = self.events.recv() => self.handle(batch, outbox).await,
+                batch = self.events.recv() => self.handle(batch, feed_sender).await,
             };
             if let Err(error) = handled {
                 return error;
@@ -420,16 +423,16 @@ impl AssignmentStream {
     async fn handle(
         &mut self,
         batch: Result<EventBatch, RecvError>,
-        outbox: &Outbox<AssignmentsMessage>,
+        feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
         let batch = match batch {
             Ok(batch) => batch,
-            Err(RecvError::Lagged(_)) => return self.catch_up(outbox).await,
+            Err(RecvError::Lagged(_)) => return self.catch_up(feed_sender).await,
             Err(RecvError::Closed) => return Err(DispatcherError::Stopped),
         };
         for change in &batch.changes {
             if self.apply_change(change)? && self.batching.record_event(&self.active.pacer) {
-                self.send(outbox).await;
+                self.send(feed_sender).await;
             }
         }
         Ok(())
@@ -452,19 +455,19 @@ impl AssignmentStream {
     /// Resubscribes and sends the missed changes as one message.
     async fn catch_up(
         &mut self,
-        outbox: &Outbox<AssignmentsMessage>,
+        feed_sender: &FeedSender<AssignmentsMessage>,
     ) -> Result<(), DispatcherError> {
         // Leave the pacer's queue, so that other streams do not wait for the load.
         self.batching.reset();
         let set = std::mem::take(&mut self.set);
         (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
         if !self.set.pending.is_empty() {
-            self.send(outbox).await;
+            self.send(feed_sender).await;
         }
         Ok(())
     }
 
-    async fn send(&mut self, outbox: &Outbox<AssignmentsMessage>) {
+    async fn send(&mut self, feed_sender: &FeedSender<AssignmentsMessage>) {
         self.batching.reset();
         let mut message = self.set.take_message();
         let drivers = &self.active.settings.secret_drivers;
@@ -486,7 +489,7 @@ impl AssignmentStream {
             add(&counters.assignment_bytes, message.encoded_len());
             add(&counters.assignment_changes, message.changes.len());
             // `run` handles a closed receiver.
-            if !outbox.send(message).await || deferred.is_empty() {
+            if !feed_sender.send(message).await || deferred.is_empty() {
                 return;
             }
             message = self.set.take_message();

@@ -54,16 +54,16 @@ impl Pacer {
 }
 
 /// The number of relevant events since the last message, and the wait before the next one.
-pub struct Batching {
+pub struct BatchTimer {
     events_max: usize,
     events: usize,
-    /// Stored, so that cancelling [`Batching::due`] keeps the place in the pacer's queue.
+    /// Stored, so that cancelling [`BatchTimer::due`] keeps the place in the pacer's queue.
     wait: Option<BoxFuture<'static, ()>>,
 }
 
-impl Batching {
-    pub fn new(events_max: usize) -> Batching {
-        Batching {
+impl BatchTimer {
+    pub fn new(events_max: usize) -> BatchTimer {
+        BatchTimer {
             events_max,
             events: 0,
             wait: None,
@@ -112,7 +112,7 @@ mod tests {
     async fn due_times(pacer: &Pacer, stall: Duration) -> Vec<Duration> {
         let start = Instant::now();
         let streams = (0..1000).map(|_| async {
-            let mut batching = Batching::new(100);
+            let mut batching = BatchTimer::new(100);
             batching.record_event(pacer);
             batching.due().await;
             start.elapsed()
@@ -126,7 +126,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn later_events_do_not_delay_batch() {
         let pacer = pacer_without_backlog();
-        let mut batching = Batching::new(100);
+        let mut batching = BatchTimer::new(100);
         for _ in 0..3 {
             let start = Instant::now();
             assert!(!batching.record_event(&pacer));
@@ -172,7 +172,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_batch_is_due_immediately() {
         let pacer = pacer_without_backlog();
-        let mut batching = Batching::new(3);
+        let mut batching = BatchTimer::new(3);
         let mut record_event = || batching.record_event(&pacer);
         assert_eq!(
             [record_event(), record_event(), record_event()],

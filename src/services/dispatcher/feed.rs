@@ -18,7 +18,7 @@ use super::error::DispatcherError;
 const QUEUED_MAX: usize = 2;
 
 /// The sending half. Dropping it ends the stream with [`DispatcherError::Stopped`].
-pub struct Outbox<T> {
+pub struct FeedSender<T> {
     /// Boxed, because the channel allocates 32 slots at a time.
     queue: mpsc::Sender<Box<T>>,
     reason: Arc<OnceLock<DispatcherError>>,
@@ -31,10 +31,10 @@ pub struct Feed<T> {
     ended: bool,
 }
 
-pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
+pub fn feed<T>() -> (FeedSender<T>, Feed<T>) {
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let reason = Arc::new(OnceLock::new());
-    let outbox = Outbox {
+    let feed_sender = FeedSender {
         queue: sender,
         reason: Arc::clone(&reason),
     };
@@ -43,10 +43,10 @@ pub fn feed<T>() -> (Outbox<T>, Feed<T>) {
         reason,
         ended: false,
     };
-    (outbox, feed)
+    (feed_sender, feed)
 }
 
-impl<T> Outbox<T> {
+impl<T> FeedSender<T> {
     /// Sends a message, waiting for capacity. Returns false if the receiver was dropped.
     pub fn send(&self, message: T) -> impl Future<Output = bool> {
         self.queue.send(Box::new(message)).map(|sent| sent.is_ok())
@@ -95,12 +95,12 @@ mod tests {
 
     #[tokio::test]
     async fn slow_reader_receives_error() {
-        let (outbox, feed) = feed();
+        let (feed_sender, feed) = feed();
         for message in 0..QUEUED_MAX {
-            assert!(outbox.send(message).await);
+            assert!(feed_sender.send(message).await);
         }
         // The queue is full, so this last message is dropped.
-        outbox.end_with(99, DispatcherError::SessionInvalid);
+        feed_sender.end_with(99, DispatcherError::SessionInvalid);
         let read: Vec<Result<usize, Status>> = feed.collect().await;
         assert_eq!(read.len(), QUEUED_MAX + 1);
         assert_eq!(
@@ -111,16 +111,16 @@ mod tests {
 
     #[tokio::test]
     async fn sender_detects_dropped_receiver() {
-        let (outbox, feed) = feed::<u8>();
+        let (feed_sender, feed) = feed::<u8>();
         drop(feed);
-        outbox.closed().await;
-        assert!(!outbox.send(1).await);
+        feed_sender.closed().await;
+        assert!(!feed_sender.send(1).await);
     }
 
     #[tokio::test]
     async fn dropped_sender_ends_stream_with_stopped() {
-        let (outbox, mut feed) = feed::<u8>();
-        drop(outbox);
+        let (feed_sender, mut feed) = feed::<u8>();
+        drop(feed_sender);
         let status = feed.next().await.unwrap().unwrap_err();
         assert_eq!(status.message(), "dispatcher is stopped");
         assert!(feed.next().await.is_none());

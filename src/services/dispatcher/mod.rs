@@ -153,7 +153,7 @@ impl Dispatcher {
             return false;
         }
         let must_move = registry
-            .forwarder(node_id)
+            .forwarding_manager(node_id)
             .is_some_and(|id| managers.contains(id));
         if must_move {
             registry.disconnect(node_id, Instant::now() + grace);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::active::{ActiveTerm, ClusterInfo};
 use super::counters::add;
 use super::error::DispatcherError;
-use super::feed::{Feed, Outbox, feed};
+use super::feed::{Feed, FeedSender, feed};
 use super::registry::RateLimit;
 use super::registry::duplicate_node::MESSAGE_DUPLICATE;
 use super::registry::session::{EndReason, LiveSession, OpenStream};
@@ -58,27 +58,31 @@ pub async fn start(
         node_changes: events,
     };
     stream.update_managers();
-    let (outbox, feed) = feed();
-    active.tracker.spawn(run(session, stream, outbox));
+    let (feed_sender, feed) = feed();
+    active.tracker.spawn(run(session, stream, feed_sender));
     Ok(feed)
 }
 
-async fn run(session: OpenStream, mut stream: SessionStream, outbox: Outbox<SessionMessage>) {
+async fn run(
+    session: OpenStream,
+    mut stream: SessionStream,
+    feed_sender: FeedSender<SessionMessage>,
+) {
     let error = tokio::select! {
         biased;
-        () = outbox.closed() => return,
+        () = feed_sender.closed() => return,
         reason = session.ended() => match reason {
             EndReason::Stopped => DispatcherError::MustDisconnect,
             EndReason::Replaced | EndReason::Expired | EndReason::Removed => reason.error(),
         },
-        error = stream.send_updates(&outbox) => error,
+        error = stream.send_updates(&feed_sender) => error,
     };
     if matches!(error, DispatcherError::MustDisconnect) {
         stream.update_cluster();
         stream.update_managers();
-        outbox.end_with(stream.message(), error);
+        feed_sender.end_with(stream.message(), error);
     } else {
-        outbox.end(error);
+        feed_sender.end(error);
     }
 }
 
@@ -106,9 +110,9 @@ impl SessionStream {
     }
 
     /// Sends the message initially and after each change, until an error occurs.
-    async fn send_updates(&mut self, outbox: &Outbox<SessionMessage>) -> DispatcherError {
+    async fn send_updates(&mut self, feed_sender: &FeedSender<SessionMessage>) -> DispatcherError {
         loop {
-            if !outbox.send(self.message()).await {
+            if !feed_sender.send(self.message()).await {
                 return DispatcherError::Stopped;
             }
             let mut changed = false;

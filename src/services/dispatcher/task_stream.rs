@@ -9,9 +9,9 @@ use prost::Message as _;
 
 use super::active::ActiveTerm;
 use super::assignments::{Fingerprint, fingerprint};
-use super::batching::Batching;
+use super::batching::BatchTimer;
 use super::error::DispatcherError;
-use super::feed::{Feed, Outbox, feed};
+use super::feed::{Feed, FeedSender, feed};
 use super::registry::session::OpenStream;
 use super::writes::observed_state;
 use crate::api::types::{Task, TaskState, TasksMessage};
@@ -24,8 +24,10 @@ pub fn start(
 ) -> Result<Feed<TasksMessage>, DispatcherError> {
     let mut stream = TaskStream::watch(active, &session.node_id);
     let first = stream.read()?;
-    let (outbox, feed) = feed();
-    active.tracker.spawn(run(session, stream, first, outbox));
+    let (feed_sender, feed) = feed();
+    active
+        .tracker
+        .spawn(run(session, stream, first, feed_sender));
     Ok(feed)
 }
 
@@ -33,22 +35,22 @@ async fn run(
     session: OpenStream,
     mut stream: TaskStream,
     first: TasksMessage,
-    outbox: Outbox<TasksMessage>,
+    feed_sender: FeedSender<TasksMessage>,
 ) {
     let error = tokio::select! {
         biased;
-        () = outbox.closed() => return,
+        () = feed_sender.closed() => return,
         reason = session.ended() => reason.error(),
-        error = stream.send_updates(first, &outbox) => error,
+        error = stream.send_updates(first, &feed_sender) => error,
     };
-    outbox.end(error);
+    feed_sender.end(error);
 }
 
 struct TaskStream {
     active: Arc<ActiveTerm>,
     node_id: Arc<str>,
     events: Subscription,
-    batching: Batching,
+    batching: BatchTimer,
     /// The tasks of the last message.
     sent: HashMap<String, Fingerprint>,
 }
@@ -60,7 +62,7 @@ impl TaskStream {
             events: active
                 .store
                 .watch(&[Interest::TaskNode(node_id.to_string())]),
-            batching: Batching::new(active.settings.assignment_events_max),
+            batching: BatchTimer::new(active.settings.assignment_events_max),
             sent: HashMap::new(),
             node_id: Arc::clone(node_id),
             active: Arc::clone(active),
@@ -84,10 +86,10 @@ impl TaskStream {
     async fn send_updates(
         &mut self,
         first: TasksMessage,
-        outbox: &Outbox<TasksMessage>,
+        feed_sender: &FeedSender<TasksMessage>,
     ) -> DispatcherError {
         // `run` handles a closed receiver.
-        outbox.send(first).await;
+        feed_sender.send(first).await;
         loop {
             let due = tokio::select! {
                 biased;
@@ -109,7 +111,7 @@ impl TaskStream {
             if due {
                 self.batching.reset();
                 match self.read() {
-                    Ok(message) => outbox.send(message).await,
+                    Ok(message) => feed_sender.send(message).await,
                     Err(error) => return error,
                 };
             }

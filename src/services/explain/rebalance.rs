@@ -21,7 +21,7 @@ use crate::services::orchestrator::rebalance;
 use crate::services::orchestrator::slots::moved_task_id;
 use crate::services::orchestrator::task::{self, RUNNING, SlotKey, TaskFactory};
 use crate::services::orchestrator::updater::has_unfinished_update;
-use crate::services::scheduler::rebalance::Movable;
+use crate::services::scheduler::rebalance::MovableTasks;
 use crate::services::scheduler::requirements::Requirements;
 use crate::storage::{By, Store};
 
@@ -285,7 +285,7 @@ fn skip_reason(service: &Service) -> Option<&'static str> {
 fn collect_movable(
     context: &ExplainContext<'_>,
     service: Arc<Service>,
-) -> ControlResult<(CandidateService, Option<Movable>)> {
+) -> ControlResult<(CandidateService, Option<MovableTasks>)> {
     let by = By::ServiceId(service.id.clone());
     let mut tasks: BTreeMap<String, Vec<Arc<str>>> = BTreeMap::new();
     let (mut running, mut waiting) = (0u64, Vec::new());
@@ -315,7 +315,10 @@ fn collect_movable(
         waiting: waiting.len() as u64,
         moving,
     };
-    Ok((candidate, example.map(|example| Movable { example, tasks })))
+    Ok((
+        candidate,
+        example.map(|example| MovableTasks { example, tasks }),
+    ))
 }
 
 /// Returns the task with the service's current placement, which its replacement will use. The

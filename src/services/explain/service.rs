@@ -189,7 +189,7 @@ fn unfilled_reason(scan: &TaskScan) -> String {
         return "their tasks are being created".to_owned();
     };
     let cause = if has_exited(last) {
-        Failures::including(last).to_string()
+        Failures::up_to_and_including(last).to_string()
     } else {
         "was stopped".to_owned()
     };

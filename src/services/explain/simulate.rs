@@ -15,7 +15,7 @@ use crate::api::types::{Service, ServiceSpec, Task, Version};
 use crate::services::control::ControlResult;
 use crate::services::orchestrator::task::{self, PENDING};
 use crate::services::scheduler::requirements::Requirements;
-use crate::services::scheduler::survey::Trial;
+use crate::services::scheduler::survey::DryRunModel;
 use crate::storage::By;
 
 /// Maximum number of replicas to simulate: as many as one scheduler pass places.
@@ -38,7 +38,7 @@ pub(super) fn run(
         ..Service::default()
     };
     let notes = notes(context, &service)?;
-    let trial = context.scheduler.trial(&service);
+    let trial = context.scheduler.copy_for_dry_run(&service);
     let mut trial = trial.ok_or_else(not_leader_error)?;
     let (desired, mut slots) = slots_to_simulate(&service, &trial);
     slots.truncate(TASK_BYTES_MAX / service.encoded_len());
@@ -77,7 +77,7 @@ pub(super) fn run(
 }
 
 /// Returns the desired task count and the (slot, node ID) of each task to simulate.
-fn slots_to_simulate(service: &Service, trial: &Trial) -> (u64, Vec<(u64, String)>) {
+fn slots_to_simulate(service: &Service, trial: &DryRunModel) -> (u64, Vec<(u64, String)>) {
     let desired = match task::mode(service) {
         Some(Mode::ReplicatedJob(job)) => match job.max_concurrent {
             0 => job.total_completions,
@@ -132,7 +132,7 @@ fn notes(context: &ExplainContext<'_>, service: &Service) -> ControlResult<Vec<S
 }
 
 /// Lists the nodes that receive tasks, those with the most first.
-fn node_shares(trial: &Trial, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
+fn node_shares(trial: &DryRunModel, per_node: &BTreeMap<Arc<str>, u64>) -> Vec<NodeShare> {
     let shares = per_node.iter().filter_map(|(id, tasks)| {
         let (node, active) = trial.node(id)?;
         Some(NodeShare {

@@ -284,7 +284,10 @@ fn explain_ended(
     explanation: &mut TaskExplanation,
 ) -> ControlResult<()> {
     if has_exited(task) && task::needs_repair(task, /* must_leave_node */ false) {
-        explanation.summary = format!("waiting to be restarted; {}", Failures::including(task));
+        explanation.summary = format!(
+            "waiting to be restarted; {}",
+            Failures::up_to_and_including(task)
+        );
         return Ok(());
     }
     let mut summary = "terminated".to_owned();

@@ -25,7 +25,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the DEK rotation thread. Cheap to clone.
 #[derive(Clone)]
-pub struct Rekey {
+pub struct DekRotator {
     shared: Arc<Shared>,
     thread: Option<Thread>,
 }
@@ -38,14 +38,14 @@ struct Shared {
     stopped: AtomicBool,
 }
 
-impl Rekey {
+impl DekRotator {
     /// Starts the thread. If it cannot be spawned, rotations wait until the next restart.
     pub fn start(
         keys: Arc<KeyFile>,
         store: Store,
         member: Handle,
         checkpoints: Arc<Checkpoints>,
-    ) -> Rekey {
+    ) -> DekRotator {
         let shared = Arc::new(Shared {
             keys,
             checkpoints,
@@ -63,7 +63,7 @@ impl Rekey {
                 None
             }
         };
-        Rekey { shared, thread }
+        DekRotator { shared, thread }
     }
 
     /// Durably requests a rotation. If one is in progress, another follows it.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::dek_rotation::Rekey;
+use super::dek_rotation::DekRotator;
 use crate::api::roles::Role;
 use crate::api::types::{Cluster, EncryptionKey};
 use crate::identity::enroll::renewal::RenewalTrigger;
@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct Autolock {
     pub store: Store,
     pub security: Arc<SecurityConfig>,
-    pub rekey: Rekey,
+    pub rekey: DekRotator,
     pub renew: RenewalTrigger,
 }
 

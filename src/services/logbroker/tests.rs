@@ -227,6 +227,8 @@ async fn node_may_reconnect_after_a_leader_change() {
     let client = fixture.subscribe(web_selector(), /* follow */ false);
     // The broker is new, as after a leader change, and the node connects within the grace period.
     tokio::time::sleep(Duration::from_secs(5)).await;
+    // A reconnecting node briefly has two streams. Closing the old one must not count as a
+    // disconnect while the new one is open.
     let (old, mut new) = (fixture.listen("n1"), fixture.listen("n1"));
     drop(old);
     let id = next_request(&mut new).await.id;

@@ -65,7 +65,7 @@ impl MigrationService {
     }
 
     /// Adds the request checks that a mixed group needs, if Engine managers are allowed.
-    pub fn intercept(&self, routes: Routes) -> Routes {
+    pub fn add_mixed_group_checks(&self, routes: Routes) -> Routes {
         if !self.allow_engine_managers {
             return routes;
         }

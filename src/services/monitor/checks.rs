@@ -180,7 +180,7 @@ impl Checks<'_> {
             .find_map(|manager| manager.status.split_brain.first())
         {
             let message = format!("a separate copy of this cluster runs at {}", other.addr);
-            let fix = "restart the managers of the side to give up with \
+            let fix = "restart the managers of the side you want to discard with \
                        `swarmd --rejoin --join-addr ADDRESS`, naming a manager of the other side";
             self.add("split_brain", CRITICAL, CLUSTER, message, fix);
         }

@@ -46,7 +46,7 @@ use workload::Workload;
 const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The components of a running manager that facts are read from.
-pub(crate) struct Sources {
+pub(crate) struct FactSources {
     pub admin: Arc<AdminParts>,
     pub security: Arc<SecurityConfig>,
     pub allocator: Allocator,
@@ -58,16 +58,16 @@ pub(crate) struct Collector {
     state: State,
     manager_facts: Cache<ManagerFacts>,
     workload: Cache<Result<Arc<Workload>, StoreError>>,
-    grid: Cache<Arc<page::Grid>>,
+    grid: Cache<Arc<page::TasksByNode>>,
 }
 
 enum State {
-    Running(Arc<Sources>),
+    Running(Arc<FactSources>),
     Locked(Box<StatusResponse>),
 }
 
 impl Collector {
-    pub fn running(sources: Sources) -> Arc<Collector> {
+    pub fn running(sources: FactSources) -> Arc<Collector> {
         Collector::new(State::Running(Arc::new(sources)))
     }
 
@@ -89,7 +89,7 @@ impl Collector {
         MonitoringServer::from_arc(self.clone())
     }
 
-    fn sources(&self) -> Option<Arc<Sources>> {
+    fn sources(&self) -> Option<Arc<FactSources>> {
         match &self.state {
             State::Running(sources) => Some(sources.clone()),
             State::Locked(_) => None,
@@ -155,7 +155,7 @@ impl Collector {
     }
 
     /// Returns the task counts per node, or none if the manager is locked or the store unreadable.
-    async fn grid(&self) -> Arc<page::Grid> {
+    async fn grid(&self) -> Arc<page::TasksByNode> {
         let Some(sources) = self.sources() else {
             return Arc::default();
         };
@@ -169,7 +169,7 @@ impl Collector {
     }
 }
 
-impl Sources {
+impl FactSources {
     /// Returns this manager's facts. Blocks on disk I/O.
     fn describe(&self) -> ManagerFacts {
         let credentials = self.security.current();

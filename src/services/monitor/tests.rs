@@ -307,7 +307,7 @@ async fn crash_loop_starts_at_three_failures_and_ends_with_a_stable_task() {
     // The task's error may contain secrets: the finding has it, but the status page must not.
     let facts = facts_at(&store, now);
     assert!(checks::evaluate(&facts)[0].task_error.contains("hunter2"));
-    let page = page::status(&facts, &page::Grid::new()).to_string();
+    let page = page::status(&facts, &page::TasksByNode::new()).to_string();
     assert!(
         page.contains("crash_loop") && !page.contains("hunter2"),
         "{page}"

@@ -10,7 +10,7 @@ use super::census::SlotCensus;
 use super::history::{RestartHistory, RestartRecord};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, READY, SlotKey};
-use super::updater::slot::{Vacancy, vacancy};
+use super::updater::slot::{Vacancy, vacancy_reason};
 
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
@@ -97,7 +97,7 @@ pub fn find_unfinished_work(
     }
     for (key, task_id, mut delay) in waiting {
         // The restart delay does not apply to a task that an update created.
-        if vacancy(view, &key)? == Vacancy::Stopped {
+        if vacancy_reason(view, &key)? == Vacancy::Stopped {
             delay = Duration::ZERO;
         }
         unfinished

@@ -65,7 +65,7 @@ pub fn restart(
         labels.insert(DELAY_LABEL.to_owned(), delay);
     }
     if has_exited(task) && !is_dirty(service, task, node.as_deref()) {
-        let mut failures = Failures::including(task);
+        let mut failures = Failures::up_to_and_including(task);
         if lifetime(task) >= STABLE_LIFETIME {
             failures.count = 1;
         }

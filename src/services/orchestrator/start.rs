@@ -33,12 +33,12 @@ const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 #[derive(Debug, Clone)]
 pub struct DelayedStart {
     pub task_id: String,
-    pub until: Until,
+    pub until: StartCondition,
 }
 
 /// The condition that a start waits for.
 #[derive(Debug, Clone)]
-pub enum Until {
+pub enum StartCondition {
     Elapsed(Duration),
     /// A change to one of these tasks, their nodes or their service.
     Changed(Vec<Arc<Task>>),
@@ -48,7 +48,7 @@ impl DelayedStart {
     pub fn after(task_id: &str, delay: Duration) -> DelayedStart {
         DelayedStart {
             task_id: task_id.to_owned(),
-            until: Until::Elapsed(delay),
+            until: StartCondition::Elapsed(delay),
         }
     }
 }
@@ -97,7 +97,7 @@ fn blocked_until(
     task: &Task,
     slot: &[Arc<Task>],
     now: Timestamp,
-) -> Result<Option<Until>, StoreError> {
+) -> Result<Option<StartCondition>, StoreError> {
     let mut running = Vec::new();
     let mut grace = Duration::ZERO;
     for other in slot {
@@ -113,9 +113,9 @@ fn blocked_until(
     // the move is stop-first, which overrides the service's update order.
     let may_overlap = Policy::of(service, 1).start_first && !rebalance::is_in_progress(task);
     if running.len() > usize::from(may_overlap) {
-        return Ok(Some(Until::Changed(running)));
+        return Ok(Some(StartCondition::Changed(running)));
     }
-    Ok((!may_overlap && !grace.is_zero()).then_some(Until::Elapsed(grace)))
+    Ok((!may_overlap && !grace.is_zero()).then_some(StartCondition::Elapsed(grace)))
 }
 
 /// Returns how much longer an evicted container may take to stop. The eviction has already set a
@@ -166,12 +166,12 @@ impl DelayedStarts {
             ..ScheduledStart::default()
         };
         match start.until {
-            Until::Elapsed(delay) => {
+            StartCondition::Elapsed(delay) => {
                 let due = now + delay.min(DELAY_MAX);
                 self.by_time.insert((due, id.clone()));
                 waiting.due = Some(due);
             }
-            Until::Changed(tasks) => {
+            StartCondition::Changed(tasks) => {
                 for blocker in tasks
                     .iter()
                     .flat_map(|task| [&task.id, &task.node_id, &task.service_id])
@@ -278,7 +278,7 @@ mod tests {
         };
         DelayedStart {
             task_id: task_id.to_owned(),
-            until: Until::Changed(vec![Arc::new(old)]),
+            until: StartCondition::Changed(vec![Arc::new(old)]),
         }
     }
 

@@ -16,7 +16,7 @@ use super::requirements::{Filter, FilterCounts, Requirements};
 pub struct GroupId(u64);
 
 /// A task's sequence number, which orders placement within its group.
-pub type Arrival = u64;
+pub type ArrivalNumber = u64;
 
 /// Service ID and index of the spec version.
 pub type GroupKey = (Arc<str>, Option<u64>);
@@ -35,7 +35,7 @@ const REASONS_BYTES_MAX: usize = 32 << 20;
 pub struct Group {
     pub key: GroupKey,
     pub requirements: Arc<Requirements>,
-    pub tasks: BTreeMap<Arrival, Arc<str>>,
+    pub tasks: BTreeMap<ArrivalNumber, Arc<str>>,
     pub blocked: Option<Blocked>,
     explanation: WrittenExplanation,
 }
@@ -46,7 +46,7 @@ struct WrittenExplanation {
     /// Empty if the tasks have different explanations.
     text: String,
     /// Tasks to which `text` has not been written yet.
-    unwritten: BTreeSet<Arrival>,
+    unwritten: BTreeSet<ArrivalNumber>,
     /// The earliest time at which `text` may change.
     next_rewrite: Option<Instant>,
 }
@@ -165,7 +165,7 @@ pub struct Queue {
     groups: BTreeMap<GroupId, Group>,
     by_key: HashMap<GroupKey, Vec<GroupId>>,
     next_group: u64,
-    next_arrival: Arrival,
+    next_arrival: ArrivalNumber,
     reasons_bytes: usize,
 }
 
@@ -180,7 +180,7 @@ impl Queue {
         task_id: &Arc<str>,
         key: &GroupKey,
         requirements: Requirements,
-    ) -> (GroupId, Arrival) {
+    ) -> (GroupId, ArrivalNumber) {
         let same_key = self.by_key.get(key).into_iter().flatten().copied();
         let mut same_key = same_key.filter(|id| {
             let group = self.groups.get(id);
@@ -200,7 +200,7 @@ impl Queue {
     }
 
     /// Removes a task from its group, and the group if it is now empty.
-    pub fn remove(&mut self, id: GroupId, arrival: Arrival) {
+    pub fn remove(&mut self, id: GroupId, arrival: ArrivalNumber) {
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
@@ -214,7 +214,7 @@ impl Queue {
     /// Returns the groups, ordered by their oldest task.
     pub fn in_order(&self) -> Vec<GroupId> {
         let groups = self.groups.iter();
-        let mut order: Vec<(Arrival, GroupId)> = groups
+        let mut order: Vec<(ArrivalNumber, GroupId)> = groups
             .filter_map(|(id, group)| Some((*group.tasks.first_key_value()?.0, *id)))
             .collect();
         order.sort_unstable();

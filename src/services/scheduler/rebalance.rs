@@ -18,7 +18,7 @@ use crate::api::types::Task;
 
 /// One service's movable tasks, which are interchangeable.
 #[derive(Debug)]
-pub struct Movable {
+pub struct MovableTasks {
     /// A representative task.
     pub example: Arc<Task>,
     /// Task IDs by node.
@@ -40,7 +40,7 @@ type SpreadScore = (Vec<u64>, u32, u32);
 
 impl SchedulerView {
     /// Plans up to `moves_max` moves, service by service. Returns `None` if no state is loaded.
-    pub fn rebalance(&self, services: Vec<Movable>, moves_max: usize) -> Option<Vec<Move>> {
+    pub fn rebalance(&self, services: Vec<MovableTasks>, moves_max: usize) -> Option<Vec<Move>> {
         let live = self.state();
         let live = live.lock();
         let mut state = live.loaded.then(|| live.copy())?;
@@ -59,7 +59,7 @@ impl SchedulerView {
 }
 
 impl State {
-    fn next_move(&mut self, service: &mut Movable, now: Instant) -> Option<Move> {
+    fn next_move(&mut self, service: &mut MovableTasks, now: Instant) -> Option<Move> {
         let example = Arc::clone(&service.example);
         let service_id: Arc<str> = example.service_id.as_str().into();
         let requirements = Requirements::of(&example);
@@ -101,7 +101,7 @@ impl State {
     /// Returns the highest-scoring node that has a movable task.
     fn most_loaded(
         &self,
-        service: &Movable,
+        service: &MovableTasks,
         service_id: &str,
         spread: &[SpreadLabel],
     ) -> Option<NodeIndex> {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::debounce::Debounce;
 use super::failures::Failures;
 use super::nodes::{NodeIndex, Nodes, TaskUsage};
-use super::queue::{Arrival, GroupId, GroupKey, Queue};
+use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
 use crate::api::types::{GenericResource, Node, Service, Task};
 use crate::services::orchestrator::task::{self, COMPLETE, FAILED, PENDING, REJECTED, RUNNING};
@@ -47,7 +47,7 @@ struct TrackedTask {
 
 #[derive(Debug)]
 enum Stage {
-    Queued(GroupId, Arrival),
+    Queued(GroupId, ArrivalNumber),
     /// Waiting for the scheduler to confirm that its preassigned node passes the filters.
     Unconfirmed,
     /// Pending but no longer desired. Holds the service ID.

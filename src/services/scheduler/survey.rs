@@ -1,8 +1,8 @@
 //! Read-only queries on the scheduler's model of the cluster, for explanations and dry runs.
 //!
 //! [`SchedulerView::survey`] runs the filters on every node and groups the rejections.
-//! [`SchedulerView::trial`] copies the model to run a real pass on it. Both hold the scheduler's
-//! lock for only one traversal of the nodes.
+//! [`SchedulerView::copy_for_dry_run`] copies the model to run a real pass on it. Both hold the
+//! scheduler's lock for only one traversal of the nodes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -75,21 +75,21 @@ impl SchedulerView {
     }
 
     /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
-    pub fn trial(&self, service: &Service) -> Option<Trial> {
+    pub fn copy_for_dry_run(&self, service: &Service) -> Option<DryRunModel> {
         let live = self.state();
         let live = live.lock();
         let mut state = live.loaded.then(|| live.copy_for_service(&service.id))?;
         drop(live);
         state.observe_service(service, false);
-        Some(Trial(state))
+        Some(DryRunModel(state))
     }
 }
 
 /// A copy of the model for a dry run.
 #[derive(Debug)]
-pub struct Trial(State);
+pub struct DryRunModel(State);
 
-impl Trial {
+impl DryRunModel {
     /// Places tasks on the copy and returns (task ID, node ID) for those that fit.
     pub fn place(&mut self, tasks: &[Task], now: Instant) -> Vec<(Arc<str>, Arc<str>)> {
         for task in tasks {

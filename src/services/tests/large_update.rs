@@ -33,7 +33,7 @@ fn cost_of_update(replicas: u64) -> Duration {
     world.advance(Duration::from_secs(1));
 
     let before = cpu_time();
-    world.revise("web", |spec| {
+    world.update_service_spec("web", |spec| {
         spec.task.get_or_insert_default().force_update = 1;
     });
     world.advance(Duration::from_secs(10));

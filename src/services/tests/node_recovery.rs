@@ -146,7 +146,7 @@ fn rollback_reason_outlives_the_failed_tasks() {
     let mut world = start_world(&["n1"], replicated(2));
     // Keep no task history, so that the failed task is deleted.
     world.put_cluster(0);
-    world.revise("web", |spec| {
+    world.update_service_spec("web", |spec| {
         spec.update = Some(UpdateConfig {
             failure_action: FailureAction::Rollback as i32,
             ..update_config()
@@ -297,7 +297,7 @@ fn paused_nodes_catch_up_with_an_update() {
     for id in ["n2", "n3"] {
         set_availability(&mut world, id, Availability::Pause);
     }
-    world.revise("global", |spec| {
+    world.update_service_spec("global", |spec| {
         spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
             image: "v2".to_owned(),
             ..ContainerSpec::default()
@@ -341,7 +341,7 @@ fn full_node_does_not_block_global_update() {
     world.advance(SECOND);
     assert_eq!(running_with_image(&world, None), 2);
     for image in ["v2", "v3"] {
-        world.revise("global", |spec| {
+        world.update_service_spec("global", |spec| {
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
                 image: image.to_owned(),
                 ..ContainerSpec::default()
@@ -370,7 +370,7 @@ fn update_survives_node_removal() {
     for is_down in [false, true] {
         let mut world = start_world(&["n1", "n2", "n3"], replicated(3));
         world.agents = Agents::Silent;
-        world.revise("web", |spec| {
+        world.update_service_spec("web", |spec| {
             spec.task.get_or_insert_default().runtime = Some(Runtime::Container(ContainerSpec {
                 image: "v2".to_owned(),
                 ..ContainerSpec::default()
@@ -406,7 +406,7 @@ fn update_survives_node_removal() {
 
 /// Starts a start-first update that continues on failure.
 fn update_with_continue(world: &World, restart_delay: Duration) {
-    world.revise("web", |spec| {
+    world.update_service_spec("web", |spec| {
         spec.update = Some(UpdateConfig {
             failure_action: FailureAction::Continue as i32,
             order: UpdateOrder::StartFirst as i32,
@@ -494,7 +494,7 @@ fn oversized_task_does_not_block_other_services() {
 #[test]
 fn new_leader_does_not_evict_tasks_that_await_a_constraint_update() {
     let mut world = start_world(&["n1", "n2"], replicated(8));
-    world.revise("web", |spec| {
+    world.update_service_spec("web", |spec| {
         spec.update = Some(UpdateConfig {
             delay: Some(time::from_std(60 * SECOND)),
             ..update_config()
@@ -587,7 +587,7 @@ fn replacement_waits_for_slow_stopping_task() {
         };
         let replace = |world: &mut World, task: &Task, image: &str| {
             if by_update {
-                world.revise("web", |spec| {
+                world.update_service_spec("web", |spec| {
                     spec.task.get_or_insert_default().runtime =
                         Some(Runtime::Container(ContainerSpec {
                             image: image.to_owned(),

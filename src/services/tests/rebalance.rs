@@ -65,7 +65,7 @@ fn rebalance_until_done(world: &mut World, leader_changes: &[usize]) -> (usize, 
         }
         let response = request_rebalance(world, 2, false);
         assert!(response.in_progress <= 2, "{response:?}");
-        let busy = world.turn();
+        let busy = world.step_all();
         let running = running_per_node(world).iter().sum();
         (fewest, most) = (fewest.min(running), most.max(running));
         if busy {
@@ -140,7 +140,7 @@ fn a_new_node_gets_its_share() {
 #[test]
 fn moves_respect_new_constraints() {
     let mut world = start_world(None);
-    world.revise("web", |spec| {
+    world.update_service_spec("web", |spec| {
         let task = spec.task.get_or_insert_default();
         let placement = task.placement.get_or_insert_default();
         placement.constraints.push("node.id!=n3".to_owned());

@@ -153,7 +153,7 @@ impl World {
     }
 
     /// Updates a service's spec as a user would.
-    pub(super) fn revise(&self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
+    pub(super) fn update_service_spec(&self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
         let mut service = self.get::<Service>(id).expect("service");
         let mut spec = service.spec.clone().unwrap_or_default();
         change(&mut spec);

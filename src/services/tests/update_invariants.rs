@@ -96,7 +96,7 @@ impl Simulation {
     fn update(&mut self) {
         self.log("update");
         let update_id = self.rng.random();
-        self.world.revise("web", |spec| {
+        self.world.update_service_spec("web", |spec| {
             spec.task.get_or_insert_default().force_update = update_id
         });
     }
@@ -139,7 +139,7 @@ impl Simulation {
             3 | 4 if task::is_replicated(&self.service()) => {
                 let replicas = self.rng.random_range(0..4);
                 self.log(&format!("scale {replicas}"));
-                self.world.revise("web", |spec| {
+                self.world.update_service_spec("web", |spec| {
                     spec.mode = Some(Mode::Replicated(ReplicatedService { replicas }))
                 });
             }
@@ -156,7 +156,7 @@ impl Simulation {
         }
         if self.rng.random_bool(0.5) {
             for _ in 0..self.rng.random_range(1..10) {
-                self.world.turn();
+                self.world.step_all();
                 self.check_invariants();
             }
             return;
@@ -184,7 +184,7 @@ impl Simulation {
     fn run_for(&mut self, duration: Duration) {
         let until = self.world.elapsed + duration;
         for _ in 0..10_000 {
-            let busy = self.world.turn();
+            let busy = self.world.step_all();
             self.check_invariants();
             if busy {
                 continue;

@@ -43,7 +43,7 @@ impl Scenario {
         let mut world = World::with_nodes(&["n1", "n2"], 5);
         world.put(self.service("v1"));
         world.advance(Duration::from_secs(1));
-        world.revise("web", |spec| {
+        world.update_service_spec("web", |spec| {
             *spec = self.service(self.image).spec.unwrap_or_default();
         });
         world

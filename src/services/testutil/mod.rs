@@ -33,7 +33,7 @@ use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, Store, StoreError, Subscription, Tx,
 };
 
-/// Number of calls to `World::turn` after which a scenario is considered not to converge.
+/// Number of calls to `World::step_all` after which a scenario is considered not to converge.
 const TURNS_MAX: usize = 10_000;
 
 /// A scenario ends when nothing is due for this long.
@@ -289,7 +289,7 @@ impl World {
     /// Runs leader services and agents until all are idle.
     pub fn settle(&mut self) {
         for _ in 0..TURNS_MAX {
-            if !self.turn() {
+            if !self.step_all() {
                 return;
             }
         }
@@ -298,7 +298,7 @@ impl World {
 
     /// Steps every leader service or, if all are idle, every agent. Returns false if nothing
     /// happened.
-    pub fn turn(&mut self) -> bool {
+    pub fn step_all(&mut self) -> bool {
         let now = self.now();
         let mut idle = true;
         for service in &mut self.services {
@@ -333,7 +333,7 @@ impl World {
             if leader_changes.contains(&turn) {
                 self.change_leader();
             }
-            let busy = self.turn();
+            let busy = self.step_all();
             check(self, turn);
             if busy {
                 continue;

@@ -1,8 +1,8 @@
 //! The `BACKUP` file, which describes a backup and lists its checksums.
 //!
 //! It has a format line, a line with the SHA-256 of the rest, and a JSON document. In a sealed
-//! backup, only the [`Label`] and the encryption parameters are plaintext; the [`Manifest`] is
-//! encrypted, and its authentication tag also covers the plaintext parts.
+//! backup, only the [`BackupHeader`] and the encryption parameters are plaintext; the [`Manifest`]
+//! is encrypted, and its authentication tag also covers the plaintext parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -30,7 +30,7 @@ const ALLOWED_PATHS: [&str; 4] = ["certificates/", "raft/db/", "raft/FORMAT", "s
 
 /// Backup metadata that is readable without the passphrase.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
+pub struct BackupHeader {
     pub product_version: String,
     /// The RocksDB version; empty if unknown.
     pub database_version: String,
@@ -87,7 +87,8 @@ pub struct FileEntry {
 /// The JSON document in a `BACKUP` file. Its manifest may still be sealed.
 #[derive(Serialize, Deserialize)]
 pub struct ManifestFile {
-    pub label: Label,
+    #[serde(rename = "label")]
+    pub header: BackupHeader,
     #[serde(skip_serializing_if = "Option::is_none")]
     sealing: Option<CipherParams>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,14 +100,14 @@ pub struct ManifestFile {
 
 /// Encodes a `BACKUP` file.
 pub fn encode(
-    label: &Label,
+    header: &BackupHeader,
     manifest: &Manifest,
     seal: Option<(&Cipher, &CipherParams)>,
 ) -> Result<Vec<u8>, BackupError> {
     let encode_error = |_| BackupError::Crypto("encode the manifest");
     let document = match seal {
         None => ManifestFile {
-            label: label.clone(),
+            header: header.clone(),
             sealing: None,
             manifest: Some(manifest.clone()),
             sealed: None,
@@ -114,11 +115,11 @@ pub fn encode(
         Some((cipher, sealing)) => {
             let mut bytes = serde_json::to_vec(manifest).map_err(encode_error)?;
             cipher.seal(
-                manifest_position(&associated_data(label, sealing)?),
+                manifest_position(&associated_data(header, sealing)?),
                 &mut bytes,
             )?;
             ManifestFile {
-                label: label.clone(),
+                header: header.clone(),
                 sealing: Some(sealing.clone()),
                 manifest: None,
                 sealed: Some(BASE64.encode(&bytes)),
@@ -131,8 +132,9 @@ pub fn encode(
     Ok(format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n{SHA256_PREFIX}{checksum}\n{body}").into_bytes())
 }
 
-fn associated_data(label: &Label, sealing: &CipherParams) -> Result<String, BackupError> {
-    serde_json::to_string(&(label, sealing)).map_err(|_| BackupError::Crypto("encode the manifest"))
+fn associated_data(header: &BackupHeader, sealing: &CipherParams) -> Result<String, BackupError> {
+    serde_json::to_string(&(header, sealing))
+        .map_err(|_| BackupError::Crypto("encode the manifest"))
 }
 
 /// Describes the manifest as the only chunk of file 0. Passing `aad` as its name authenticates it.
@@ -210,12 +212,12 @@ impl ManifestFile {
         self.manifest.as_ref()
     }
 
-    /// Returns the label, the validated manifest and, for a sealed backup, the cipher.
+    /// Returns the header, the validated manifest and, for a sealed backup, the cipher.
     pub fn open(
         self,
         backup: &Path,
         passphrase: Option<&Passphrase>,
-    ) -> Result<(Label, Manifest, Option<Cipher>), BackupError> {
+    ) -> Result<(BackupHeader, Manifest, Option<Cipher>), BackupError> {
         let corrupt = |reason: &str| BackupError::corrupt(backup, BACKUP_FILE, reason);
         let (manifest, cipher) = match (self.sealing, self.manifest, self.sealed) {
             (None, Some(manifest), None) => (manifest, None),
@@ -224,7 +226,7 @@ impl ManifestFile {
                     path: backup.to_owned(),
                 })?;
                 let cipher = Cipher::open(backup, &sealing, passphrase)?;
-                let aad = associated_data(&self.label, &sealing)?;
+                let aad = associated_data(&self.header, &sealing)?;
                 let mut bytes = BASE64
                     .decode(sealed.as_bytes())
                     .map_err(|_| corrupt("manifest is not valid base64"))?;
@@ -238,7 +240,7 @@ impl ManifestFile {
             _ => return Err(corrupt("manifest is missing")),
         };
         check_paths(&manifest).map_err(|reason| corrupt(&reason))?;
-        Ok((self.label, manifest, cipher))
+        Ok((self.header, manifest, cipher))
     }
 }
 
@@ -284,8 +286,8 @@ fn check_paths(manifest: &Manifest) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn label() -> Label {
-        Label {
+    fn header() -> BackupHeader {
+        BackupHeader {
             product_version: "1.2.3".into(),
             database_version: "7.8.3".into(),
             cluster_id: "c".into(),
@@ -325,12 +327,12 @@ mod tests {
     #[test]
     fn round_trips_and_detects_any_changed_byte() {
         let path = Path::new("b");
-        let text = encode(&label(), &manifest("state.json"), None).unwrap();
-        let (decoded_label, decoded_manifest, cipher) =
+        let text = encode(&header(), &manifest("state.json"), None).unwrap();
+        let (decoded_header, decoded_manifest, cipher) =
             parse(&text).unwrap().open(path, None).unwrap();
         assert_eq!(
-            (decoded_label, decoded_manifest),
-            (label(), manifest("state.json"))
+            (decoded_header, decoded_manifest),
+            (header(), manifest("state.json"))
         );
         assert!(cipher.is_none());
         for at in 0..text.len() {
@@ -342,7 +344,7 @@ mod tests {
 
     #[test]
     fn newer_format_is_rejected_with_both_versions() {
-        let text = encode(&label(), &manifest("state.json"), None).unwrap();
+        let text = encode(&header(), &manifest("state.json"), None).unwrap();
         let text = String::from_utf8(text).unwrap();
         let text = text.replace("format 1\n", "format 2\n");
         let error = parse(text.as_bytes()).err().unwrap().to_string();
@@ -352,11 +354,16 @@ mod tests {
     }
 
     #[test]
-    fn sealed_manifest_needs_passphrase_and_authentic_label() {
+    fn sealed_manifest_needs_passphrase_and_authentic_header() {
         let path = Path::new("b");
         let passphrase = Passphrase::new(b"correct horse").unwrap();
         let (cipher, sealing) = Cipher::create(&passphrase).unwrap();
-        let text = encode(&label(), &manifest("state.json"), Some((&cipher, &sealing))).unwrap();
+        let text = encode(
+            &header(),
+            &manifest("state.json"),
+            Some((&cipher, &sealing)),
+        )
+        .unwrap();
         assert!(
             !String::from_utf8(text.clone())
                 .unwrap()
@@ -371,7 +378,7 @@ mod tests {
         let (_, decoded_manifest, _) = manifest_file.open(path, Some(&passphrase)).unwrap();
         assert_eq!(decoded_manifest, manifest("state.json"));
         let mut forged = parse(&text).unwrap();
-        forged.label.applied += 1;
+        forged.header.applied += 1;
         assert!(forged.open(path, Some(&passphrase)).is_err());
     }
 
@@ -386,7 +393,7 @@ mod tests {
             "LOCK",
             "raft/db/./x",
         ] {
-            let text = encode(&label(), &manifest(path), None).unwrap();
+            let text = encode(&header(), &manifest(path), None).unwrap();
             let opened = parse(&text).unwrap().open(Path::new("b"), None);
             assert!(opened.is_err(), "{path}");
         }

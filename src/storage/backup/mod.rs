@@ -43,7 +43,7 @@ pub(crate) use super::state_dir::BACKUP_FILE;
 pub(crate) use cipher::Passphrase;
 pub(crate) use files::require_reserve;
 pub use manifest::FileEntry;
-pub use manifest::{Label, Manifest};
+pub use manifest::{BackupHeader, Manifest};
 pub(crate) use name::{BackupName, PARTIAL_SUFFIX};
 pub use read::{Backup, list};
 pub(crate) use read::{BackupStatus, ListedBackup};

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, Passphrase};
 use super::files::{self, ProgressMeter};
-use super::manifest::{FileEntry, Label, Manifest, ManifestFile};
+use super::manifest::{BackupHeader, FileEntry, Manifest, ManifestFile};
 use super::name::BackupName;
 use super::{BackupError, Observer, Step};
 
@@ -19,7 +19,7 @@ const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 /// A backup with a validated manifest. Use [`Backup::verify`] to check its files.
 pub struct Backup {
     path: PathBuf,
-    label: Label,
+    header: BackupHeader,
     manifest: Manifest,
     cipher: Option<Cipher>,
 }
@@ -33,19 +33,19 @@ impl Backup {
                 reason: "there is no such directory".to_owned(),
             });
         }
-        let (label, manifest, cipher) = ManifestFile::read(path)?.open(path, passphrase)?;
-        Ok(Backup::from_parts(path, label, manifest, cipher))
+        let (header, manifest, cipher) = ManifestFile::read(path)?.open(path, passphrase)?;
+        Ok(Backup::from_parts(path, header, manifest, cipher))
     }
 
     pub(super) fn from_parts(
         path: &Path,
-        label: Label,
+        header: BackupHeader,
         manifest: Manifest,
         cipher: Option<Cipher>,
     ) -> Backup {
         Backup {
             path: path.to_owned(),
-            label,
+            header,
             manifest,
             cipher,
         }
@@ -55,8 +55,8 @@ impl Backup {
         &self.path
     }
 
-    pub fn label(&self) -> &Label {
-        &self.label
+    pub fn header(&self) -> &BackupHeader {
+        &self.header
     }
 
     pub fn manifest(&self) -> &Manifest {
@@ -65,7 +65,7 @@ impl Backup {
 
     /// Checks every file against the manifest.
     pub fn verify(&self, observe: Observer<'_>) -> Result<(), BackupError> {
-        let mut meter = ProgressMeter::new(observe, Step::Verifying, self.label.bytes);
+        let mut meter = ProgressMeter::new(observe, Step::Verifying, self.header.bytes);
         for number in 0..self.manifest.files.len() {
             self.read(number, &mut meter, |_| Ok(()))?;
         }
@@ -121,7 +121,7 @@ pub struct ListedBackup {
 pub enum BackupStatus {
     /// Finished. `manifest` is `None` if the backup is encrypted.
     Complete {
-        label: Box<Label>,
+        header: Box<BackupHeader>,
         manifest: Option<Box<Manifest>>,
     },
     /// In progress or interrupted.
@@ -176,7 +176,7 @@ fn read_status(path: &Path) -> BackupStatus {
     match ManifestFile::read(path) {
         Ok(manifest_file) => BackupStatus::Complete {
             manifest: manifest_file.plain_manifest().cloned().map(Box::new),
-            label: Box::new(manifest_file.label),
+            header: Box::new(manifest_file.header),
         },
         Err(error) => BackupStatus::Unusable(error.to_string()),
     }

@@ -71,7 +71,7 @@ pub fn restore(
 
 /// Rejects a backup from a newer major version of RocksDB.
 fn check_rocksdb_version(backup: &Backup, ring: &DekRing) -> Result<(), BackupError> {
-    let found = &backup.label().database_version;
+    let found = &backup.header().database_version;
     let supported = linked_rocksdb_version(ring)?;
     let major = |version: &str| {
         version
@@ -137,7 +137,7 @@ fn fill_staging(
     ring: &DekRing,
     observe: Observer<'_>,
 ) -> Result<u64, BackupError> {
-    let (free, needed) = (free_bytes(staging)?, backup.label().bytes + OVERHEAD_BYTES);
+    let (free, needed) = (free_bytes(staging)?, backup.header().bytes + OVERHEAD_BYTES);
     if free < needed {
         return Err(no_space(files::parent_of(staging), free, needed));
     }
@@ -149,11 +149,11 @@ fn fill_staging(
     drop(dir);
     let lock = staging.join("LOCK");
     fs::remove_file(&lock).map_err(BackupError::io("remove", &lock))?;
-    Ok(backup.label().applied)
+    Ok(backup.header().applied)
 }
 
 fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), BackupError> {
-    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.label().bytes);
+    let mut meter = ProgressMeter::new(observe, Step::Writing, backup.header().bytes);
     for (number, entry) in backup.manifest().files.iter().enumerate() {
         let path = staging.join(&entry.path);
         state_dir::create_dir(files::parent_of(&path))?;
@@ -170,7 +170,7 @@ fn copy(backup: &Backup, staging: &Path, observe: Observer<'_>) -> Result<(), Ba
 
 /// Creates a raft log that starts after the applied index and is marked as restored.
 fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), BackupError> {
-    let (label, manifest) = (backup.label(), backup.manifest());
+    let (header, manifest) = (backup.header(), backup.manifest());
     let corrupt = |reason: String| BackupError::corrupt(backup.path(), "raft/db", reason);
     let path = active::database_path(dir, active::FIRST_NUMBER);
     let at = {
@@ -183,10 +183,10 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
             term: applied.term,
         }
     };
-    if (at.index, at.term) != (label.applied, manifest.applied_term) {
+    if (at.index, at.term) != (header.applied, manifest.applied_term) {
         return Err(corrupt(format!(
             "the database ends at entry {} of term {}, not at entry {} of term {}",
-            at.index, at.term, label.applied, manifest.applied_term
+            at.index, at.term, header.applied, manifest.applied_term
         )));
     }
     for path in [dir.raft_log(), dir.raft_incoming()] {
@@ -205,10 +205,10 @@ fn create_log(backup: &Backup, dir: &StateDir, ring: &DekRing) -> Result<(), Bac
     )?;
     let identity = Identity {
         raft_id: manifest.raft_id,
-        node_id: label.node_id.clone(),
-        cluster_id: label.cluster_id.clone(),
+        node_id: header.node_id.clone(),
+        cluster_id: header.cluster_id.clone(),
         address: manifest.address.clone(),
-        created_unix_s: u64::try_from(label.created_unix_s).unwrap_or_default(),
+        created_unix_s: u64::try_from(header.created_unix_s).unwrap_or_default(),
     };
     let name = backup.path().file_name().unwrap_or_default();
     let origin = format!("the backup {}", name.to_string_lossy());

@@ -117,20 +117,20 @@ async fn backup_round_trips() {
         let applied_index = store.applied();
         // Later writes are not included.
         create_nodes(&store, 20, 25).await;
-        assert_eq!(completed.label.applied, applied_index);
+        assert_eq!(completed.header.applied, applied_index);
         assert_eq!(completed.manifest.objects["node"], 20);
         // The raft term comes from `source_info`.
         assert_eq!(completed.manifest.term, 9);
-        assert!(completed.label.database_version.contains('.'));
+        assert!(completed.header.database_version.contains('.'));
         assert_eq!((mode(&directory), mode(&completed.path)), (0o700, 0o700));
         assert_eq!(mode(&completed.path.join("raft/db/ACTIVE")), 0o600);
 
         let listed = list(&directory).unwrap();
         assert_eq!(listed.len(), 1);
-        let BackupStatus::Complete { label, manifest } = &listed[0].status else {
+        let BackupStatus::Complete { header, manifest } = &listed[0].status else {
             panic!("{listed:?}")
         };
-        assert_eq!(**label, completed.label);
+        assert_eq!(**header, completed.header);
         // The manifest of a sealed backup cannot be listed without the passphrase.
         assert_eq!(manifest.is_some(), passphrase.is_none());
 
@@ -149,7 +149,7 @@ async fn backup_round_trips() {
         let hard_state = stores.log.hard_state();
         assert_eq!((hard_state.term, hard_state.vote), (9, 0));
         assert_eq!(hard_state.commit, applied_index);
-        assert_eq!(stores.log.truncated().index, applied_index);
+        assert_eq!(stores.log.last_compacted().index, applied_index);
         assert!(stores.log.marker(RESTORED_MARKER).unwrap().is_some());
         let restored_store = crate::storage::Store::open(stores.db.clone()).unwrap();
         assert_eq!(restored_store.len(Table::Node), 20);

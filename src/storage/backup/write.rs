@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use super::cipher::{Cipher, Passphrase};
 use super::files::{Content, ProgressMeter, Writer, free_bytes, no_space, require_reserve};
-use super::manifest::{self, Label, Manifest};
+use super::manifest::{self, BackupHeader, Manifest};
 use super::name::BackupName;
 use super::retention::PartialLock;
 use super::{BACKUP_FILE, Backup, BackupError, Observer, Step};
@@ -70,7 +70,7 @@ pub struct SmallFile {
 #[derive(Debug, Clone)]
 pub struct CompletedBackup {
     pub path: PathBuf,
-    pub label: Label,
+    pub header: BackupHeader,
     pub manifest: Manifest,
     /// True if the backup is encrypted with a passphrase.
     pub sealed: bool,
@@ -158,10 +158,10 @@ pub fn write(
         // Report the original error. The next attempt retries the removal.
         let _ = files::remove_directory(&partial);
     }
-    let (label, manifest) = written?;
+    let (header, manifest) = written?;
     Ok(CompletedBackup {
         path,
-        label,
+        header,
         manifest,
         sealed: plan.passphrase.is_some(),
     })
@@ -200,7 +200,7 @@ fn write_contents(
     name: &BackupName,
     partial: &Path,
     observe: Observer<'_>,
-) -> Result<(Label, Manifest), BackupError> {
+) -> Result<(BackupHeader, Manifest), BackupError> {
     let checkpoint = read_checkpoint_info(database, ring)?;
     let db_files = file_sizes(database)?;
     let active = active::active_text(active::FIRST_NUMBER);
@@ -235,7 +235,7 @@ fn write_contents(
     for directory in [&db_dir, "raft/db", "raft", "certificates"] {
         state_dir::sync_dir(&partial.join(directory))?;
     }
-    let label = Label {
+    let header = BackupHeader {
         product_version: env!("CARGO_PKG_VERSION").to_owned(),
         database_version: rocksdb_version(database, &db_files),
         cluster_id: source.cluster_id.clone(),
@@ -260,7 +260,7 @@ fn write_contents(
     };
     fail::fail_point!("backup::before_manifest");
     let seal = cipher.as_ref().map(|(cipher, sealing)| (cipher, sealing));
-    let text = manifest::encode(&label, &manifest, seal)?;
+    let text = manifest::encode(&header, &manifest, seal)?;
     let file = partial.join(BACKUP_FILE);
     files::replace(&file, &text, FILE_MODE).map_err(BackupError::io("write", &file))?;
     fail::fail_point!("backup::after_manifest");
@@ -270,8 +270,8 @@ fn write_contents(
         return Err(BackupError::corrupt(partial, BACKUP_FILE, reason));
     }
     let cipher = cipher.map(|(cipher, _)| cipher);
-    Backup::from_parts(partial, label.clone(), manifest.clone(), cipher).verify(meter.observe)?;
-    Ok((label, manifest))
+    Backup::from_parts(partial, header.clone(), manifest.clone(), cipher).verify(meter.observe)?;
+    Ok((header, manifest))
 }
 
 /// Fails early if the backup cannot fit. Hard links need no space.

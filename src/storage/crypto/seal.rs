@@ -183,7 +183,7 @@ impl DekRing {
     }
 
     /// Returns the keys used only for reading.
-    pub(crate) fn older(&self) -> &[Dek] {
+    pub(crate) fn older_keys(&self) -> &[Dek] {
         &self.older
     }
 
@@ -278,7 +278,7 @@ pub struct Opened<'a> {
 
 /// The plaintext header of a sealed value. **Not authenticated** until the value is opened.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Peek<'a> {
+pub struct UnverifiedHeader<'a> {
     pub key_id: KeyId,
     pub header: &'a [u8],
 }
@@ -412,9 +412,9 @@ impl Sealer {
     }
 
     /// Reads the header of a sealed value without authenticating it.
-    pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<Peek<'_>, SealError> {
+    pub fn peek(header_bytes: usize, sealed: &[u8]) -> Result<UnverifiedHeader<'_>, SealError> {
         let parts = SealedParts::split(header_bytes, sealed)?;
-        Ok(Peek {
+        Ok(UnverifiedHeader {
             key_id: KeyId(parts.id.0),
             header: parts.header,
         })

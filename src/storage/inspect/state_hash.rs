@@ -251,7 +251,7 @@ pub(crate) mod tests {
             result.hash
         };
         let intact = hash_after(|_| {}).await.unwrap();
-        let other = hash_after(|store| overwrite(store, "b", "another")).await;
+        let other = hash_after(|store| rename_service_in_db(store, "b", "another")).await;
         assert_ne!(other.unwrap(), intact);
         let corrupt = hash_after(|store| {
             let key = crate::storage::tables::keys::row(crate::storage::Table::Service, "b");
@@ -267,7 +267,7 @@ pub(crate) mod tests {
     }
 
     /// Renames a service directly in the database, bypassing the store.
-    pub fn overwrite(store: &TestStore, id: &str, name: &str) {
+    pub fn rename_service_in_db(store: &TestStore, id: &str, name: &str) {
         use prost::Message as _;
         let key = crate::storage::tables::keys::row(crate::storage::Table::Service, id);
         let db = store.db();

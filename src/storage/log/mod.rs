@@ -117,7 +117,7 @@ impl<F: FileSystem> RaftLog<F> {
     }
 
     /// Returns the position of the last compacted entry.
-    pub(crate) fn truncated(&self) -> LogPosition {
+    pub(crate) fn last_compacted(&self) -> LogPosition {
         self.truncated
     }
 

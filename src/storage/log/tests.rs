@@ -247,7 +247,7 @@ fn compaction_keeps_last_compacted_term() {
     log.compact(4).unwrap();
     log.compact(3).unwrap();
     let check = |log: &RaftLog| {
-        assert_eq!(log.truncated(), LogPosition { index: 4, term: 1 });
+        assert_eq!(log.last_compacted(), LogPosition { index: 4, term: 1 });
         assert_eq!(log.term(4).unwrap(), 1);
         assert!(matches!(
             log.term(3),
@@ -383,11 +383,11 @@ fn purging_bounds_the_directory() {
             log.size_bytes()
         );
     }
-    let truncated = log.truncated();
+    let truncated = log.last_compacted();
     drop(log);
     fixture.set_applied(truncated.index, truncated.term);
     let log = fixture.open();
-    assert_eq!(log.truncated(), truncated);
+    assert_eq!(log.last_compacted(), truncated);
     assert_eq!(log.last_index(), next - 1);
     assert_eq!(log.identity(), Some(&identity()));
 }

@@ -265,7 +265,7 @@ fn remove_old_key_log_files(
     ring: &DekRing,
     options: &RaftStoreOptions,
 ) -> Result<RaftLog, OpenError> {
-    let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older().is_empty();
+    let is_due = log.marker(RESEALED_MARKER)?.is_some() && ring.older_keys().is_empty();
     if !is_due || dir.free_bytes()? < STARTUP_REWRITE_BYTES_MAX + OPEN_BYTES_MIN {
         return Ok(log);
     }
@@ -403,7 +403,7 @@ fn read_disk_state<F: FileSystem>(
 ) -> Result<DiskState, OpenError> {
     let applied = db.applied()?;
     let term_at = |index: u64| {
-        let is_in_log = (log.truncated().index..=log.last_index()).contains(&index);
+        let is_in_log = (log.last_compacted().index..=log.last_index()).contains(&index);
         match is_in_log.then(|| log.term(index)).transpose() {
             // An unreadable entry cannot be compared. It is truncated later unless already applied.
             Err(_) if options.accept_log_loss => Ok(None),
@@ -417,7 +417,7 @@ fn read_disk_state<F: FileSystem>(
     Ok(DiskState {
         applied,
         installing: db.record(meta::INSTALLING)?,
-        truncated: log.truncated(),
+        truncated: log.last_compacted(),
         last: log.last(),
         term_at_applied: term_at(applied.index)?,
         hard_state_term: hard_state.term,

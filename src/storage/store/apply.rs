@@ -16,7 +16,7 @@ use super::overlay::{Overlay, TxChange};
 use super::pipeline::WakeList;
 use super::proposal::{self, RawRequest};
 use super::read::State;
-use super::summary::{Dirty, Summary};
+use super::summary::{DirtyRecords, Summary};
 use super::tx::{Mode, ReplayError, Tx};
 use super::{MarkerState, Store};
 use crate::storage::db::{Applied, ColumnFamily, Db, meta};
@@ -92,7 +92,7 @@ struct ApplyBatch {
     commits_in_overlay: usize,
     summary: Summary,
     /// The records of `summary` that the changes affect, which are written with them.
-    dirty: Dirty,
+    dirty: DirtyRecords,
     discarded: Vec<u64>,
     applied: u64,
     term: u64,
@@ -107,7 +107,7 @@ impl ApplyBatch {
             overlay: Arc::default(),
             commits_in_overlay: 0,
             summary: base.summary.clone(),
-            dirty: Dirty::default(),
+            dirty: DirtyRecords::default(),
             discarded: Vec::new(),
             applied: base.applied,
             term: base.applied_term,
@@ -187,7 +187,7 @@ impl ApplyBatch {
             } else {
                 ColumnFamily::Idx
             };
-            let disk_key = key.disk(db.hasher());
+            let disk_key = key.to_disk_form(db.hasher());
             match owner {
                 Some(owner) if unique => changes.put(family, &disk_key, owner.as_bytes()),
                 Some(_) => changes.put(family, &disk_key, &[]),
@@ -196,7 +196,7 @@ impl ApplyBatch {
         }
         self.summary.write(&self.dirty, db, &mut changes)?;
         if !self.discarded.is_empty() {
-            let mut discarded = records::discarded(&self.base.view)?;
+            let mut discarded = records::read_discarded_indexes(&self.base.view)?;
             self.discarded
                 .iter()
                 .for_each(|index| discarded.record(*index));
@@ -335,7 +335,7 @@ impl Store {
             self.inner.events.publish(commit.index, changes);
         }
         if batch.has_local_proposals {
-            let replies = self.inner.pipeline.lock().retire();
+            let replies = self.inner.pipeline.lock().remove_applied();
             self.inner.capacity.notify_one();
             WakeList::wake(replies);
         }

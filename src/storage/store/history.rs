@@ -166,7 +166,10 @@ fn read_batches(
 ) -> Result<Vec<EventBatch>, ResumeError> {
     let requests = store.history_source()?.changes_between(from, to)?;
     let state = store.inner.state.load_full();
-    let discarded: HashSet<u64> = records::discarded(&state.view)?.0.into_iter().collect();
+    let discarded: HashSet<u64> = records::read_discarded_indexes(&state.view)?
+        .0
+        .into_iter()
+        .collect();
     let mut batches = Vec::new();
     for (index, data) in requests {
         if discarded.contains(&index) {

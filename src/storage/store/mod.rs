@@ -141,7 +141,7 @@ impl ReadTx {
     }
 
     pub fn get<T: StoreObject>(&self, id: &str) -> Result<Option<Arc<T>>, StoreError> {
-        metrics::sampled(&metrics::LOOKUPS, || self.reader().get_as(id))
+        metrics::time_occasionally(&metrics::LOOKUPS, || self.reader().get_as(id))
     }
 
     /// Returns the matching objects in index order, without duplicates.
@@ -299,7 +299,7 @@ impl Store {
 
     /// Runs `f` on the last applied state. Never blocks writers.
     pub fn view<R>(&self, f: impl FnOnce(&ReadTx) -> R) -> R {
-        metrics::sampled(&metrics::VIEWS, || {
+        metrics::time_occasionally(&metrics::VIEWS, || {
             f(&ReadTx::new(self.inner.state.load_full()))
         })
     }

@@ -227,7 +227,7 @@ impl Pipeline {
 
     /// Counts the callers that wait on another transaction.
     #[cfg(test)]
-    pub fn dependents(&self) -> usize {
+    pub fn dependent_tx_count(&self) -> usize {
         let pending = self.pending.iter();
         pending.map(|pending| pending.dependents.len()).sum()
     }
@@ -262,7 +262,7 @@ impl Pipeline {
 
     /// Removes the applied transactions. Returns the senders for waiting callers and for batch
     /// parts.
-    pub fn retire(&mut self) -> [Vec<oneshot::Sender<Reply>>; 2] {
+    pub fn remove_applied(&mut self) -> [Vec<oneshot::Sender<Reply>>; 2] {
         let mut waiting = Vec::with_capacity(self.committed);
         let mut parts = Vec::new();
         for pending in self.pending.drain(..self.committed) {

@@ -299,7 +299,7 @@ impl Reader<'_> {
         // on disk.
         match rows::table_of(value) {
             Some(Table::Resource) => Ok(rows::unique_owner(&self.state.view, value)?.map(Id::from)),
-            _ => Ok(self.state.summary.owner(value).cloned()),
+            _ => Ok(self.state.summary.name_owner(value).cloned()),
         }
     }
 

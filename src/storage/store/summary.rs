@@ -57,7 +57,7 @@ pub(crate) struct Summary {
 
 /// The summary records that must be rewritten along with the applied changes.
 #[derive(Default)]
-pub(crate) struct Dirty {
+pub(crate) struct DirtyRecords {
     services: BTreeSet<Id>,
     /// Name record keys and their new contents.
     names: BTreeMap<Vec<u8>, Vec<Key>>,
@@ -112,7 +112,7 @@ impl Summary {
     }
 
     /// Applies a change and marks the affected records dirty.
-    pub fn apply(&mut self, change: &TxChange, dirty: &mut Dirty) {
+    pub fn apply(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let count = &mut self.counts.0[change.table() as usize - 1];
         match change.change.action {
             Action::Create => *count += 1,
@@ -157,7 +157,7 @@ impl Summary {
             && down.is_none_or(|ids| ids.binary_search(&task.node_id).is_ok())
     }
 
-    fn apply_names(&mut self, change: &TxChange, dirty: &mut Dirty) {
+    fn apply_names(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let object = &change.change.object;
         let mut changed = false;
         for (key, owner) in &change.index {
@@ -192,7 +192,7 @@ impl Summary {
         }
     }
 
-    fn apply_task(&mut self, change: &TxChange, dirty: &mut Dirty) {
+    fn apply_task(&mut self, change: &TxChange, dirty: &mut DirtyRecords) {
         let (old, new) = match change.change.action {
             Action::Create => (None, as_task(Some(&change.change.object))),
             Action::Update => (
@@ -234,7 +234,7 @@ impl Summary {
     fn edit_service(
         &mut self,
         service_id: &str,
-        dirty: &mut Dirty,
+        dirty: &mut DirtyRecords,
         edit: impl FnOnce(&mut ServiceTasks),
     ) {
         let id = Id::from(service_id);
@@ -268,7 +268,7 @@ impl Summary {
     }
 
     /// Returns the ID of the object that has a unique name, given as a plain index key.
-    pub fn owner(&self, value: &[u8]) -> Option<&Id> {
+    pub fn name_owner(&self, value: &[u8]) -> Option<&Id> {
         self.prefixes.get(value)
     }
 
@@ -336,7 +336,7 @@ impl Summary {
     /// Writes the dirty records.
     pub fn write(
         &self,
-        dirty: &Dirty,
+        dirty: &DirtyRecords,
         db: &Db,
         changes: &mut Changes<'_>,
     ) -> Result<(), StoreError> {

@@ -118,21 +118,21 @@ impl TableCounts {
 
 /// The raft indexes of the latest committed entries that the store discarded as invalid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Discarded(pub Vec<u64>);
+pub struct DiscardedIndexes(pub Vec<u64>);
 
-impl Record for Discarded {
+impl Record for DiscardedIndexes {
     const KIND: &'static str = "discarded entries";
     const VERSION: u8 = 1;
     const BYTES_MAX: usize = 16 << 10;
 }
 
-impl Discarded {
+impl DiscardedIndexes {
     /// Each index takes at most 9 bytes, so the record stays within its limit.
     const MAX: usize = 1024;
 
     pub fn record(&mut self, index: u64) {
         self.0.push(index);
-        let excess = self.0.len().saturating_sub(Discarded::MAX);
+        let excess = self.0.len().saturating_sub(DiscardedIndexes::MAX);
         self.0.drain(..excess);
     }
 }
@@ -177,11 +177,11 @@ mod tests {
 
     #[test]
     fn discarded_record_stays_within_its_size_limit() {
-        let mut discarded = Discarded::default();
+        let mut discarded = DiscardedIndexes::default();
         for index in 0..5000 {
             discarded.record(u64::MAX - 5000 + index);
         }
-        assert_eq!(discarded.0.len(), Discarded::MAX);
+        assert_eq!(discarded.0.len(), DiscardedIndexes::MAX);
         assert_eq!(discarded.0.last(), Some(&(u64::MAX - 1)));
         codec::encode(&discarded).unwrap();
     }

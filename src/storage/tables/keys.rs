@@ -8,6 +8,8 @@
 //! prefix lookups. The *disk* form replaces user-supplied strings with a keyed hash, so that they
 //! cannot be read from the files; it supports only exact lookups. Here and in other modules, `T`
 //! stands for the table byte and `I` for the index byte. `hash16` and `id25` give lengths in bytes.
+//! `-> id` means that the ID is the entry's value, not part of its key. "Resource name" is the name
+//! index of `Resource` objects; "custom" is the user-defined index (`Annotations.indices`).
 //!
 //! ```text
 //!                   disk form                      plain form, if different
@@ -165,8 +167,9 @@ impl KeyRef<'_> {
     }
 
     /// Returns whether the key itself is written to disk. Unique names and task names are only in
-    /// memory and in name records (see `records`). `Resource` objects are the exception: they can
-    /// end up sharing a name, so the index records which one owns it.
+    /// memory and in name records (see `records`). `Resource` objects are the exception: SwarmKit
+    /// does not check their names on update, so two can share a name, and only the stored entry
+    /// tells which of them a lookup finds.
     pub fn has_disk_entry(&self) -> bool {
         if self.is_unique() {
             self.plain.starts_with(&[Table::Resource as u8])
@@ -178,7 +181,7 @@ impl KeyRef<'_> {
     }
 
     /// Converts the key to its disk form.
-    pub fn disk(&self, hasher: &IndexHasher) -> Vec<u8> {
+    pub fn to_disk_form(&self, hasher: &IndexHasher) -> Vec<u8> {
         let (value, id) = self.plain.split_at(self.value_end as usize);
         let mut key = disk_prefix(value, hasher);
         key.extend_from_slice(id);
@@ -401,7 +404,7 @@ mod tests {
 
     #[test]
     fn disk_form_hides_user_strings() {
-        let disk = name("secret-host", "id1").as_ref().disk(&hasher());
+        let disk = name("secret-host", "id1").as_ref().to_disk_form(&hasher());
         // `T I`, the hash and the ID.
         assert_eq!(disk.len(), 2 + 16 + 3);
         assert!(disk.ends_with(b"id1"));
@@ -410,7 +413,7 @@ mod tests {
         let id = "0123456789abcdefghijklmno";
         let reference = |target: &str| {
             let key = key(Table::Service, Index::Network, target, Some("s"));
-            key.as_ref().disk(&hasher())
+            key.as_ref().to_disk_form(&hasher())
         };
         assert!(reference(id).windows(25).any(|w| w == id.as_bytes()));
         // `T I`, the tag, the hash and the ID.
@@ -425,7 +428,11 @@ mod tests {
 
     #[test]
     fn equal_values_of_different_tables_hash_differently() {
-        let disk_key = |table| key(table, Index::Name, "a", None).as_ref().disk(&hasher());
+        let disk_key = |table| {
+            key(table, Index::Name, "a", None)
+                .as_ref()
+                .to_disk_form(&hasher())
+        };
         assert_ne!(disk_key(Table::Secret)[2..], disk_key(Table::Config)[2..]);
     }
 

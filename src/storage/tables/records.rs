@@ -18,7 +18,7 @@ use super::rows::{ADVICE, id_of};
 use crate::storage::StoreError;
 use crate::storage::codec::{self, Record};
 use crate::storage::db::{Changes, ColumnFamily, Db, View};
-use crate::storage::tables::digest::{Discarded, ServiceTasks, TableCounts};
+use crate::storage::tables::digest::{DiscardedIndexes, ServiceTasks, TableCounts};
 use crate::storage::tables::object::{AnyObject, Table};
 
 const NAMES: u8 = 0x81;
@@ -270,12 +270,15 @@ pub fn table_counts(view: &View) -> Result<TableCounts, StoreError> {
     Ok(view.record(META_COUNTS)?.unwrap_or_default())
 }
 
-pub fn put_discarded(changes: &mut Changes<'_>, discarded: &Discarded) -> Result<(), StoreError> {
+pub fn put_discarded(
+    changes: &mut Changes<'_>,
+    discarded: &DiscardedIndexes,
+) -> Result<(), StoreError> {
     Ok(changes.put_record(META_DISCARDED, discarded)?)
 }
 
 /// Reads the log indexes of the raft entries that were discarded as invalid.
-pub fn discarded(view: &View) -> Result<Discarded, StoreError> {
+pub fn read_discarded_indexes(view: &View) -> Result<DiscardedIndexes, StoreError> {
     Ok(view.record(META_DISCARDED)?.unwrap_or_default())
 }
 

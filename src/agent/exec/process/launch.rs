@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::plan::{Plan, PortPlan};
 use super::record::{BoundPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
-use super::spawn::{Detach, Spawn, UserIds};
+use super::spawn::{DetachMode, Spawn, UserIds};
 use super::users::Users;
 use super::workspace::{Workspace, classify_io_error};
 use super::{ExecutorState, cgroup};
@@ -70,7 +70,7 @@ fn spawn_shim(executor: &ExecutorState, request: &[u8]) -> io::Result<LaunchResp
         args: shim.args.iter().map(Into::into).collect(),
         env: shim.env.clone(),
         stdin: Stdio::from(OwnedFd::from(theirs)),
-        detach: Detach::Session,
+        detach: DetachMode::Session,
         ..Spawn::new(&shim.program)
     }
     .start()?;

@@ -34,7 +34,7 @@ use super::log::{LogConfig, LogWriter};
 use super::record::{
     BoundPort, ControlDir, ExitRecord, FailedStep, ProcessHandle, ProcessId, ShimRecord,
 };
-use super::spawn::{Detach, ResourceLimit, Spawn, UserIds};
+use super::spawn::{DetachMode, ResourceLimit, Spawn, UserIds};
 use crate::api::time;
 use crate::api::types::LogStream;
 use crate::storage::crypto::seal::Dek;
@@ -380,7 +380,7 @@ fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Er
         dir: Some(request.dir.clone()),
         stdout: Stdio::piped(),
         stderr: Stdio::piped(),
-        detach: Detach::Group,
+        detach: DetachMode::Group,
         ids: request.ids.clone(),
         limits: request.limits.clone(),
         cgroups,

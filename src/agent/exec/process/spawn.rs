@@ -36,7 +36,7 @@ pub fn raise_open_files_limit() {
 
 /// The way in which a child is shielded from signals meant for its parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detach {
+pub enum DetachMode {
     /// A new process group.
     Group,
     /// A new session, which terminal signals do not reach.
@@ -114,7 +114,7 @@ pub struct Spawn {
     pub stdin: Stdio,
     pub stdout: Stdio,
     pub stderr: Stdio,
-    pub detach: Detach,
+    pub detach: DetachMode,
     /// `None` keeps the current user and groups.
     pub ids: Option<UserIds>,
     pub limits: Vec<ResourceLimit>,
@@ -136,7 +136,7 @@ impl Spawn {
             stdin: Stdio::null(),
             stdout: Stdio::null(),
             stderr: Stdio::null(),
-            detach: Detach::Group,
+            detach: DetachMode::Group,
             ids: None,
             limits: Vec::new(),
             cgroups: Vec::new(),
@@ -202,7 +202,7 @@ impl From<UserIds> for RawUserIds {
 
 /// The setup that a child performs between fork and exec.
 struct ChildSetup {
-    detach: Detach,
+    detach: DetachMode,
     ids: Option<RawUserIds>,
     limits: Vec<(Resource, Rlimit)>,
     cgroups: Vec<OwnedFd>,
@@ -213,8 +213,8 @@ struct ChildSetup {
 impl ChildSetup {
     fn apply(&self) -> io::Result<()> {
         match self.detach {
-            Detach::Group => rustix::process::setpgid(None, None)?,
-            Detach::Session => {
+            DetachMode::Group => rustix::process::setpgid(None, None)?,
+            DetachMode::Session => {
                 rustix::process::setsid()?;
             }
         }
@@ -382,9 +382,9 @@ mod tests {
         let own = std::fs::read_to_string("/proc/self/stat").unwrap();
         let (_, own) = own.rsplit_once(')').unwrap();
         let own_session = own.split_whitespace().nth(3).unwrap().parse().unwrap();
-        let (pid, group, session) = fields(Detach::Group);
+        let (pid, group, session) = fields(DetachMode::Group);
         assert_eq!((group, session), (pid, own_session));
-        let (pid, group, session) = fields(Detach::Session);
+        let (pid, group, session) = fields(DetachMode::Session);
         assert_eq!((group, session), (pid, pid));
     }
 

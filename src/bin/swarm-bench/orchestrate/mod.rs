@@ -117,7 +117,7 @@ pub async fn run(format: Format, args: OrchestrateArgs) -> anyhow::Result<()> {
         "--scale must be above 0 and at most 10"
     );
     args.cluster.prepare()?;
-    let disk = DiskSpeed::baseline(&args.cluster.dir)?;
+    let disk = DiskSpeed::measure_briefly(&args.cluster.dir)?;
     let mut rows = Vec::new();
     for workload in &args.work {
         rows.extend(measure(*workload, &args).await?);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 
-use crate::docker::{self, Mode, OnCorruption, Scratch, Source, Summary};
+use crate::docker::{self, Mode, OnCorruption, Source, Summary, TempConversion};
 use crate::print::{self, Format, FormatArgument};
 use crate::staging::Staging;
 use swarm_manager::agent::remotes;
@@ -140,7 +140,7 @@ fn import(arguments: &Arguments) -> anyhow::Result<Summary> {
         Mode::InPlace
     };
     let mut summary = if arguments.dry_run {
-        let mut summary = Scratch::create(&mut source, mode)?.1.summary;
+        let mut summary = TempConversion::create(&mut source, mode)?.1.summary;
         if let Err(error) = check_running_managers(&summary, mode) {
             summary
                 .warnings

@@ -42,7 +42,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
     let backup = Backup::open(&arguments.backup, arguments.passphrase.read()?.as_ref())?;
     let key = backup.read_small_file(KEY_FILE)?;
     let name = arguments.backup.join(KEY_FILE).display().to_string();
-    let created = time::rfc3339_secs(backup.label().created_unix_s);
+    let created = time::rfc3339_secs(backup.header().created_unix_s);
     let mut unlock_key_hint = format!("at {created}, when the backup was made");
     if let Some(fingerprint) = &backup.manifest().unlock_key_fingerprint {
         let _ = write!(
@@ -64,11 +64,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<Outcome> {
 }
 
 fn report(backup: &Backup, dir: &str) -> String {
-    let (label, manifest) = (backup.label(), backup.manifest());
+    let (header, manifest) = (backup.header(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
     let mut text = format!(
         "restored {objects} objects of cluster {} as of entry {} into {dir}\n",
-        label.cluster_id, label.applied
+        header.cluster_id, header.applied
     );
     if manifest.members.len() > 1 {
         let others = manifest.members.len() - 1;

@@ -65,14 +65,14 @@ pub struct Summary {
 
 /// A conversion in a temporary directory. Its key exists only in memory, so a killed process leaves
 /// nothing readable.
-pub struct Scratch {
+pub struct TempConversion {
     pub summary: Summary,
     _dir: TempDir,
 }
 
-impl Scratch {
+impl TempConversion {
     /// Converts `source`. The inspection is valid until the scratch directory is dropped.
-    pub fn create(source: &mut Source, mode: Mode) -> anyhow::Result<(Inspection, Scratch)> {
+    pub fn create(source: &mut Source, mode: Mode) -> anyhow::Result<(Inspection, TempConversion)> {
         let dir =
             TempDir::with_prefix("swarm-db-").context("cannot create a directory in $TMPDIR")?;
         let keys = DekHeaders {
@@ -80,7 +80,7 @@ impl Scratch {
             ..DekHeaders::default()
         };
         let (inspection, summary) = convert(source, dir.path(), &keys.ring()?, mode)?;
-        Ok((inspection, Scratch { summary, _dir: dir }))
+        Ok((inspection, TempConversion { summary, _dir: dir }))
     }
 }
 

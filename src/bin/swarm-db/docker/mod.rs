@@ -8,7 +8,7 @@
 //! ```
 //!
 //! [`Source`] validates the files, and [`convert()`] writes them to a state directory through the
-//! code that a follower uses. Read-only commands convert into a temporary [`Scratch`] directory.
+//! code that a follower uses. Read-only commands convert into a [`TempConversion`] directory.
 
 mod convert;
 mod digest;
@@ -21,6 +21,6 @@ mod tests;
 mod testutil;
 mod wal;
 
-pub use convert::{Mode, Scratch, Summary, convert};
+pub use convert::{Mode, Summary, TempConversion, convert};
 pub use files::{Corruption, is_docker_directory};
 pub use source::{OnCorruption, Source};

@@ -12,7 +12,7 @@ use raft::eraftpb::Entry;
 
 use super::digest::Digests;
 use super::testutil::{Cipher, Writer, config, request};
-use super::{Corruption, Mode, OnCorruption, Scratch, Source};
+use super::{Corruption, Mode, OnCorruption, Source, TempConversion};
 use swarm_manager::api::raftpb;
 use swarm_manager::api::types::store_action::Target;
 use swarm_manager::api::types::{Snapshot, StoreActionKind, StoreSnapshot};
@@ -95,7 +95,7 @@ fn mutation_of_synced_data_is_detected_or_harmless() {
     let mut writer = Writer::new(Cipher::Plain);
     let snapshot = writer.snapshot(5, 2, &["a"]);
     append_committed(&mut writer, 6..20);
-    let first_segment = writer.cut(20);
+    let first_segment = writer.start_segment(20);
     append_committed(&mut writer, 20..40);
     // Start mutations below this offset: corruption near the end of the log looks like a torn
     // write.
@@ -164,7 +164,7 @@ proptest! {
                 writer.entry(terms.len() as u64, term, b"");
             }
             if cut {
-                writer.cut(terms.len() as u64 + 1);
+                writer.start_segment(terms.len() as u64 + 1);
             }
         }
         writer.flush();
@@ -200,7 +200,7 @@ proptest! {
         }
         writer.flush();
         let mode = if takeover { Mode::Takeover(None) } else { Mode::InPlace };
-        let result = open(&writer).and_then(|mut source| Scratch::create(&mut source, mode));
+        let result = open(&writer).and_then(|mut source| TempConversion::create(&mut source, mode));
         if let Err(error) = result {
             prop_assert!(error.is::<Corruption>(), "{:#}", error);
         }

@@ -191,7 +191,7 @@ impl Writer {
     }
 
     /// Starts a new segment at `index`, and returns the path of the previous one.
-    pub fn cut(&mut self, index: u64) -> PathBuf {
+    pub fn start_segment(&mut self, index: u64) -> PathBuf {
         let path = self.segment_path.clone();
         fs::write(&path, std::mem::take(&mut self.segment)).unwrap();
         self.sequence += 1;

@@ -143,7 +143,8 @@ struct BackupRow {
     /// The applied raft index.
     index: u64,
     size: String,
-    sealed: bool,
+    #[serde(rename = "sealed")]
+    has_passphrase: bool,
 }
 
 impl Row for BackupRow {
@@ -151,7 +152,7 @@ impl Row for BackupRow {
         "BACKUP", "CREATED", "STATE", "NODE", "INDEX", "SIZE", "SEALED",
     ];
     fn cells(&self) -> Vec<String> {
-        let sealed = if self.sealed { "yes" } else { "no" };
+        let has_passphrase = if self.has_passphrase { "yes" } else { "no" };
         vec![
             self.path.clone(),
             self.created.clone(),
@@ -159,7 +160,7 @@ impl Row for BackupRow {
             self.node.clone(),
             self.index.to_string(),
             self.size.clone(),
-            sealed.to_owned(),
+            has_passphrase.to_owned(),
         ]
     }
 }
@@ -175,7 +176,7 @@ fn row(info: &BackupInfo) -> BackupRow {
         node: info.node_id.clone(),
         index: info.applied_index,
         size: format!("{:.1} MiB", info.bytes as f64 / (1 << 20) as f64),
-        sealed: info.sealed,
+        has_passphrase: info.sealed,
     }
 }
 
@@ -221,13 +222,13 @@ fn verify(path: &Path, passphrase: &PassphraseArgs) -> anyhow::Result<()> {
     progress.finish();
     verified?;
     warn_if_ca_passphrase_missing(backup.manifest());
-    let (label, manifest) = (backup.label(), backup.manifest());
+    let (header, manifest) = (backup.header(), backup.manifest());
     let objects: u64 = manifest.objects.values().sum();
     print_text(&format!(
         "verified: index {}, {objects} objects, {} files, {} bytes\n",
-        label.applied,
+        header.applied,
         manifest.files.len(),
-        label.bytes
+        header.bytes
     ))?;
     Ok(())
 }

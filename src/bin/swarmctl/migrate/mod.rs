@@ -20,7 +20,7 @@ use swarm_manager::cli::passphrase::PassphraseArgs;
 use crate::cluster::backup;
 use checks::{Finding, Severity};
 use client::Client;
-use steps::{Direction, Risks, State, Step};
+use steps::{Direction, RiskPolicy, State, Step};
 
 /// The delay before each attempt at a step. It also lets agents receive the new list of managers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,11 +79,11 @@ struct RunArgs {
 }
 
 impl RunArgs {
-    fn risks(&self) -> Risks {
+    fn risks(&self) -> RiskPolicy {
         if self.force {
-            Risks::Accept
+            RiskPolicy::Accept
         } else {
-            Risks::Reject
+            RiskPolicy::Reject
         }
     }
 }
@@ -107,7 +107,7 @@ pub async fn run(socket: &Path, format: Format, args: &Args) -> anyhow::Result<(
     };
     let (Command::Run(args) | Command::Revert(args)) = &args.command else {
         print_plan(format, direction, &steps, &findings)?;
-        return ensure_unblocked(&findings, Risks::Reject);
+        return ensure_unblocked(&findings, RiskPolicy::Reject);
     };
     for finding in &findings {
         eprintln!("{finding}");
@@ -164,10 +164,10 @@ fn print_plan(
         .try_for_each(|finding| print_text(&format!("{finding}\n")))
 }
 
-fn ensure_unblocked(findings: &[Finding], risks: Risks) -> anyhow::Result<()> {
+fn ensure_unblocked(findings: &[Finding], risks: RiskPolicy) -> anyhow::Result<()> {
     match findings.iter().map(|finding| finding.severity).max() {
         Some(Severity::Blocker) => bail!("cannot migrate: resolve the blockers first"),
-        Some(Severity::Risk) if risks == Risks::Reject => {
+        Some(Severity::Risk) if risks == RiskPolicy::Reject => {
             bail!("cannot migrate: resolve the risks, or accept them with --force")
         }
         _ => Ok(()),
@@ -235,11 +235,15 @@ impl Migration<'_> {
     }
 
     /// Returns the first remaining step. If that is still `expected`, also performs it.
-    async fn attempt(&self, expected: Option<&Step>, risks: Risks) -> anyhow::Result<Option<Step>> {
+    async fn attempt(
+        &self,
+        expected: Option<&Step>,
+        risks: RiskPolicy,
+    ) -> anyhow::Result<Option<Step>> {
         let (client, state) = self.read_state().await?;
         let mut steps = state.steps(self.direction).into_iter();
-        let next =
-            steps.find(|step| !(risks == Risks::Accept && matches!(step, Step::StartSwarmd(_))));
+        let next = steps
+            .find(|step| !(risks == RiskPolicy::Accept && matches!(step, Step::StartSwarmd(_))));
         if let Some(step) = expected
             && next.as_ref() == expected
         {

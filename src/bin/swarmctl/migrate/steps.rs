@@ -16,7 +16,7 @@ const LAG_MAX: u64 = 100;
 
 /// Whether to migrate despite risks such as a node that is down. `--force` selects `Accept`.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Risks {
+pub enum RiskPolicy {
     Reject,
     Accept,
 }
@@ -164,13 +164,15 @@ impl State {
             .then_some(Step::TakeLeadership)
     }
 
-    /// Fails if a node is disconnected. `Risks::Accept` exempts workers, and managers marked down.
-    pub fn ensure_connected(&self, risks: Risks) -> anyhow::Result<()> {
+    /// Fails if a node is disconnected. `RiskPolicy::Accept` exempts workers, and managers marked
+    /// down.
+    pub fn ensure_connected(&self, risks: RiskPolicy) -> anyhow::Result<()> {
         // A node without a description has never connected.
         for node in self.nodes.iter().filter(|node| node.description.is_some()) {
             match (node.status().state(), risks) {
-                (node_status::State::Ready, _) | (node_status::State::Down, Risks::Accept) => {}
-                (_, Risks::Accept) if !is_manager(node) => {}
+                (node_status::State::Ready, _) | (node_status::State::Down, RiskPolicy::Accept) => {
+                }
+                (_, RiskPolicy::Accept) if !is_manager(node) => {}
                 (node_status::State::Down, _) => bail!("node {} is down", node_name(node)),
                 _ => bail!("node {} has not reconnected", node_name(node)),
             }

@@ -8,7 +8,7 @@ use swarm_manager::api::types::*;
 use super::checks::{Inventory, check};
 use super::ensure_unblocked;
 use super::steps::Direction::{self, ToEngines, ToSwarmd};
-use super::steps::{Risks, State, Step};
+use super::steps::{RiskPolicy, State, Step};
 
 fn manager(name: &str, version: &str, addr: &str) -> Node {
     let mut node = Node {
@@ -127,9 +127,9 @@ fn steps_wait_for_lagging_members() {
 #[test]
 fn steps_wait_for_disconnected_nodes() {
     let mut state = mixed_group();
-    state.ensure_connected(Risks::Reject).unwrap();
+    state.ensure_connected(RiskPolicy::Reject).unwrap();
     node(&mut state, "e2").status = None;
-    assert!(state.ensure_connected(Risks::Accept).is_err());
+    assert!(state.ensure_connected(RiskPolicy::Accept).is_err());
 
     demote(node(&mut state, "e2"));
     for status in [node_status::State::Unknown, node_status::State::Down] {
@@ -137,8 +137,8 @@ fn steps_wait_for_disconnected_nodes() {
             .status
             .get_or_insert_default()
             .set_state(status);
-        assert!(state.ensure_connected(Risks::Reject).is_err());
-        state.ensure_connected(Risks::Accept).unwrap();
+        assert!(state.ensure_connected(RiskPolicy::Reject).is_err());
+        state.ensure_connected(RiskPolicy::Accept).unwrap();
     }
 }
 
@@ -150,14 +150,14 @@ fn force_accepts_risks_but_not_blockers() {
         ..Default::default()
     };
     let risky = check(ToSwarmd, &state, &inventory);
-    assert!(ensure_unblocked(&risky, Risks::Reject).is_err());
-    assert!(ensure_unblocked(&risky, Risks::Accept).is_ok());
+    assert!(ensure_unblocked(&risky, RiskPolicy::Reject).is_err());
+    assert!(ensure_unblocked(&risky, RiskPolicy::Accept).is_ok());
 
     inventory.services.push(service_on_port_2378());
     inventory.volumes.push("data".into());
     (inventory.cluster.id, inventory.cluster.fips) = ("c".into(), true);
     node(&mut state, "e2").manager_status = Some(ManagerStatus::default());
-    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), Risks::Accept).is_err());
+    assert!(ensure_unblocked(&check(ToSwarmd, &state, &inventory), RiskPolicy::Accept).is_err());
     assert_eq!(
         finding_summaries(ToSwarmd, &state, &inventory),
         [

@@ -168,7 +168,7 @@ struct SlotSummary<'a> {
 
 /// The tasks seen while waiting for one version of a spec.
 #[derive(Default)]
-pub struct Tracker {
+pub struct ConvergenceTracker {
     spec_version: Option<Version>,
     /// Tasks that had ended before the wait; their errors are not reported as new.
     ended_before_wait: Option<HashSet<String>>,
@@ -176,7 +176,7 @@ pub struct Tracker {
     seen: HashMap<Slot, HashSet<String>>,
 }
 
-impl Tracker {
+impl ConvergenceTracker {
     pub fn assess(&mut self, view: &View, now: prost_types::Timestamp) -> Assessment {
         let service = &view.service;
         let (is_job, monitor) = (task::is_job(service), monitor_period(service));
@@ -243,7 +243,7 @@ impl Tracker {
         is_stable: impl Fn(&Task) -> bool,
     ) -> SlotSummary<'a> {
         if self.spec_version != view.service.spec_version {
-            *self = Tracker {
+            *self = ConvergenceTracker {
                 spec_version: view.service.spec_version,
                 ..Default::default()
             };
@@ -368,7 +368,7 @@ mod tests {
 
     /// Assesses `view` at time `seconds`. The default monitor period ends at 5.
     fn assess(view: &View, seconds: i64) -> Assessment {
-        Tracker::default().assess(view, prost_types::Timestamp { seconds, nanos: 0 })
+        ConvergenceTracker::default().assess(view, prost_types::Timestamp { seconds, nanos: 0 })
     }
 
     #[test]

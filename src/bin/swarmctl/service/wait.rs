@@ -7,8 +7,8 @@ use anyhow::bail;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
-use super::convergence::{CRASH_LOOP_RESTARTS, Phase, Tracker, View, update_state};
-use super::flags::Switch as _;
+use super::convergence::{CRASH_LOOP_RESTARTS, ConvergenceTracker, Phase, View, update_state};
+use super::flags::BoolFlagExt as _;
 use super::updates;
 use crate::{Context, resolve};
 use swarm_manager::api::time;
@@ -117,7 +117,7 @@ impl WaitOptions {
             "running"
         };
         let mut progress = (!self.quiet).then(|| Progress::new(goal));
-        let mut tracker = Tracker::default();
+        let mut tracker = ConvergenceTracker::default();
         let started = Instant::now();
         let (mut last_state, mut changed_at) = (None, started);
         loop {

@@ -1023,7 +1023,7 @@ impl Cluster {
         };
         let members = handle.configuration();
         let voters = members.voters().filter(|id| self.caught_up.contains(id));
-        members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).holds()
+        members.is_voter(handle.raft_id()) && QuorumStatus::of(voters.map(is_up)).has_quorum()
     }
 
     /// Ends message loss and disk faults, but not partitions or outages. Checks that each connected

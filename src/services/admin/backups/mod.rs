@@ -322,12 +322,12 @@ impl Shared {
                 let newest = listed.iter().rev().find(|backup| {
                     backup.is_complete() && backup.name.node_id == self.parts.node_id
                 });
-                if let Some(BackupStatus::Complete { label, .. }) =
+                if let Some(BackupStatus::Complete { header, .. }) =
                     newest.map(|backup| &backup.status)
                 {
                     let mut state = self.state.lock();
-                    state.newest_unix_s = Some(label.created_unix_s);
-                    state.newest_bytes = label.bytes;
+                    state.newest_unix_s = Some(header.created_unix_s);
+                    state.newest_bytes = header.bytes;
                 }
             }
             Err(error) => tracing::error!(%error, "failed to list backups"),
@@ -440,14 +440,14 @@ impl Shared {
             Ok(written) => {
                 tracing::info!(
                     path = %written.path.display(),
-                    index = written.label.applied,
-                    bytes = written.label.bytes,
+                    index = written.header.applied,
+                    bytes = written.header.bytes,
                     sealed = written.sealed,
                     "backup written and verified"
                 );
                 if self.parts.options.directory.as_deref() == Some(directory) {
-                    state.newest_unix_s = Some(written.label.created_unix_s);
-                    state.newest_bytes = written.label.bytes;
+                    state.newest_unix_s = Some(written.header.created_unix_s);
+                    state.newest_bytes = written.header.bytes;
                 }
                 state.error = None;
             }

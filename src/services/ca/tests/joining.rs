@@ -444,7 +444,7 @@ async fn manager_renews_through_control_socket() {
     let manager = Address::Unix(path);
     let obtained = join::obtain_certificate(&manager, &root, &credential, security.clock()).await;
     let obtained = obtained.unwrap();
-    let leaf = X509::parse_bundle(&obtained.pair.certificate_pem)
+    let leaf = X509::parse_bundle(&obtained.cert_and_key.certificate_pem)
         .unwrap()
         .swap_remove(0);
     assert_eq!(

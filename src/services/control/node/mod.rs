@@ -300,7 +300,7 @@ pub(super) fn remove(
             "node {id} is not down and can't be removed"
         )));
     }
-    pairs::dissolve(tx, &mut node)?;
+    pairs::unpair(tx, &mut node)?;
     let mut cluster = default_cluster(tx)?;
     // Purge first, so that this node's revocation and removal record are both kept even if its
     // certificate expired long ago.

@@ -57,10 +57,10 @@ pub(super) fn create(
         pair::inherit_placement(&mut engine, previous.as_deref().unwrap_or(&swarmd));
     }
     if pair::engine_id(&swarmd) != Some(&engine.id) {
-        dissolve(tx, &mut swarmd)?;
+        unpair(tx, &mut swarmd)?;
     }
     if pair::swarmd_id(&engine) != Some(manager_id) {
-        dissolve(tx, &mut engine)?;
+        unpair(tx, &mut engine)?;
     }
     pair::link(&mut swarmd, &mut engine);
     pair::set_join_addr(&mut engine, join_addr);
@@ -70,7 +70,7 @@ pub(super) fn create(
 }
 
 /// Unlinks `node` and its partner, if it has one. The caller stores or deletes `node`.
-pub(super) fn dissolve(tx: &mut Tx, node: &mut Node) -> ControlResult<()> {
+pub(super) fn unpair(tx: &mut Tx, node: &mut Node) -> ControlResult<()> {
     if let Some(id) = pair::engine_id(node).or(pair::swarmd_id(node))
         && let Some(partner) = tx.get::<Node>(id)?
     {

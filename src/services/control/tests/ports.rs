@@ -202,7 +202,7 @@ async fn only_one_concurrent_create_gets_the_port() {
 
 /// Waits until all creates are blocked on the first one's commit.
 async fn wait_until_blocked(store: &TestStore, creates: usize) {
-    while store.proposer().held_count() + store.dependents() < creates {
+    while store.proposer().held_count() + store.dependent_tx_count() < creates {
         tokio::task::yield_now().await;
     }
 }

@@ -278,7 +278,7 @@ impl Registry {
     }
 
     /// Returns the node ID of the follower that forwarded a node's latest `Session` call.
-    pub fn forwarder(&self, node_id: &str) -> Option<&String> {
+    pub fn forwarding_manager(&self, node_id: &str) -> Option<&String> {
         self.entries.get(node_id)?.forwarder.as_ref()
     }
 

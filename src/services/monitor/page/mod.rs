@@ -37,7 +37,7 @@ const GROUPS_PER_NODE_MAX: usize = 36;
 const GROUPS_MAX: usize = 50_000;
 
 /// The tasks of each node, by node ID.
-pub(super) type Grid = HashMap<String, NodeTasks>;
+pub(super) type TasksByNode = HashMap<String, NodeTasks>;
 
 #[derive(Default)]
 pub(super) struct NodeTasks {
@@ -71,8 +71,8 @@ impl Phase {
 }
 
 /// Counts the tasks of every node in one scan, without evicting objects from the store's cache.
-pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
-    let mut grid = Grid::new();
+pub(super) fn read_grid(view: &ReadTx) -> Result<TasksByNode, StoreError> {
+    let mut grid = TasksByNode::new();
     let nodes = view.count::<Node>(By::All)?;
     let groups_max = (GROUPS_MAX / nodes.max(1)).clamp(1, GROUPS_PER_NODE_MAX);
     view.each::<Task>(By::All, |task| {
@@ -88,7 +88,7 @@ pub(super) fn read_grid(view: &ReadTx) -> Result<Grid, StoreError> {
 }
 
 /// Returns the content of `/status.json`.
-pub(super) fn status(facts: &Facts, grid: &Grid) -> Value {
+pub(super) fn status(facts: &Facts, grid: &TasksByNode) -> Value {
     let (local, raft) = (&facts.local.status, facts.raft_status());
     let findings = checks::evaluate(facts).into_iter().map(|finding| {
         json!({
@@ -161,7 +161,7 @@ fn service_json(service: &ServiceFacts) -> Value {
     })
 }
 
-fn nodes_json(facts: &Facts, grid: &Grid) -> Value {
+fn nodes_json(facts: &Facts, grid: &TasksByNode) -> Value {
     let workload = &facts.workload;
     let nodes = workload
         .nodes

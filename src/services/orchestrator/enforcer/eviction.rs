@@ -29,13 +29,13 @@ impl Evictor {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
         tasks
             .retain(|task| task.desired_state <= COMPLETE && task::observed_state(task) < COMPLETE);
-        let keep_order = |task: &Task| {
+        let sort_key = |task: &Task| {
             (
                 task::observed_state(task) < ASSIGNED,
                 task::creation_key(task),
             )
         };
-        tasks.sort_by(|a, b| (keep_order(a), &a.id).cmp(&(keep_order(b), &b.id)));
+        tasks.sort_by(|a, b| (sort_key(a), &a.id).cmp(&(sort_key(b), &b.id)));
 
         let mut available = node.description().resources.clone().unwrap_or_default();
         let mut tasks_to_evict = Vec::new();

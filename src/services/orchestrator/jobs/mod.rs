@@ -175,7 +175,7 @@ async fn fill_slots(
     job: &ReplicatedJob,
     progress: &mut JobProgress,
 ) -> Result<bool, StoreError> {
-    let vacancies = match progress.vacancies(job) {
+    let vacancies = match progress.tasks_to_create(job) {
         Ok(vacancies) => vacancies,
         Err(error) => {
             error!(

@@ -90,7 +90,7 @@ impl JobProgress {
     }
 
     /// Returns the number of tasks to create now.
-    pub fn vacancies(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
+    pub fn tasks_to_create(&self, job: &ReplicatedJob) -> Result<u64, TooManySlots> {
         let (occupied, total) = (self.occupied.len() as u64, job.total_completions);
         let remaining = total
             .checked_sub(occupied)

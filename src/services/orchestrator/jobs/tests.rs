@@ -32,7 +32,7 @@ fn progress(tasks: impl IntoIterator<Item = (u64, i32, i32)>) -> JobProgress {
 
 /// Returns the slots in which a task should be created now.
 fn slots_to_fill(progress: &mut JobProgress, job: &ReplicatedJob) -> Vec<u64> {
-    let count = progress.vacancies(job).expect("no excess slots");
+    let count = progress.tasks_to_create(job).expect("no excess slots");
     progress.lowest_free_slots(count)
 }
 
@@ -69,11 +69,11 @@ fn lowest_free_slots_are_filled_up_to_the_job_limits() {
 fn excess_slots_are_an_error_but_excess_concurrency_is_not() {
     let five_running = || (0..5).map(|slot| (slot, COMPLETE, RUNNING));
     let failure = progress(five_running())
-        .vacancies(&job(10, 4))
+        .tasks_to_create(&job(10, 4))
         .expect_err("more slots than completions");
     assert!(failure.to_string().contains("underflow"), "{failure}");
-    assert_eq!(progress(five_running()).vacancies(&job(2, 10)), Ok(0));
-    assert_eq!(progress([]).vacancies(&job(0, 10)), Ok(0));
+    assert_eq!(progress(five_running()).tasks_to_create(&job(2, 10)), Ok(0));
+    assert_eq!(progress([]).tasks_to_create(&job(0, 10)), Ok(0));
 }
 
 #[test]
@@ -83,12 +83,12 @@ fn progress_tracks_slot_changes() {
     progress.set(1, Some(SlotState::Complete));
     progress.set(2, None);
     progress.set(3, Some(SlotState::Failed));
-    assert_eq!(progress.vacancies(&job(3, 6)), Ok(2));
+    assert_eq!(progress.tasks_to_create(&job(3, 6)), Ok(2));
     assert_eq!(progress.lowest_free_slots(3), [2, 4, 5]);
     // Setting the same state twice counts once.
     progress.set(2, Some(SlotState::Active));
     progress.set(2, Some(SlotState::Active));
-    assert_eq!(progress.vacancies(&job(3, 6)), Ok(1));
+    assert_eq!(progress.tasks_to_create(&job(3, 6)), Ok(1));
 }
 
 fn task(id: &str, desired: i32, observed: i32, restart: RestartCondition) -> Arc<Task> {

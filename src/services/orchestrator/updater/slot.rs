@@ -210,7 +210,7 @@ pub enum Vacancy {
 }
 
 /// Classifies a slot by its last stopped task.
-pub fn vacancy(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
+pub fn vacancy_reason(view: &ReadTx, key: &SlotKey) -> Result<Vacancy, StoreError> {
     let tasks = key.tasks(|by| view.find::<Task>(by))?;
     let placed = tasks
         .into_iter()

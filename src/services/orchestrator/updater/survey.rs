@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::dirty::is_dirty;
 use super::policy;
-use super::slot::{Vacancy, vacancy};
+use super::slot::{Vacancy, vacancy_reason};
 use crate::api::failures::Failures;
 use crate::api::types::{Node, Service, Task};
 use crate::services::orchestrator::history::has_exited;
@@ -127,7 +127,7 @@ impl Survey {
         if task::is_terminal(task) {
             return Ok(());
         }
-        match vacancy(view, &key)? {
+        match vacancy_reason(view, &key)? {
             Vacancy::Stopped => self.starting.push((task.id.clone(), key)),
             Vacancy::Other if !task::is_placed(task) => {
                 self.current_unplaced.push((task.id.clone(), key))
@@ -150,7 +150,7 @@ impl Survey {
                 return Ok(());
             }
             // If the failed task has been reaped, its replacement represents it.
-            if let Vacancy::Terminated(last) = vacancy(view, key)? {
+            if let Vacancy::Terminated(last) = vacancy_reason(view, key)? {
                 failed = last;
             }
         }
@@ -175,9 +175,11 @@ fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priorit
         return Ok(Priority::Running);
     }
     let placed = tasks.iter().any(|task| task::is_placed(task));
-    Ok(if placed || vacancy(view, key)? == Vacancy::Stopped {
-        Priority::Idle
-    } else {
-        Priority::Unplaced
-    })
+    Ok(
+        if placed || vacancy_reason(view, key)? == Vacancy::Stopped {
+            Priority::Idle
+        } else {
+            Priority::Unplaced
+        },
+    )
 }

@@ -84,7 +84,7 @@ fn trial_matches_scheduler_without_side_effects() {
         .map(|number| task(&format!("new{number:02}"), "web", 2, &["node.labels.zone"]))
         .collect();
     let mut trial = shared_view
-        .trial(&service)
+        .copy_for_dry_run(&service)
         .expect("the scheduler has loaded");
     let now = Instant::now();
     let trial_placements: Vec<(String, String)> = trial

@@ -229,7 +229,7 @@ impl Call {
     ) -> Result<Call, Status> {
         let mut outgoing = parts.headers.clone();
         if connection.local {
-            forwarded::strip(&mut outgoing);
+            forwarded::strip_metadata(&mut outgoing);
             outgoing.remove(METADATA_READ);
         } else {
             forwarded::set_origin(&mut outgoing, connection)?;

@@ -575,7 +575,7 @@ fn verify_local_records(view: &View) -> Result<(), StoreError> {
     view.db().applied()?;
     rows::read_membership(view)?;
     records::table_counts(view)?;
-    records::discarded(view)?;
+    records::read_discarded_indexes(view)?;
     view.record::<Applied>(meta::INSTALLING)?;
     Ok(())
 }

@@ -27,7 +27,7 @@ fn opens_after_corruption(
         Ok(stores) => {
             println!("opened at {}: {case}", stores.applied.index);
             assert!(
-                stores.applied.index >= stores.log.truncated().index,
+                stores.applied.index >= stores.log.last_compacted().index,
                 "{case}"
             );
             check_rows(&stores);

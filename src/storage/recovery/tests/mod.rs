@@ -364,7 +364,10 @@ fn interrupted_snapshot_installation_is_finished() {
     let temp = TempDir::new().unwrap();
     create_interrupted_installation(temp.path(), Applied { index: 40, term: 3 });
     let mut stores = open(temp.path(), &options()).unwrap();
-    assert_eq!(stores.log.truncated(), LogPosition { index: 40, term: 3 });
+    assert_eq!(
+        stores.log.last_compacted(),
+        LogPosition { index: 40, term: 3 }
+    );
     assert_eq!(stores.db.record::<Applied>(meta::INSTALLING).unwrap(), None);
     stores
         .log
@@ -435,7 +438,7 @@ fn read_only_open_modifies_no_file() {
     let stores = ReadOnlyStores::open(&dir, &ring(), &options()).unwrap();
     assert_eq!(stores.status.as_ref().unwrap().index, 300);
     let log = stores.log.as_ref().unwrap();
-    assert_eq!((log.truncated().index, log.last_index()), (100, last));
+    assert_eq!((log.last_compacted().index, log.last_index()), (100, last));
     assert_eq!(log.entries(301, 302, 0).unwrap(), [entry(301)]);
     assert!(
         stores

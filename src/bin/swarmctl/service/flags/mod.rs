@@ -32,11 +32,11 @@ pub use lists::merge_map;
 pub use parse::pairs;
 
 /// Docker's boolean flags, which are written `--flag` or `--flag=false`.
-pub trait Switch {
+pub trait BoolFlagExt {
     fn switch(self) -> Self;
 }
 
-impl Switch for Arg {
+impl BoolFlagExt for Arg {
     fn switch(self) -> Arg {
         self.action(ArgAction::Set)
             .num_args(0..=1)

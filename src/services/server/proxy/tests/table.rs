@@ -62,7 +62,7 @@ impl RequestFactory {
             PeerCert::Named(node_id, unit, organization) => Some(Arc::new(Subject {
                 node_id: node_id.into(),
                 organization: self.organization(organization).into(),
-                role: Role::from_unit(unit),
+                role: Role::from_organizational_unit(unit),
                 units: vec![unit.into()],
             })),
             _ => None,

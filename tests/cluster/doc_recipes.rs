@@ -72,7 +72,7 @@ fn every_recipe_is_tested() {
         .collect();
     let blocks = HANDBOOK.matches("```bash").count();
     assert_eq!(names.len(), blocks, "a block of commands without a name");
-    let source = [include_str!("handbook.rs"), include_str!("expired.rs")].concat();
+    let source = [include_str!("doc_recipes.rs"), include_str!("expired.rs")].concat();
     for name in names {
         assert!(source.contains(&format!("run_recipe(\"{name}\"")), "{name}");
     }
