@@ -20,10 +20,12 @@ struct Network {
 
 impl Outbox for Network {
     fn send(&mut self, messages: Vec<raftpb::Message>) {
+        // Held throughout, so that no message is delivered after a test has cut its link.
+        let (isolated, cut_links) = (self.isolated.lock(), self.cut_links.lock());
         for message in messages {
-            let ends = [message.from(), message.to()];
-            let isolated = ends.iter().any(|id| self.isolated.lock().contains(id));
-            if isolated || self.cut_links.lock().contains(&(ends[0], ends[1])) {
+            let (from, to) = (message.from(), message.to());
+            if isolated.contains(&from) || isolated.contains(&to) || cut_links.contains(&(from, to))
+            {
                 continue;
             }
             let bytes = prost::Message::encode_to_vec(&message);
@@ -494,19 +496,25 @@ fn exited_leader_is_replaced_without_a_timeout() {
     }
 
     // Member 2 gets false reports that the other follower, and then the leader, has exited.
+    // It receives no heartbeat until the test has seen it forget the leader.
+    let leaderless = |role| (role == Leadership::Follower { leader: None }).then_some(());
+    group.network.cut_links.lock().insert((1, 2));
     others[0].member.report_peer_exited(3);
     others[0].member.report_peer_exited(1);
-    others[0].wait_for_role(|role| (role == Leadership::Follower { leader: None }).then_some(()));
+    others[0].wait_for_role(leaderless);
+    group.network.cut_links.lock().clear();
     others[0]
         .wait_for_role(|role| (role == Leadership::Follower { leader: Some(1) }).then_some(()));
     std::thread::sleep(TICK * 10);
+    // Member 3 misses this write and cannot win, so no scheduling delay can split the vote.
+    group.network.cut_links.lock().insert((1, 3));
     leader.write(term, b"second");
     assert_eq!(group.wait_for_leader(None).1, term);
 
     group.network.isolated.lock().insert(1);
-    for node in others {
-        node.member.report_peer_exited(1);
-    }
+    others[1].member.report_peer_exited(1);
+    others[1].wait_for_role(leaderless);
+    others[0].member.report_peer_exited(1);
     let (next, next_term) = group.wait_for_leader(Some(1));
     assert!(next_term > term);
     next.write(next_term, b"third");
