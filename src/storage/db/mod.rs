@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Cache, CompactOptions, DB, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
@@ -141,6 +141,8 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
     /// the database must be reopened.
     wal_error: OnceLock<DbError>,
+    /// Held shared by writes, and exclusively by [`Db::flush`].
+    write_lock: RwLock<()>,
     /// The first corruption that a read has found.
     corruption: OnceLock<String>,
     sealer: Arc<Sealer>,
@@ -215,6 +217,7 @@ impl Db {
             path: path.to_owned(),
             read_only: false,
             wal_error: OnceLock::new(),
+            write_lock: RwLock::new(()),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -302,6 +305,7 @@ impl Db {
             path: path.to_owned(),
             read_only,
             wal_error: OnceLock::new(),
+            write_lock: RwLock::new(()),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -469,11 +473,19 @@ impl Db {
             .map_err(|error| rocksdb_error("sync", &self.path, error))
     }
 
-    /// Writes all unflushed changes of all families to SST files.
+    /// Writes all unflushed changes of all families to SST files. Blocks writes meanwhile.
     pub fn flush(&self) -> Result<(), DbError> {
+        // RocksDB 7.8 aborts if one family is flushed while an automatic flush of several is
+        // queued. Only writes queue those, so stop writes and flush all families together. The
+        // bindings have no call for that, but compacting the empty default family does it.
+        let _guards = (FLUSH_LOCK.lock(), self.write_lock.write());
         self.check_wal()?;
-        // A manual flush covers one family. `meta` holds the applied index, so it goes last.
-        let _guard = FLUSH_LOCK.lock();
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        self.db
+            .compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
+        // A compaction reports no errors, but these calls do. `meta` holds the applied index, so it
+        // goes last.
         for family in ColumnFamily::ALL.into_iter().rev() {
             let handle = self.family(family)?;
             self.db
@@ -653,6 +665,7 @@ impl Changes<'_> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         fail::fail_point!("db::before_write");
+        let _guard = self.db.write_lock.read();
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
             let in_wal = error.as_ref().contains(".log: ");

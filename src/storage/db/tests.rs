@@ -23,6 +23,33 @@ fn put(db: &Db, family: ColumnFamily, key: &[u8], value: &[u8]) {
     changes.commit().unwrap();
 }
 
+// A RocksDB 7.8 with assertions, such as Debian's, aborts if the two kinds of flush overlap.
+#[test]
+fn flush_succeeds_while_automatic_flushes_are_queued() {
+    let temp = tempfile::tempdir().unwrap();
+    let options = DbOptions {
+        write_buffer_bytes: 8 << 20,
+        ..DbOptions::default()
+    };
+    let db = Db::create(&temp.path().join("db"), &ring(), &options).unwrap();
+    let larger_than_a_memtable = vec![1; 2 << 20];
+    for _ in 0..5 {
+        for _ in 0..3 {
+            let mut changes = db.changes();
+            changes.put(ColumnFamily::Obj, b"key", &larger_than_a_memtable);
+            changes.put(ColumnFamily::Idx, b"key", b"");
+            changes.commit().unwrap();
+        }
+        db.flush().unwrap();
+        for name in [
+            "rocksdb.num-immutable-mem-table",
+            "rocksdb.num-entries-active-mem-table",
+        ] {
+            assert_eq!(db.property(ColumnFamily::Obj, name).unwrap(), Some(0));
+        }
+    }
+}
+
 #[test]
 fn writes_and_safety_options_survive_reopen() {
     let temp = tempfile::tempdir().unwrap();
