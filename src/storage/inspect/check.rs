@@ -256,7 +256,7 @@ type Entry = (ColumnFamily, Vec<u8>, Vec<u8>);
 fn derived_entries(view: &View, object: &AnyObject) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     for key in object.index_keys()?.iter().filter(KeyRef::has_disk_entry) {
-        let disk = key.to_disk_form(view.db().hasher());
+        let disk = key.disk_form(view.db().hasher());
         entries.push(if key.is_unique() {
             (ColumnFamily::Uniq, disk, object.id().into())
         } else {

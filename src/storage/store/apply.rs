@@ -187,7 +187,7 @@ impl ApplyBatch {
             } else {
                 ColumnFamily::Idx
             };
-            let disk_key = key.to_disk_form(db.hasher());
+            let disk_key = key.disk_form(db.hasher());
             match owner {
                 Some(owner) if unique => changes.put(family, &disk_key, owner.as_bytes()),
                 Some(_) => changes.put(family, &disk_key, &[]),

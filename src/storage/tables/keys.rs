@@ -181,7 +181,7 @@ impl KeyRef<'_> {
     }
 
     /// Converts the key to its disk form.
-    pub fn to_disk_form(&self, hasher: &IndexHasher) -> Vec<u8> {
+    pub fn disk_form(&self, hasher: &IndexHasher) -> Vec<u8> {
         let (value, id) = self.plain.split_at(self.value_end as usize);
         let mut key = disk_prefix(value, hasher);
         key.extend_from_slice(id);
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn disk_form_hides_user_strings() {
-        let disk = name("secret-host", "id1").as_ref().to_disk_form(&hasher());
+        let disk = name("secret-host", "id1").as_ref().disk_form(&hasher());
         // `T I`, the hash and the ID.
         assert_eq!(disk.len(), 2 + 16 + 3);
         assert!(disk.ends_with(b"id1"));
@@ -413,7 +413,7 @@ mod tests {
         let id = "0123456789abcdefghijklmno";
         let reference = |target: &str| {
             let key = key(Table::Service, Index::Network, target, Some("s"));
-            key.as_ref().to_disk_form(&hasher())
+            key.as_ref().disk_form(&hasher())
         };
         assert!(reference(id).windows(25).any(|w| w == id.as_bytes()));
         // `T I`, the tag, the hash and the ID.
@@ -431,7 +431,7 @@ mod tests {
         let disk_key = |table| {
             key(table, Index::Name, "a", None)
                 .as_ref()
-                .to_disk_form(&hasher())
+                .disk_form(&hasher())
         };
         assert_ne!(disk_key(Table::Secret)[2..], disk_key(Table::Config)[2..]);
     }
