@@ -392,24 +392,28 @@ async fn only_tls_1_2_and_1_3_with_http2_are_negotiated() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn silent_clients_do_not_delay_others() {
+    // The paused clock does not advance by itself while a blocking task runs, so the machine's
+    // speed is irrelevant. The time limit only ends a failing test.
+    let (clock_guard, released) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(120)));
     let server = server().await;
+    let started = tokio::time::Instant::now();
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(TcpStream::connect(&server.address).await.unwrap());
     }
     let node = server.cluster.node("peer", Role::Manager);
-    let served_and_dropped = async {
-        check_health(server.dial(&node).await).await.unwrap();
-        for stream in &mut silent {
-            assert!(stream.read_u8().await.is_err());
-        }
-    };
-    // Handling one handshake at a time would take 100 timeouts; 12 allows for a slow machine.
-    tokio::time::timeout(accept::HANDSHAKE_TIMEOUT * 12, served_and_dropped)
-        .await
-        .unwrap();
+    check_health(server.dial(&node).await).await.unwrap();
+    assert_eq!(started.elapsed(), Duration::ZERO);
+
+    tokio::time::advance(accept::HANDSHAKE_TIMEOUT * 2).await;
+    for stream in &mut silent {
+        let read = tokio::time::timeout(accept::HANDSHAKE_TIMEOUT, stream.read_u8()).await;
+        assert!(read.expect("the server closes the connection").is_err());
+    }
+    drop(clock_guard);
 }
 
 #[tokio::test]
