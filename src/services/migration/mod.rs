@@ -199,6 +199,8 @@ impl MigrationService {
                 .set_availability(Availability::Drain);
             tx.update(node)?;
         }
+        // Not after the commit: the transaction may commit even if the call is cancelled or fails.
+        // If it does not, failed nodes are merely marked down later.
         self.dispatcher.expect_reconnects(RECONNECT_GRACE);
         Ok(())
     }
