@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::api::types::dispatcher_client::DispatcherClient;
 use crate::api::types::update_task_status_request::TaskStatusUpdate;
 use crate::api::types::{TaskStatus, UpdateTaskStatusRequest};
+use crate::services::dispatcher::FOREIGN_TASK;
 
 /// Maximum statuses per call.
 const BATCH_MAX: usize = 1024;
@@ -235,7 +236,7 @@ impl Reporter {
 
 /// Returns whether a report was denied because of one of its tasks, not because of the caller.
 fn is_task_not_assigned(status: &Status) -> bool {
-    status.code() == Code::PermissionDenied && status.message().contains("task not assigned")
+    status.code() == Code::PermissionDenied && status.message().contains(FOREIGN_TASK)
 }
 
 async fn report(channel: &mut ReportChannel, batch: &[(String, TaskStatus)]) -> Result<(), Status> {

@@ -11,10 +11,11 @@
 //! plugin are fetched just before sending. Volumes are not sent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 
-use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost::{DecodeError, Message as _};
 use twox_hash::XxHash3_64;
 
 use super::active::ActiveTerm;
@@ -175,21 +176,21 @@ impl AssignmentSet {
     }
 
     /// Drains the pending changes into a message: `COMPLETE` the first time, then `INCREMENTAL`.
-    pub fn take_message(&mut self) -> AssignmentsMessage {
+    pub fn take_message(&mut self) -> Result<AssignmentsMessage, DecodeError> {
         let (kind, applies_to) = match self.sequence {
             0 => (MessageType::Complete, String::new()),
             previous => (MessageType::Incremental, previous.to_string()),
         };
         self.sequence += 1;
-        AssignmentsMessage {
+        Ok(AssignmentsMessage {
             r#type: kind as i32,
             applies_to,
             results_in: self.sequence.to_string(),
             changes: std::mem::take(&mut self.pending)
                 .into_iter()
                 .map(|(key, pending)| to_wire_change(key, pending))
-                .collect(),
-        }
+                .collect::<Result<_, _>>()?,
+        })
     }
 
     fn add(
@@ -313,29 +314,24 @@ pub fn fingerprint(encoded_task: &[u8]) -> Fingerprint {
     XxHash3_64::oneshot(&content)
 }
 
-fn to_wire_change(key: Key, pending: PendingChange) -> AssignmentChange {
-    let (kind, id) = key;
-    let id = id.to_string();
-    let (item, action) = match pending {
-        // Decoding what this module encoded cannot fail.
-        PendingChange::Task(encoded) => (
-            Item::Task(Task::decode(encoded.as_slice()).unwrap_or_default()),
-            AssignmentAction::Update,
-        ),
-        PendingChange::Secret(secret) => (
-            Item::Secret(Arc::unwrap_or_clone(secret)),
-            AssignmentAction::Update,
-        ),
-        PendingChange::Config(config) => (
-            Item::Config(Arc::unwrap_or_clone(config)),
-            AssignmentAction::Update,
-        ),
-        PendingChange::Remove => (id_only_item(kind, id), AssignmentAction::Remove),
+fn to_wire_change(
+    (kind, id): Key,
+    pending: PendingChange,
+) -> Result<AssignmentChange, DecodeError> {
+    let action = match pending {
+        PendingChange::Remove => AssignmentAction::Remove,
+        _ => AssignmentAction::Update,
     };
-    AssignmentChange {
+    let item = match pending {
+        PendingChange::Task(encoded) => Item::Task(Task::decode(encoded.as_slice())?),
+        PendingChange::Secret(secret) => Item::Secret(Arc::unwrap_or_clone(secret)),
+        PendingChange::Config(config) => Item::Config(Arc::unwrap_or_clone(config)),
+        PendingChange::Remove => id_only_item(kind, id.to_string()),
+    };
+    Ok(AssignmentChange {
         assignment: Some(Assignment { item: Some(item) }),
         action: action as i32,
-    }
+    })
 }
 
 fn id_only_item(kind: Kind, id: String) -> Item {
@@ -383,7 +379,7 @@ async fn run(
         biased;
         () = feed_sender.closed() => return,
         reason = session.ended() => reason.error(),
-        error = stream.send_updates(&feed_sender) => error,
+        Err(error) = stream.send_updates(&feed_sender) => error,
     };
     feed_sender.end(error);
 }
@@ -403,19 +399,13 @@ impl AssignmentStream {
     async fn send_updates(
         &mut self,
         feed_sender: &FeedSender<AssignmentsMessage>,
-    ) -> DispatcherError {
-        self.send(feed_sender).await;
+    ) -> Result<Infallible, DispatcherError> {
+        self.send(feed_sender).await?;
         loop {
-            let handled = tokio::select! {
+            tokio::select! {
                 biased;
-                () = self.batching.due() => {
-                    self.send(feed_sender).await;
-                    Ok(())
-                }
-                batch = self.events.recv() => self.handle(batch, feed_sender).await,
-            };
-            if let Err(error) = handled {
-                return error;
+                () = self.batching.due() => self.send(feed_sender).await?,
+                batch = self.events.recv() => self.handle(batch, feed_sender).await?,
             }
         }
     }
@@ -432,7 +422,7 @@ impl AssignmentStream {
         };
         for change in &batch.changes {
             if self.apply_change(change)? && self.batching.record_event(&self.active.pacer) {
-                self.send(feed_sender).await;
+                self.send(feed_sender).await?;
             }
         }
         Ok(())
@@ -462,14 +452,17 @@ impl AssignmentStream {
         let set = std::mem::take(&mut self.set);
         (self.set, self.events) = load(&self.active, &self.node_id, set).await?;
         if !self.set.pending.is_empty() {
-            self.send(feed_sender).await;
+            self.send(feed_sender).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, feed_sender: &FeedSender<AssignmentsMessage>) {
+    async fn send(
+        &mut self,
+        feed_sender: &FeedSender<AssignmentsMessage>,
+    ) -> Result<(), DispatcherError> {
         self.batching.reset();
-        let mut message = self.set.take_message();
+        let mut message = self.set.take_message()?;
         let drivers = &self.active.settings.secret_drivers;
         let users_of = |secret_id: &str| self.set.users.get(&(Kind::Secret, secret_id.into()));
         // Boxed, so that thousands of idle streams do not each hold space for a plugin call.
@@ -490,9 +483,9 @@ impl AssignmentStream {
             add(&counters.assignment_changes, message.changes.len());
             // `run` handles a closed receiver.
             if !feed_sender.send(message).await || deferred.is_empty() {
-                return;
+                return Ok(());
             }
-            message = self.set.take_message();
+            message = self.set.take_message()?;
             message.changes = deferred;
             deferred = split_off_excess(&mut message.changes);
         }
@@ -750,7 +743,7 @@ mod tests {
 
     /// Summarises the next message as `+secret s1`, `-task t1`. Removals must carry only an ID.
     fn take_changes(set: &mut AssignmentSet) -> Vec<String> {
-        let message = set.take_message();
+        let message = set.take_message().unwrap();
         message.changes.iter().map(summarize).collect()
     }
 
@@ -778,9 +771,17 @@ mod tests {
     }
 
     #[test]
+    fn undecodable_task_is_an_error() {
+        let mut set = AssignmentSet::default();
+        set.pending
+            .insert((Kind::Task, "t1".into()), PendingChange::Task(vec![0xff]));
+        assert!(set.take_message().is_err());
+    }
+
+    #[test]
     fn messages_are_chained_and_first_is_complete() {
         let mut set = AssignmentSet::default();
-        let first = set.take_message();
+        let first = set.take_message().unwrap();
         assert_eq!(first.r#type(), MessageType::Complete);
         assert_eq!(
             (first.applies_to.as_str(), first.results_in.as_str()),
@@ -788,7 +789,7 @@ mod tests {
         );
         assert!(first.changes.is_empty());
         for (applies_to, results_in) in [("1", "2"), ("2", "3")] {
-            let next = set.take_message();
+            let next = set.take_message().unwrap();
             assert_eq!(next.r#type(), MessageType::Incremental);
             assert_eq!(
                 (next.applies_to.as_str(), next.results_in.as_str()),

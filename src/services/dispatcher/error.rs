@@ -6,6 +6,9 @@ use tonic::{Code, Status};
 
 use crate::storage::StoreError;
 
+/// SwarmKit's error text for a status report about another node's task.
+pub const FOREIGN_TASK: &str = "cannot update a task not assigned this node";
+
 /// The error that fails a call or ends a stream. `Display` is the wire message.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DispatcherError {
@@ -26,7 +29,7 @@ pub enum DispatcherError {
     NodeNotFound,
     #[error("node {0} exceeded rate limit count of registrations")]
     TooManyRegistrations(String),
-    #[error("cannot update a task not assigned this node")]
+    #[error("{FOREIGN_TASK}")]
     ForeignTask,
     /// The caller has no certificate. Repeats the authorization layer's check, as defence in depth.
     #[error(
@@ -51,6 +54,8 @@ pub enum DispatcherError {
     ManagersUnknown,
     #[error("store error: {0}")]
     Store(#[from] StoreError),
+    #[error("cannot decode a queued task: {0}")]
+    Decode(#[from] prost::DecodeError),
 }
 
 impl DispatcherError {
@@ -69,7 +74,7 @@ impl DispatcherError {
             DispatcherError::TooManyStreams { .. } => Code::ResourceExhausted,
             DispatcherError::VolumesUnsupported => Code::Unimplemented,
             DispatcherError::Store(StoreError::Closed) => Code::Aborted,
-            DispatcherError::Store(_) => Code::Internal,
+            DispatcherError::Store(_) | DispatcherError::Decode(_) => Code::Internal,
         }
     }
 }

@@ -55,7 +55,7 @@ use counters::Counters;
 use error::DispatcherError;
 
 pub use counters::Totals;
-
+pub use error::FOREIGN_TASK;
 pub use settings::Settings;
 
 /// The weight of each manager in session messages.

@@ -99,7 +99,7 @@ fn assigned_tasks(world: &World, id: &str) -> BTreeSet<String> {
     let tasks: Result<_, StoreError> = tasks;
     set.resync(&tasks.expect("the tasks can be read"), &NoDependencies)
         .expect("the assignments are computed");
-    let changes = set.take_message().changes.into_iter();
+    let changes = set.take_message().unwrap().changes.into_iter();
     let items = changes.filter_map(|change| change.assignment?.item);
     let desired = items.filter_map(|item| match item {
         Item::Task(task) if task::is_runnable(&task) => Some(task.id),
