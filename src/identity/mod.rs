@@ -24,10 +24,10 @@ pub(crate) mod clock;
 pub mod enroll;
 pub(crate) mod external_ca;
 pub(crate) mod files;
-#[cfg(test)]
-mod fuzz;
 pub mod keys;
 pub mod pki;
+#[cfg(test)]
+mod tests;
 #[cfg(test)]
 pub(crate) mod testutil;
 pub mod tls;

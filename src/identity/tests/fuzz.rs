@@ -15,16 +15,16 @@ use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, TestRunner};
 use tokio_util::sync::CancellationToken;
 
-use super::auth::forwarded;
-use super::enroll::token::JoinToken;
-use super::keys::key_file::{Kek, KeyFile};
-use super::pki::cert::{Certificate, Subject, sha256};
-use super::pki::issue::{public_key_of_request, signing_request};
-use super::pki::pem::{self, Block};
-use super::testutil::TestCluster;
-use super::tls::connect::Connection;
-use super::{Dek, PrivateKey};
 use crate::api::roles::Role;
+use crate::identity::auth::forwarded;
+use crate::identity::enroll::token::JoinToken;
+use crate::identity::keys::key_file::{Kek, KeyFile};
+use crate::identity::pki::cert::{Certificate, Subject, sha256};
+use crate::identity::pki::issue::{public_key_of_request, signing_request};
+use crate::identity::pki::pem::{self, Block};
+use crate::identity::testutil::TestCluster;
+use crate::identity::tls::connect::Connection;
+use crate::identity::{Dek, PrivateKey};
 
 /// Inputs between deadline checks.
 const CASES_PER_ROUND: u32 = 64;

@@ -1,0 +1,3 @@
+//! Tests that span several identity modules.
+
+mod fuzz;
