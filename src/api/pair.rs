@@ -82,11 +82,19 @@ pub fn set_join_addr(engine: &mut Node, addr: Option<&str>) {
     set_record(engine.spec.get_or_insert_default(), record);
 }
 
-/// Gives a new Engine the labels and availability of the node that it replaces.
-pub(crate) fn inherit_placement(engine: &mut Node, previous: &Node) {
+/// Gives a new Engine the labels and availability of the `previous` Engine of its host. Without
+/// one, it gets the labels of `swarmd` and the initial availability of that node, which a migration
+/// may have drained since.
+pub(crate) fn inherit_placement(
+    engine: &mut Node,
+    previous: Option<&Node>,
+    swarmd: &Node,
+    initial_availability: i32,
+) {
     let spec = engine.spec.get_or_insert_default();
-    spec.availability = previous.spec().availability;
-    let labels = previous.spec().annotations().labels.clone();
+    spec.availability = previous.map_or(initial_availability, |node| node.spec().availability);
+    let source = previous.unwrap_or(swarmd);
+    let labels = source.spec().annotations().labels.clone();
     spec.annotations
         .get_or_insert_default()
         .labels

@@ -151,7 +151,7 @@ fn in_place_import_replaces_one_of_three_managers() {
     first.docker(&["swarm", "update", "--snapshot-interval=5"]);
     first.docker(&["node", "update", "--label-add=disk=ssd", "host3"]);
 
-    let pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
+    let mut pair = import(&host, third, "--in-place", &["--allow-engine-managers"]);
     wait_output(&first, count_reachable, "3");
     // Even under an Engine leader, the host's tasks must go to its Engine instead of `swarmd`.
     // Two lines match: the active Engine, and `swarmd`, which is drained unless it leads.
@@ -159,6 +159,15 @@ fn in_place_import_replaces_one_of_three_managers() {
         --format '{{.Hostname}} {{.Availability}} {{.ManagerStatus}}' |
         grep -cE 'host3 Active $|swarmd (Drain|Active Leader)'";
     wait_output(&first, nodes, "2");
+    // An Engine that joins again after its node was removed does not inherit that drain.
+    let id = pair.engine.docker(&["info", "-f", "{{.Swarm.NodeID}}"]);
+    pair.swarmd.stop();
+    pair.engine.docker(&["swarm", "leave"]);
+    let remove = format!("docker node rm -f {id} >&2 || true; docker node ls -q -f id={id}");
+    wait_output(&first, &remove, "");
+    pair.swarmd.restart();
+    wait_output(&first, nodes, "2");
+    wait_output(&first, count_reachable, "3");
     // With `second` down, this write needs the imported member's acknowledgment. Once `first` is
     // down instead, only the imported member has the write and can be elected.
     second.stop();

@@ -349,7 +349,6 @@ impl Daemon {
         let started = {
             let start_node = async {
                 self.check_free_space()?;
-                launch.settings.save(&self.state_dir)?;
                 let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
                 // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
                 // schedule containers on this `swarmd` node.
@@ -357,8 +356,10 @@ impl Daemon {
                     && let Some(pairing) = &self.pairing
                     && pairing.is_manager().await
                 {
+                    launch.settings.initial_availability = Some(config.availability.into());
                     config.availability = Availability::Drain;
                 }
+                launch.settings.save(&dir)?;
                 anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
             };
             let mut starting = pin!(async {

@@ -186,11 +186,17 @@ impl Pairing {
             tracing::debug!(%error, "cannot read the join address of the Docker Engine");
             Some(JOIN_ADDR_UNKNOWN.to_owned())
         });
-        let settings = Settings::load(&self.state_dir)?;
+        let mut settings = Settings::load(&self.state_dir)?;
+        if settings.initial_availability.is_none() {
+            let swarmd = tokio::time::timeout(RPC_TIMEOUT, get_node(&manager, node_id)).await??;
+            settings.initial_availability = Some(swarmd.spec().availability);
+            settings.save(&self.state_dir)?;
+        }
         let mut request = tonic::Request::new(PairEngineRequest {
             engine_id: swarm.node_id.clone(),
             activate: settings.engine_joining,
             join_addr: join_addr.unwrap_or_default(),
+            initial_availability: settings.initial_availability.unwrap_or_default(),
         });
         request.set_timeout(RPC_TIMEOUT);
         self.migrating
@@ -417,16 +423,18 @@ async fn redirect_tasks(
     engine_id: &str,
     settings: &Settings,
 ) -> Result<(), Status> {
-    let mut control = ControlClient::new(manager);
-    let mut engine = get_node(&mut control, engine_id).await?;
-    let mut swarmd = get_node(&mut control, swarmd_id).await?;
+    let mut engine = get_node(&manager, engine_id).await?;
+    let mut swarmd = get_node(&manager, swarmd_id).await?;
     let changed = if settings.engine_joining {
-        let previous_id = settings.engine_id.as_deref().unwrap_or(swarmd_id);
-        let previous = match get_node(&mut control, previous_id).await {
-            Err(status) if status.code() == Code::NotFound => swarmd,
-            result => result?,
+        let previous = match &settings.engine_id {
+            Some(id) => match get_node(&manager, id).await {
+                Err(status) if status.code() == Code::NotFound => None,
+                result => Some(result?),
+            },
+            None => None,
         };
-        pair::inherit_placement(&mut engine, &previous);
+        let availability = settings.initial_availability.unwrap_or_default();
+        pair::inherit_placement(&mut engine, previous.as_ref(), &swarmd, availability);
         engine
     } else if swarmd.spec().availability() != Availability::Drain {
         swarmd
@@ -442,11 +450,12 @@ async fn redirect_tasks(
         node_version: changed.meta.and_then(|meta| meta.version),
         spec: changed.spec,
     };
-    control.update_node(request).await.map(drop)
+    ControlClient::new(manager).update_node(request).await?;
+    Ok(())
 }
 
-async fn get_node(control: &mut ControlClient<Channel>, id: &str) -> Result<Node, Status> {
-    let response = control
+async fn get_node(manager: &Channel, id: &str) -> Result<Node, Status> {
+    let response = ControlClient::new(manager.clone())
         .get_node(GetNodeRequest { node_id: id.into() })
         .await?;
     Ok(response.into_inner().node.unwrap_or_default())

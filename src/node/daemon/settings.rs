@@ -23,6 +23,8 @@ pub struct Settings {
     /// Set from just before the Engine joins until the pair is recorded. The Engine joins paused,
     /// so after a crash this distinguishes it from a worker that an operator has paused.
     pub engine_joining: bool,
+    /// This node's availability (the protobuf enum value) before a migration could drain it.
+    pub initial_availability: Option<i32>,
 }
 
 impl Settings {

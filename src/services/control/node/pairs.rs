@@ -54,7 +54,8 @@ pub(super) fn create(
         .transpose()?
         .flatten();
     if request.activate {
-        pair::inherit_placement(&mut engine, previous.as_deref().unwrap_or(&swarmd));
+        let availability = request.initial_availability;
+        pair::inherit_placement(&mut engine, previous.as_deref(), &swarmd, availability);
     }
     if pair::engine_id(&swarmd) != Some(&engine.id) {
         unpair(tx, &mut swarmd)?;

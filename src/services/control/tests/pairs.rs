@@ -27,11 +27,16 @@ async fn pair_engine(env: &Fixture, caller: &str, engine: &str) -> String {
 }
 
 async fn pair_with_join_addr(env: &Fixture, caller: &str, engine: &str, addr: &str) -> String {
-    let mut request = Request::new(PairEngineRequest {
+    let request = PairEngineRequest {
         engine_id: engine.into(),
         join_addr: addr.into(),
         ..Default::default()
-    });
+    };
+    send_pair_request(env, caller, request).await
+}
+
+async fn send_pair_request(env: &Fixture, caller: &str, request: PairEngineRequest) -> String {
+    let mut request = Request::new(request);
     request.extensions_mut().insert(Caller {
         node_id: caller.into(),
         organization: "cluster".into(),
@@ -92,6 +97,27 @@ async fn pairs_are_one_to_one() {
                 .await
                 .starts_with("FailedPrecondition")
         );
+    }
+}
+
+#[tokio::test]
+async fn new_engine_inherits_a_drain_only_from_an_engine() {
+    use node_spec::Availability::{Drain, Pause};
+    // `m1` has a previous Engine, and `m2` has none.
+    for (drained, swarmd, expected) in [("e1", "m1", Drain), ("m2", "m2", Pause)] {
+        let env = paired_cluster().await;
+        let mut spec = stored_spec(&env, drained);
+        spec.set_availability(Drain);
+        let drain = Request::new(update_request(&env, drained, spec));
+        ok(Control::update_node(&env.control, drain).await);
+        let request = PairEngineRequest {
+            engine_id: "e2".into(),
+            activate: true,
+            initial_availability: Pause.into(),
+            ..Default::default()
+        };
+        assert_eq!(send_pair_request(&env, swarmd, request).await, "OK");
+        assert_eq!(stored_spec(&env, "e2").availability(), expected);
     }
 }
 
