@@ -8,6 +8,7 @@ mod config;
 mod error;
 pub mod expired;
 mod join;
+mod probe;
 pub mod recovery;
 mod startup;
 mod terms;

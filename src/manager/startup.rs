@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::join::{self, ADMITTED_MARKER, Admission, Joiner, RaftIdPolicy};
-use super::recovery::probe::{find_engines, probe_all};
+use super::probe::{find_engines, probe_all};
 use crate::api::types::RaftMember;
 use crate::identity::enroll::join::JoinStage;
 use crate::raft::membership::epoch::{Epoch, new_epoch_id};

@@ -7,8 +7,8 @@
 use super::config::Retention;
 use super::convert;
 use super::error::Fatal;
+use super::inbox::{ApplyProgress, Inbox};
 use super::membership::Members;
-use super::node::inbox::{ApplyProgress, Inbox};
 use super::storage::{DiskError, entry_memory_bytes};
 use crate::api::types::Cluster;
 use crate::storage::log::{LogError, RaftLog};

@@ -3,13 +3,13 @@
 use super::config::Config;
 use super::convert::ChangeKind;
 use super::error::RaftError;
+use super::inbox::{ApplyProgress, Inbox, Request};
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError};
 use super::membership::learners::CatchUp;
-use super::node::inbox::{ApplyProgress, Inbox, Request};
-use super::node::watchdog::StallDetector;
 use super::storage::HistoryPart;
 use super::storage::TermStarts;
+use super::watchdog::StallDetector;
 use crate::api::admin::CapabilitiesResponse;
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;

@@ -27,6 +27,7 @@ mod config;
 pub mod convert;
 mod error;
 mod handle;
+mod inbox;
 mod logging;
 pub(crate) mod membership;
 pub(crate) mod metrics;
@@ -37,6 +38,7 @@ mod tests;
 #[cfg(test)]
 mod testutil;
 pub(super) mod transport;
+mod watchdog;
 
 pub use apply::replay;
 pub use config::Config;
@@ -52,10 +54,10 @@ pub use membership::recovery::ForcePlan;
 pub use membership::survivors::RecoveryPlan;
 pub(crate) use membership::{QuorumShortage, QuorumStatus, check_removal};
 pub use node::start::start;
-pub(crate) use node::watchdog::TRANSFER_BACKOFF;
 pub(crate) use storage::ROLLBACK_MARKER;
 pub use transport::NoPeers;
 #[cfg(test)]
 pub(crate) use transport::Outbox;
 pub(crate) use transport::Transport;
 pub(crate) use transport::handshake::HEALTH_SERVICE;
+pub(crate) use watchdog::TRANSFER_BACKOFF;

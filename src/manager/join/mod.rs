@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::config::ManagerConfig;
-use super::recovery::probe::collect_within;
+use super::probe::collect_within;
 use crate::api::raftpb::{Message, MessageType};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::raft_membership_client::RaftMembershipClient;

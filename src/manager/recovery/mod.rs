@@ -1,7 +1,6 @@
 //! Support for forced recovery: the dry run, and split-brain detection.
 
 pub(super) mod monitor;
-pub(super) mod probe;
 
 use std::path::Path;
 use std::time::SystemTime;

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::probe::probe_all;
 use crate::api::admin::SplitBrainPeer;
 use crate::identity::SecurityConfig;
+use crate::manager::probe::probe_all;
 use crate::raft::membership::start_mode::{
     self, JoinTarget, LocalLog, PeerReport, RaftData, Removal, Request, StartError, StartFacts,
     StartMode,

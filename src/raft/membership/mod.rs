@@ -1,11 +1,12 @@
 //! The group's configuration and the quorum rule. See `docs/design/membership.md`.
+//!
+//! `transport::admission` adds a joining manager as a learner, and `learners` promotes it.
 
 pub mod bootstrap;
 pub(super) mod conf_change;
 pub mod epoch;
 pub(super) mod learners;
 pub mod recovery;
-pub(super) mod service;
 pub mod start_mode;
 pub(super) mod survivors;
 

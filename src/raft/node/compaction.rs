@@ -4,8 +4,8 @@
 //! An entry may be dropped only once its effect is durable in the state machine. A compaction
 //! therefore has two steps: request a sync from the applier, then truncate the log.
 
-use super::inbox::ApplyProgress;
 use crate::raft::config::Retention;
+use crate::raft::inbox::ApplyProgress;
 use crate::raft::storage::{DiskError, LogStore, LogView};
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@
 //! transfers leadership. A leader that cannot write its log stops sending messages instead, and is
 //! replaced after an election timeout.
 
-use super::inbox::{ApplyProgress, Restriction};
+use crate::raft::inbox::{ApplyProgress, Restriction};
 use crate::storage::{ProposeError, files};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -15,18 +15,17 @@
 mod compaction;
 mod disk_space;
 mod election;
-pub(super) mod inbox;
 mod leadership;
 mod read_index;
 mod rollback;
 pub(super) mod start;
-pub(super) mod watchdog;
 
 use super::apply::{Applier, ApplyEntry, ApplyQueue, InstallOutcome, StateMachine, Task};
 use super::config::{Config, CorruptionCheck, INFLIGHT_MAX, Retention};
 use super::convert::{self, ChangeKind};
 use super::error::{Fatal, RaftError};
 use super::handle::{Handle, Leadership, MemberView, Shared, Status};
+use super::inbox::{ApplyProgress, InboxBatch, Request, WakeOn};
 use super::logging::{self, LogRateLimiter};
 use super::membership::Members;
 use super::membership::conf_change::{Change, ChangeError, ConfChanges};
@@ -34,6 +33,7 @@ use super::membership::learners::{self, LEARNER_INFLIGHT_MAX, Learners};
 use super::metrics::{LEADER_CHANGES, LOG_REPAIRS, LOG_WRITE_LATENCY};
 use super::storage::{DISK_FULL_RETRY_INTERVAL, DiskError, LogStore, LogView};
 use super::transport::Outbox;
+use super::watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
 use crate::api::types::RaftMember;
 use crate::storage::crypto::seal::DekRing;
 use crate::storage::metrics::observe;
@@ -42,7 +42,6 @@ use compaction::{Compactor, PeerLimits};
 use crossbeam_channel::{Receiver, TryRecvError};
 use disk_space::DiskSpace;
 use election::ElectionTimer;
-use inbox::{ApplyProgress, InboxBatch, Request, WakeOn};
 use leadership::{Effect, LeaderState, LeaderTransfer, TransferReply};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, RawNode, Ready, SnapshotStatus, StateRole};
@@ -50,7 +49,6 @@ use read_index::ReadIndex;
 use rollback::RollbackGuard;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use watchdog::{ApplyWatchdog, TRANSFER_BACKOFF};
 
 /// Proposals stay in the inbox while this many bytes are uncommitted.
 const UNCOMMITTED_BYTES_MAX: usize = 16 * 1024 * 1024;

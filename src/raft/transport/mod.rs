@@ -10,6 +10,7 @@
 //!
 //! Addresses come from the committed configuration and from the [`handshake`].
 
+pub(super) mod admission;
 pub mod handshake;
 mod peer;
 mod resumable;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::admission::{MembershipService, NodeExists, unknown_status};
 use super::handshake::{self, Capabilities, Hello, PeerDirectory, Rejection};
 use super::resumable::{self, PartialSnapshot, ReceiveSlot};
 use super::snapshot::{self, ChunkAssembler, ChunkError};
@@ -37,12 +38,11 @@ use crate::raft::convert::{self, ConvertError};
 use crate::raft::error::RaftError;
 use crate::raft::handle::Handle;
 use crate::raft::membership::Members;
-use crate::raft::membership::service::{MembershipService, NodeExists, unknown_status};
 use crate::runtime::blocking;
 use crate::storage::snapshot::{Incoming, SnapshotError, Spool};
 
+pub use super::admission::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 pub use super::unary::MESSAGE_BYTES_MAX;
-pub use crate::raft::membership::service::{DialBack, METADATA_NO_RETRY, SecureDialBack};
 
 /// The most multi-chunk messages that are assembled concurrently.
 const ASSEMBLIES_MAX: usize = 4;

@@ -16,15 +16,16 @@ use crate::api::types::RaftMember;
 use crate::raft::apply::{Applier, ApplyStep};
 use crate::raft::convert::{self, ChangeKind};
 use crate::raft::error::Fatal;
+use crate::raft::inbox;
 use crate::raft::membership::bootstrap::initial_log;
 use crate::raft::membership::conf_change::Change;
 use crate::raft::membership::recovery::fork_entries;
-use crate::raft::membership::service::{JoinPlan, plan_join};
 use crate::raft::membership::start_mode::{
     self, JoinTarget, LocalLog, PeerReport, RaftData, Request, StartError, StartFacts, StartMode,
 };
-use crate::raft::node::{Applied, Node, inbox};
+use crate::raft::node::{Applied, Node};
 use crate::raft::storage::LogView;
+use crate::raft::transport::admission::{JoinPlan, plan_join};
 use crate::raft::transport::handshake::{PeerDirectory, Rejection};
 use crate::raft::{Config, Handle, Outbox, QuorumStatus};
 use crate::storage::quarantine::COPIES_MAX;

@@ -15,8 +15,7 @@ use futures::future::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::Members;
-use super::bootstrap::new_raft_id;
+use super::handshake::{self, Capabilities, Hello, Rejection};
 use crate::api::types::raft_membership_server::RaftMembership;
 use crate::api::types::{JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, RaftMember};
 use crate::identity::tls::connect::connect_manager;
@@ -24,7 +23,8 @@ use crate::identity::{Caller, SecurityConfig};
 use crate::raft::convert::ChangeKind;
 use crate::raft::error::RaftError;
 use crate::raft::handle::{Handle, MemberView};
-use crate::raft::transport::handshake::{self, Capabilities, Hello, Rejection};
+use crate::raft::membership::Members;
+use crate::raft::membership::bootstrap::new_raft_id;
 
 /// The metadata key that marks a rejection as permanent.
 pub const METADATA_NO_RETRY: &str = "swarm-no-retry";

@@ -17,7 +17,7 @@ const POLLS_PER_ITERATION_MAX: u32 = 3;
 /// another thread, or agents would stay connected to this manager while the new leader marks their
 /// nodes down.
 #[derive(Default)]
-pub(in crate::raft) struct StallDetector {
+pub(super) struct StallDetector {
     polls_since_iteration: u32,
     resigned: bool,
 }
