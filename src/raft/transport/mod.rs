@@ -38,6 +38,9 @@ use peer::Peer;
 
 /// The shortest interval between switches of a failing link to another address; see `reroute`.
 const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
+/// The limit on concurrent outgoing snapshots, as in etcd. It exceeds any practical group size,
+/// because a transfer to a dead peer lasts for a minute and must not delay the others.
+const SNAPSHOTS_MAX: usize = 16;
 
 /// The transport of one member: an [`Outbox`] for its raft thread.
 pub struct Transport {
@@ -138,7 +141,7 @@ impl Transport {
             security,
             runtime: tokio::runtime::Handle::current(),
             store,
-            snapshot_permits: Arc::new(Semaphore::new(peer::SNAPSHOTS_MAX)),
+            snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             member: OnceLock::new(),
             reachable: Mutex::default(),
             capabilities: Mutex::default(),

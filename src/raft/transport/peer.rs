@@ -41,8 +41,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for flushing messages to a removed member.
 const RETIRE_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// The limit on concurrent outgoing snapshots. Each reads the whole store.
-pub const SNAPSHOTS_MAX: usize = 2;
 
 /// A handle to a peer's task, which stops when this is dropped.
 pub struct Peer {

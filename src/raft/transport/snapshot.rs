@@ -42,7 +42,7 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 pub async fn send(shared: Arc<Shared>, raft_id: u64, addr: String, message: raftpb::Message) {
     let id = format!("{raft_id:x}");
     let Ok(_permit) = shared.snapshot_permits.clone().try_acquire_owned() else {
-        tracing::debug!(raft_id = id, "too many snapshots in flight");
+        tracing::warn!(raft_id = id, "too many snapshots in flight");
         tokio::time::sleep(FAILURE_BACKOFF).await;
         return shared.report_snapshot(raft_id, false);
     };
