@@ -318,6 +318,45 @@ async fn unreachable_candidate_gets_no_vote() {
     assert_eq!(outbox.0.wait("a vote", responses), [(3, false)]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unlisted_candidate_needs_no_dial_back() {
+    let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(3)]);
+    let log = MemLog::new(hard_state, entries);
+    let outbox = RecordingOutbox(Watched::new(Vec::new()));
+    let machine = RecordingMachine::default();
+    let server = serve_member(TestMember::start_as(
+        1,
+        log,
+        machine,
+        Box::new(outbox.clone()),
+    ))
+    .await;
+    let hello = handshake::Hello {
+        epoch: 0,
+        raft_id: 2,
+        // `FakeDialBack` fails on port 1.
+        addr: "10.0.0.2:1".into(),
+    };
+    let mut client = RaftClient::new(server.channel.clone());
+    for (request, response) in [
+        (MessageType::MsgPreVote, MessageType::MsgPreVoteResp),
+        (MessageType::MsgVote, MessageType::MsgVoteResp),
+    ] {
+        let message = Some(Message {
+            index: Some(1000),
+            log_term: Some(99),
+            ..message(request, 2)
+        });
+        let request = hello.request(ProcessRaftMessageRequest { message });
+        client.process_raft_message(request).await.unwrap();
+        outbox.0.wait("a granted vote", |sent| {
+            sent.iter()
+                .position(|one| one.r#type() == response && !one.reject())
+        });
+    }
+    server.node.member.stop().await.unwrap();
+}
+
 #[test]
 fn rolled_back_member_votes_only_for_a_candidate_that_has_its_lost_entries() {
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);

@@ -212,9 +212,10 @@ impl RaftRpc {
             tracing::debug!(from = format!("{from:x}"), reason, "raft message dropped");
             return Ok(());
         }
-        let vote = is_vote_request(&message);
         match convert::message_from_wire(message) {
-            Ok(message) if vote => self.step_vote(&members, message),
+            Ok(message) if message.msg_type == eraftpb::MessageType::MsgRequestVote => {
+                self.step_vote(&members, message)
+            }
             Ok(message) => self.member.step(message),
             // SwarmKit also accepts and ignores this.
             Err(ConvertError::NoSnapshot) => tracing::debug!("empty raft snapshot dropped"),
@@ -226,16 +227,17 @@ impl RaftRpc {
     /// Passes a vote request to raft-rs once the candidate is known to be reachable. A candidate
     /// that can only send could disrupt the group but not lead it. Without recent contact, the
     /// candidate is dialed in the background.
+    ///
+    /// Contact is tracked only for listed members, so others are exempt: on a slow link their
+    /// dial-back would time out in every election. A pre-vote needs no check either, because it
+    /// changes no term and succeeds only if the responses arrive.
     fn step_vote(&self, members: &Members, message: eraftpb::Message) {
-        if self.member.is_reachable(message.from) {
+        let listed = members.member(message.from);
+        let Some(candidate) = listed.filter(|_| !self.member.is_reachable(message.from)) else {
             return self.member.step(message);
-        }
-        let listed = members
-            .member(message.from)
-            .map(|member| member.addr.clone());
-        let Some(addr) = self.directory.announced_addr(message.from).or(listed) else {
-            return;
         };
+        let announced = self.directory.announced_addr(message.from);
+        let addr = announced.unwrap_or_else(|| candidate.addr.clone());
         let Ok(permit) = self.dial_back_permits.clone().try_acquire_owned() else {
             return tracing::debug!("vote request dropped: too many dial-backs in flight");
         };
