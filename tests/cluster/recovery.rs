@@ -626,6 +626,8 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
         node.restart_manager();
     }
     wait_converged(&nodes);
+    // Read the term first, so that any later change of leader raises it.
+    let term = status(&nodes[0])["term"].as_u64().unwrap();
     let leader = &nodes[leader_of(&nodes)];
     let files = std::fs::read_dir(leader.state_dir().join("raft/db/1")).unwrap();
     let table = files
@@ -641,6 +643,12 @@ fn leader_with_a_corrupt_sst_file_reports_it_and_transfers_leadership() {
             wait_status(node, "database is corrupt");
         }
     }
+    wait_for("another election is held", 2 * TIMEOUT, || {
+        let status = status(leader);
+        (status["term"].as_u64() > Some(term))
+            .then_some(())
+            .ok_or(status.to_string())
+    });
     // A transfer that times out is repeated after a minute.
     wait_for("reads succeed", 2 * TIMEOUT, || {
         stdout(leader.ctl_output(&["config", "ls"]))

@@ -856,19 +856,26 @@ impl<L: LogStore> Node<L> {
         self.transfer.finish(&result, drained);
     }
 
-    /// Returns the reachable voter with the longest log; a Docker Engine only as a last resort.
+    /// Returns the reachable voter with the longest log. A Docker Engine ranks below the others,
+    /// and a voter that reports a disk fault ranks last.
     fn transferee(&self) -> Result<u64, RaftError> {
         if !self.is_leader() {
             return Err(RaftError::LostLeadership);
         }
         let raft = &self.raw.raft;
         let matched = |id| raft.prs().get(id).map(|progress| progress.matched);
+        let is_healthy = |id| {
+            self.outbox
+                .capabilities(id)
+                .is_none_or(|peer| peer.fault.is_empty())
+        };
         self.members
             .voters()
             .filter(|id| *id != raft.id && self.outbox.is_reachable(*id) != Some(false))
             // Ties break differently in each term, so that no voter is skipped forever.
             .max_by_key(|id| {
                 (
+                    is_healthy(*id),
                     !self.outbox.is_engine(*id),
                     matched(*id),
                     id.wrapping_mul(raft.term | 1),

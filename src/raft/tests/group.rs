@@ -8,6 +8,7 @@ use super::*;
 use crate::api::raftpb;
 use crate::raft::config::Retention;
 use crate::raft::convert;
+use crate::raft::transport::handshake::Capabilities;
 
 /// Carries messages between members, as bytes, and can cut members off.
 #[derive(Clone, Default)]
@@ -16,9 +17,20 @@ struct Network {
     isolated: Arc<Mutex<BTreeSet<u64>>>,
     /// Directed links `(from, to)` that drop every message.
     cut_links: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// The members that report a disk fault.
+    faulty: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Outbox for Network {
+    fn capabilities(&self, raft_id: u64) -> Option<Arc<Capabilities>> {
+        self.faulty.lock().contains(&raft_id).then(|| {
+            Arc::new(Capabilities {
+                fault: "database is corrupt".into(),
+                ..Default::default()
+            })
+        })
+    }
+
     fn send(&mut self, messages: Vec<raftpb::Message>) {
         // Held throughout, so that no message is delivered after a test has cut its link.
         let (isolated, cut_links) = (self.isolated.lock(), self.cut_links.lock());
@@ -293,6 +305,21 @@ fn leader_low_on_disk_space_transfers_leadership() {
         "{calls:?}"
     );
     group.stop();
+}
+
+#[test]
+fn leadership_is_not_transferred_to_a_faulty_member() {
+    for (faulty, healthy) in [(2, 3), (3, 2)] {
+        // No election timeout expires during the test.
+        let group = Group::with_election_ticks(3, 3_000);
+        group.network.faulty.lock().insert(faulty);
+        let (leader, _) = group.elect_first();
+        // The call may time out on a busy machine, but the transfer continues.
+        let _ = block_on(leader.member.transfer_leadership());
+        let (next, _) = group.wait_for_leader(Some(1));
+        assert_eq!(next.member.raft_id(), healthy);
+        group.stop();
+    }
 }
 
 /// A linear congruential generator of reproducible random numbers.
