@@ -480,6 +480,34 @@ async fn allowed_engine_joins_as_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn leaderless_member_repeats_only_an_unchanged_engine_admission() {
+    for (node_id, addr, expected) in [
+        ("node2", "10.0.0.2:2377", Some(2)),
+        ("node2", "10.0.0.9:2377", None),
+        ("removed", "10.0.0.2:2377", None),
+    ] {
+        let engine = RaftMember {
+            node_id: node_id.into(),
+            ..raft_member(2)
+        };
+        let (hard_state, entries) = initial_log(&[raft_member(1), engine]);
+        let node = TestMember::start(MemLog::new(hard_state, entries), Default::default());
+        let has_applied = |found: &mut Recording| (found.applied >= 2).then_some(());
+        node.machine.0.wait("the members to be added", has_applied);
+        let server = serve_with(node, true).await;
+        let mut request = tonic::Request::new(JoinRequest { addr: addr.into() });
+        request
+            .metadata_mut()
+            .insert("by-node", node_id.parse().unwrap());
+        let mut membership = RaftMembershipClient::new(server.channel.clone());
+        let response = membership.join(request).await.ok();
+        let raft_id = response.map(|response| response.into_inner().raft_id);
+        assert_eq!(raft_id, expected, "{node_id} at {addr}");
+        server.node.member.stop().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn only_the_leader_changes_the_group() {
     let (hard_state, entries) = initial_log(&[raft_member(1), raft_member(2), raft_member(3)]);
     let log = MemLog::new(hard_state, entries);

@@ -343,8 +343,14 @@ impl MembershipService {
         request: &Request<JoinRequest>,
     ) -> Result<Response<JoinResponse>, Status> {
         let is_engine = self.allow_engine_managers && Hello::from_request(request)?.is_none();
-        match self.members_of(&Caller::of(request)?.node_id).pop() {
-            Some(engine) if is_engine && self.member.configuration().len() == 2 => {
+        let caller = Caller::of(request)?;
+        let addr = joiner_address(&request.get_ref().addr, caller.remote_addr)?;
+        let may_repeat = is_engine
+            && self.member.configuration().len() == 2
+            && (self.node_exists)(&caller.node_id);
+        match self.members_of(&caller.node_id).pop() {
+            // Only a leader could record another address.
+            Some(engine) if may_repeat && engine.addr == addr => {
                 Ok(self.join_response(engine.raft_id))
             }
             _ => Err(rejection(RaftError::LostLeadership)),
