@@ -375,8 +375,10 @@ struct JoinClient<'a> {
 }
 
 impl JoinClient<'_> {
-    fn marker(&self, name: &str) -> Option<String> {
-        self.log.as_ref()?.lock().marker(name).ok()?
+    fn marker(&self, name: &str) -> Result<Option<String>, LogError> {
+        self.log
+            .as_ref()
+            .map_or(Ok(None), |log| log.lock().marker(name))
     }
 
     /// Records that `members` do not include this node, before it asks to be added.
@@ -391,14 +393,14 @@ impl JoinClient<'_> {
 
     /// Returns the sole Engine that may have added this node; `None` once an admission is stored.
     fn sole_engine(&self) -> Option<RaftMember> {
-        let marker = self.marker(UNLISTED_MARKER)?;
+        let marker = self.marker(UNLISTED_MARKER).ok()??;
         let (raft_id, addr) = marker.split_once(':')?;
         let engine = RaftMember {
             raft_id: raft_id.parse().ok()?,
             addr: addr.to_owned(),
             ..RaftMember::default()
         };
-        self.marker(ADMITTED_MARKER).is_none().then_some(engine)
+        matches!(self.marker(ADMITTED_MARKER), Ok(None)).then_some(engine)
     }
 
     /// Waits for a vote request from a sole Engine that added this node and then lost its quorum.
@@ -462,7 +464,9 @@ impl JoinClient<'_> {
         if may_have_engines && self.hello.is_none() {
             let members = list_members(channel.clone()).await.map_err(refused)?;
             let own_id = own_raft_id(self.security, &members);
-            listed_id = own_id.filter(|_| self.marker(UNLISTED_MARKER).is_none());
+            if self.marker(UNLISTED_MARKER)?.is_none() {
+                listed_id = own_id;
+            }
             // An Engine leader admits any node with a manager certificate, and would keep it as a
             // voter after it has become a worker.
             let can_reuse_id = own_id.is_some_and(|id| self.id_policy.accepts(id, listed_id));
