@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use crate::api::types::{Node, NodeRole};
 use crate::raft::transport::handshake::PeerDirectory;
 use crate::raft::{Handle, Leadership, QuorumStatus};
 use crate::services::bootstrap::default_cluster;
-use crate::services::control::Member;
+use crate::services::members::{Member, check_removal};
 use crate::services::server::proxy::Group;
 use crate::storage::Store;
 
@@ -16,12 +17,13 @@ pub const SPLIT_BRAIN_PREFIX: &str = "split brain";
 /// The end of the warning about an unreachable manager in an autolocked cluster.
 pub const MAYBE_LOCKED_SUFFIX: &str = "unreachable, and may be locked; run `swarmctl unlock` there";
 
-/// A view of the raft group that warns of a split brain and of faulty or locked managers.
+/// A view of the raft group that warns of a split brain, faulty or locked managers and deferred
+/// demotions.
 #[derive(Clone)]
 pub struct Diagnostics {
     /// The local member.
     pub member: Handle,
-    /// The local store, for the autolock setting.
+    /// The local store, for the autolock setting and the desired roles.
     pub store: Store,
     /// The handshake results of other managers, which reveal a split brain.
     pub directory: Arc<PeerDirectory>,
@@ -35,6 +37,26 @@ impl Diagnostics {
         let cluster = self.store.view(default_cluster).ok()??;
         Some(cluster.spec().encryption_config().auto_lock_managers)
     }
+}
+
+/// Describes the demotions that wait because the remaining managers would have no quorum.
+fn deferred_demotions(store: &Store, members: &[Member]) -> Vec<String> {
+    // Without a leader, the lost quorum is the problem to report.
+    if !members.iter().any(|member| member.leader) {
+        return Vec::new();
+    }
+    let describe = |member: &Member| {
+        let shortage = check_removal(members, member.raft_id).err()?;
+        let node = store.view(|tx| tx.get::<Node>(&member.node_id)).ok()??;
+        (node.spec().desired_role() == NodeRole::Worker).then(|| {
+            format!(
+                "demotion of manager {0} is deferred: {shortage}; start or demote the \
+                 unreachable managers, or cancel with `swarmctl node promote {0}`",
+                member.node_id
+            )
+        })
+    };
+    members.iter().filter_map(describe).collect()
 }
 
 impl Group for Diagnostics {
@@ -98,6 +120,45 @@ impl Group for Diagnostics {
                  for good, stop this one, run `{rearm}` and start it again"
             ));
         }
+        let members = self.members().unwrap_or_default();
+        warnings.extend(deferred_demotions(&self.store, &members));
         warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Tx;
+    use crate::storage::testutil::TestStore;
+
+    #[tokio::test]
+    async fn demotion_is_reported_while_it_would_cost_the_quorum() {
+        let store = TestStore::new();
+        for (id, role) in [("m1", NodeRole::Manager), ("m2", NodeRole::Worker)] {
+            let mut node = Node {
+                id: id.into(),
+                ..Default::default()
+            };
+            node.spec.get_or_insert_default().set_desired_role(role);
+            store.update(|tx: &mut Tx| tx.create(node)).await.unwrap();
+        }
+        let mut members = [1, 2, 3].map(|raft_id| Member {
+            raft_id,
+            node_id: format!("m{raft_id}"),
+            addr: String::new(),
+            leader: raft_id == 1,
+            reachable: true,
+            learner: false,
+        });
+        assert!(deferred_demotions(&store, &members).is_empty());
+
+        members[2].reachable = false;
+        let warnings = deferred_demotions(&store, &members);
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].starts_with("demotion of manager m2 is deferred"));
+
+        members[0].leader = false;
+        assert!(deferred_demotions(&store, &members).is_empty());
     }
 }
