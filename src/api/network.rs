@@ -8,7 +8,7 @@ use prost_types::Any;
 
 use super::admin::NetworkStatus;
 use super::types::port_config::PublishMode;
-use super::types::{EndpointSpec, Network, PortConfig};
+use super::types::{EndpointSpec, Network, PortConfig, Service};
 use super::validate::Invalid;
 
 /// Name of the ingress network of a new cluster.
@@ -149,6 +149,28 @@ pub fn is_allocated(network: &Network) -> bool {
 /// Returns whether the port is published through the routing mesh.
 pub fn is_ingress_port(port: &PortConfig) -> bool {
     port.publish_mode == PublishMode::Ingress as i32
+}
+
+/// Returns the requested and allocated ports of a service.
+pub(crate) fn published_ports(service: &Service) -> impl Iterator<Item = &PortConfig> {
+    let requested = service.spec().endpoint().ports.iter();
+    requested
+        .chain(&service.endpoint().ports)
+        .filter(|port| port.published_port != 0)
+}
+
+/// Returns a port of `service` that conflicts with one of `ports`. Two host-mode ports do not
+/// conflict, because the scheduler keeps their tasks on different nodes.
+pub(crate) fn find_port_conflict<'a>(
+    ports: &[PortConfig],
+    service: &'a Service,
+) -> Option<&'a PortConfig> {
+    ports.iter().find_map(|port| {
+        published_ports(service).find(|other| {
+            (port.protocol, port.published_port) == (other.protocol, other.published_port)
+                && (is_ingress_port(port) || is_ingress_port(other))
+        })
+    })
 }
 
 /// Returns whether the endpoint publishes a port through the routing mesh.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::api::network::is_ingress_port;
+use crate::api::network::{find_port_conflict, is_ingress_port, published_ports};
 use crate::api::types::{PortConfig, Service};
 use crate::services::control::error::{ControlError, ControlResult};
 use crate::storage::{By, Change, Interest, Store, StoreError, Subscription, Table, Tx};
@@ -164,12 +164,8 @@ impl PortClaim {
             let Some(candidate) = tx.get::<Service>(&candidate)? else {
                 continue;
             };
-            for port in &self.ports {
-                if let Some(conflict) =
-                    published_ports(&candidate).find(|other| conflicts(port, other))
-                {
-                    return Err(in_use_error(conflict, &candidate));
-                }
+            if let Some(conflict) = find_port_conflict(&self.ports, &candidate) {
+                return Err(in_use_error(conflict, &candidate));
             }
         }
         Ok(())
@@ -224,18 +220,6 @@ fn conflicting_keys(port: &PortConfig) -> impl Iterator<Item = PortKey> + use<> 
     let (protocol, number, is_ingress) = key(port);
     let host = is_ingress.then_some((protocol, number, false));
     [(protocol, number, true)].into_iter().chain(host)
-}
-
-fn conflicts(port: &PortConfig, other: &PortConfig) -> bool {
-    conflicting_keys(port).any(|candidate| candidate == key(other))
-}
-
-/// Returns the requested and allocated ports of a service.
-fn published_ports(service: &Service) -> impl Iterator<Item = &PortConfig> {
-    let requested = service.spec().endpoint().ports.iter();
-    requested
-        .chain(&service.endpoint().ports)
-        .filter(|port| port.published_port != 0)
 }
 
 fn in_use_error(port: &PortConfig, service: &Service) -> ControlError {

@@ -399,10 +399,9 @@ fn write_status(
     change: &StatusChange,
     factory: &TaskFactory,
 ) -> Result<(), StoreError> {
-    let mut service = before.clone();
-    if !change.apply(&mut service, factory.now) {
+    let Some(mut service) = change.apply(tx, before, factory.now)? else {
         return Ok(());
-    }
+    };
     if *change == StatusChange::Begin {
         return tx.update(service).map(drop);
     }

@@ -6,8 +6,10 @@
 use prost_types::Timestamp;
 
 use super::policy;
+use crate::api::network::find_port_conflict;
 use crate::api::types::update_status::UpdateState;
 use crate::api::types::{Service, UpdateStatus};
+use crate::storage::{By, StoreError, Tx};
 
 /// A transition of the update status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +23,7 @@ pub enum StatusChange {
     Pause {
         task_id: String,
     },
-    /// Go back to the previous spec, because this task failed. Pause if there is none.
+    /// Go back to the previous spec, because this task failed. Pause if that is impossible.
     RollBack {
         task_id: String,
     },
@@ -46,27 +48,29 @@ impl StatusChange {
         }
     }
 
-    /// Applies the transition. Returns `false` if nothing changed.
-    pub fn apply(&self, service: &mut Service, now: Timestamp) -> bool {
-        if *self == StatusChange::Begin {
-            let had_no_status = service.update_status.is_none();
-            service.update_status.get_or_insert_with(|| UpdateStatus {
-                state: UpdateState::Updating as i32,
-                message: "update in progress".to_owned(),
-                started_at: Some(now),
-                ..UpdateStatus::default()
-            });
-            return had_no_status;
-        }
-        if policy::is_paused(service) {
-            return false;
-        }
-        let rolling_back = policy::is_rolling_back(service);
-        let Some(status) = &mut service.update_status else {
-            return false;
+    /// Returns the service after the transition, or `None` if the transition does not apply.
+    pub fn apply(
+        &self,
+        tx: &Tx,
+        before: &Service,
+        now: Timestamp,
+    ) -> Result<Option<Service>, StoreError> {
+        let applies = match self {
+            StatusChange::Begin => before.update_status.is_none(),
+            _ => before.update_status.is_some() && !policy::is_paused(before),
         };
+        if !applies {
+            return Ok(None);
+        }
+        let rolling_back = policy::is_rolling_back(before);
+        let mut service = before.clone();
+        let status = service.update_status.get_or_insert_default();
         match self {
-            StatusChange::Begin => return false,
+            StatusChange::Begin => {
+                status.state = UpdateState::Updating as i32;
+                status.message = "update in progress".to_owned();
+                status.started_at = Some(now);
+            }
             StatusChange::Complete { failures } => {
                 let (state, message) = if rolling_back {
                     (UpdateState::RollbackCompleted, "rollback completed")
@@ -92,22 +96,38 @@ impl StatusChange {
             StatusChange::PauseRollback { task_id } => {
                 pause(status, true, &failure_message("rollback paused", task_id));
             }
-            StatusChange::RollBack { task_id } if service.previous_spec.is_none() => {
-                let reason = failure_message("update paused", task_id);
-                let message = format!(
-                    "{reason}; cannot roll back service because no previous spec is available"
-                );
-                pause(status, rolling_back, &message);
-            }
             StatusChange::RollBack { task_id } => {
-                status.state = UpdateState::RollbackStarted as i32;
-                status.message = failure_message("update rolled back", task_id);
-                service.spec = service.previous_spec.take();
-                service.spec_version = service.previous_spec_version.take();
+                if let Some(reason) = rollback_blocker(tx, before)? {
+                    let failure = failure_message("update paused", task_id);
+                    let message = format!("{failure}; cannot roll back service because {reason}");
+                    pause(status, rolling_back, &message);
+                } else {
+                    status.state = UpdateState::RollbackStarted as i32;
+                    status.message = failure_message("update rolled back", task_id);
+                    service.spec = service.previous_spec.take();
+                    service.spec_version = service.previous_spec_version.take();
+                }
             }
         }
-        true
+        Ok(Some(service))
     }
+}
+
+/// Returns the reason why the previous spec cannot be restored, if there is one.
+fn rollback_blocker(tx: &Tx, service: &Service) -> Result<Option<String>, StoreError> {
+    let Some(previous) = &service.previous_spec else {
+        return Ok(Some("no previous spec is available".to_owned()));
+    };
+    if previous.endpoint == service.spec().endpoint {
+        return Ok(None);
+    }
+    let services = tx.find::<Service>(By::All)?;
+    let mut others = services.iter().filter(|other| other.id != service.id);
+    Ok(others.find_map(|other| {
+        let port = find_port_conflict(&previous.endpoint().ports, other)?.published_port;
+        let owner = &other.spec().annotations().name;
+        Some(format!("port {port} is in use by service {owner}"))
+    }))
 }
 
 fn failure_message(what: &str, task_id: &str) -> String {
