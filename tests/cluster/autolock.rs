@@ -462,3 +462,16 @@ async fn crash_during_unlock_key_rotation() {
         old = new;
     }
 }
+
+#[test]
+fn update_prints_both_a_new_unlock_key_and_new_tokens() {
+    let node = Swarmd::start(NO_EXECUTOR);
+    let update = |flag| ["cluster", "update", "--rotate-join-token=worker", flag];
+    let text = node.ctl(&update("--autolock"));
+    assert!(text.starts_with("Unlock key: "), "{text}");
+    assert!(text.contains(&node.token("worker")), "{text}");
+
+    let json = node.ctl_json(&update("--rotate-unlock-key"));
+    assert_eq!(json["unlockKey"], *fetch_unlock_key(&node, &[]).text());
+    assert_eq!(json["worker"], node.token("worker"));
+}

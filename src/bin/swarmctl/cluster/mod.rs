@@ -9,6 +9,7 @@ pub(super) mod unlock;
 use std::collections::BTreeMap;
 
 use clap::{Subcommand, ValueEnum};
+use serde_json::{Value, json};
 
 use crate::Context;
 use crate::resolve::{self, cluster_name, version};
@@ -488,9 +489,7 @@ async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
     let cluster = resolve::cluster(context, "default").await?;
     let tokens = cluster.root_ca().join_tokens();
     if context.format == Format::Json {
-        let json = serde_json::json!({ "worker": tokens.worker, "manager": tokens.manager });
-        print_json(&json)?;
-        return Ok(());
+        return Ok(print_json(&add_tokens(json!({}), tokens))?);
     }
     let status = context.status().await?;
     let address = status
@@ -503,6 +502,13 @@ async fn print_tokens(context: &mut Context) -> anyhow::Result<()> {
         tokens.worker, tokens.manager, tokens.worker
     ))?;
     Ok(())
+}
+
+/// Adds the join tokens to a JSON object.
+fn add_tokens(mut object: Value, tokens: &JoinTokens) -> Value {
+    object["worker"] = json!(tokens.worker);
+    object["manager"] = json!(tokens.manager);
+    object
 }
 
 async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> {
@@ -572,13 +578,30 @@ async fn update(context: &mut Context, args: &UpdateArgs) -> anyhow::Result<()> 
         spec: Some(spec),
         rotation: Some(rotation),
     };
-    context.control.update_cluster(request).await?;
+    let response = context.control.update_cluster(request).await?;
+    let updated = response.into_inner().cluster.unwrap_or_default();
+    print_update(context, args, &updated).await
+}
+
+/// Prints the credentials that an update has changed, or else the cluster's ID.
+async fn print_update(
+    context: &mut Context,
+    args: &UpdateArgs,
+    cluster: &Cluster,
+) -> anyhow::Result<()> {
+    let has_new_key = args.autolock.is_some() || args.rotate_unlock_key;
+    if has_new_key {
+        // The key comes first: if a later request failed, a restart could lock the operator out.
+        let key = unlock::fetch_key(context).await?;
+        if args.rotate_join_token.is_some() && context.format == Format::Json {
+            let tokens = cluster.root_ca().join_tokens();
+            return Ok(print_json(&add_tokens(unlock::key_json(key), tokens))?);
+        }
+        unlock::print_key(context.format, key)?;
+    }
     if args.rotate_join_token.is_some() {
         print_tokens(context).await?;
-    }
-    if args.autolock.is_some() || args.rotate_unlock_key {
-        unlock::print_key(context, false).await?;
-    } else if !rotates {
+    } else if !has_new_key {
         print_text(&format!("{}\n", cluster.id))?;
     }
     Ok(())

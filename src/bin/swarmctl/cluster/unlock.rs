@@ -86,35 +86,40 @@ pub async fn unlock_key(context: &mut Context, args: &UnlockKeyArgs) -> anyhow::
         };
         context.control.update_cluster(request).await?;
     }
-    print_key(context, args.quiet).await
+    match fetch_key(context).await? {
+        Some(key) if args.quiet && context.format == Format::Table => {
+            print_text(&Zeroizing::new(format!("{}\n", *key)))?
+        }
+        key => print_key(context.format, key)?,
+    }
+    Ok(())
+}
+
+/// Returns the unlock key as text, or `None` if autolock is off.
+pub async fn fetch_key(context: &mut Context) -> anyhow::Result<Option<Zeroizing<String>>> {
+    let response = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
+    let bytes = Zeroizing::new(response.into_inner().unlock_key);
+    Ok(UnlockKey::from_bytes(&bytes).map(|key| key.text()))
+}
+
+pub fn key_json(key: Option<Zeroizing<String>>) -> serde_json::Value {
+    serde_json::json!({ "locked": key.is_some(), "unlockKey": key.as_deref() })
 }
 
 /// Prints the unlock key, or that there is none.
-pub async fn print_key(context: &mut Context, quiet: bool) -> anyhow::Result<()> {
-    let response = context.ca.get_unlock_key(GetUnlockKeyRequest {}).await?;
-    let bytes = Zeroizing::new(response.into_inner().unlock_key);
-    let text = UnlockKey::from_bytes(&bytes).map(|key| key.text());
-    if context.format == Format::Json {
-        let key = text.as_ref().map(|text| text.as_str());
-        print_json(&serde_json::json!({ "locked": key.is_some(), "unlockKey": key }))?;
-        return Ok(());
+pub fn print_key(format: Format, key: Option<Zeroizing<String>>) -> std::io::Result<()> {
+    if format == Format::Json {
+        return print_json(&key_json(key));
     }
-    let Some(text) = text else {
-        return Ok(print_text(
-            "The managers are not locked: they start without an unlock key.\n",
-        )?);
+    let Some(key) = key else {
+        return print_text("The managers are not locked: they start without an unlock key.\n");
     };
-    let text = Zeroizing::new(if quiet {
-        format!("{}\n", text.as_str())
-    } else {
-        format!(
-            "Unlock key: {}\n\nStore it outside the cluster. A restarted manager needs it, \
-             through `swarmctl unlock`\nor --unlock-key-file. A manager that is down now \
-             still needs the previous key.\n",
-            text.as_str()
-        )
-    });
-    Ok(print_text(&text)?)
+    print_text(&Zeroizing::new(format!(
+        "Unlock key: {}\n\n\
+         Store it outside the cluster. A restarted manager needs it, through `swarmctl unlock`\n\
+         or --unlock-key-file. A manager that is down now still needs the previous key.\n",
+        *key
+    )))
 }
 
 /// Asks the leader to re-encrypt the root CA key with its passphrase.
