@@ -5,6 +5,7 @@ use crate::harness::members::{NO_EXECUTOR, id_of, leader_of, raft_ids};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
 use serde_json::Value;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use swarm_manager::api::roles::Role;
 use swarm_manager::api::types::control_client::ControlClient;
@@ -240,6 +241,19 @@ fn the_leader_and_a_stopped_manager_are_demoted() {
     wait_node_ready(&second, &third_id);
     wait_raft_data_gone(&third);
     wait_managers(&second, 2);
+}
+
+#[test]
+fn connected_manager_is_demoted_last() {
+    let mut managers = three_managers();
+    let leader = leader_of(&managers);
+    managers.swap(0, leader);
+    let [survivor, connected, other] = &managers;
+    let ids = [other, connected].map(id_of);
+    let output = connected.ctl(&["node", "demote", "--wait", "self", &ids[0]]);
+    assert_eq!(output.lines().collect::<Vec<_>>(), ids);
+    assert!(UnixStream::connect(connected.socket()).is_err());
+    wait_managers(survivor, 1);
 }
 
 fn promote_to_third_manager(manager: &Swarmd, node: &Swarmd, id: &str) {

@@ -140,6 +140,7 @@ enum Command {
 
 /// The clients and output options shared by all commands.
 pub struct Context {
+    pub socket: PathBuf,
     pub channel: Channel,
     pub control: ControlClient<Channel>,
     pub admin: AdminClient<Channel>,
@@ -269,6 +270,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
     let channel = connect::control_socket(&cli.socket).await?;
     let mut context = Context {
+        socket: cli.socket,
         channel: channel.clone(),
         control: ControlClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX),
         ca: CaClient::new(channel.clone()),

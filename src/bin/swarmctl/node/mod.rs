@@ -8,9 +8,10 @@ mod removed;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::ensure;
 use clap::{Subcommand, ValueEnum};
 use futures::TryStreamExt as _;
+use tokio::net::UnixStream;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
@@ -280,7 +281,7 @@ async fn list(context: &mut Context, args: &ListArgs, stale: bool) -> anyhow::Re
         );
     }
     let nodes = response.into_inner().try_concat().await?;
-    let connected_id = connected_node_id(context).await?;
+    let connected_id = context.status().await?.node_id;
     let mut rows: Vec<_> = nodes.iter().map(|node| row(node, &connected_id)).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     args.print(context, rows)?;
@@ -381,77 +382,87 @@ async fn set_roles(
     target: NodeRole,
     force: bool,
 ) -> anyhow::Result<()> {
-    // Read before any change, since a demoted manager closes its control socket.
-    let connected_id = connected_node_id(context).await?;
-    let mut before = Vec::new();
-    for node in &args.nodes {
-        before.push(resolve::node(context, node).await?);
-        let id = update_spec(context, node, force, |spec| spec.set_desired_role(target)).await?;
-        print_text(&format!("{id}\n"))?;
+    let mut nodes = Vec::new();
+    for reference in &args.nodes {
+        nodes.push(resolve::node(context, reference).await?);
     }
-    if args.wait {
-        let deadline = Instant::now() + args.timeout;
-        for (reference, node) in args.nodes.iter().zip(before) {
-            let (is_self, was_live_manager) = (node.id == connected_id, is_live_manager(&node));
-            wait_for_role(
-                context,
-                reference,
-                is_self,
-                was_live_manager,
-                target,
-                deadline,
-            )
+    // A demoted manager closes its control socket, so the connected one changes last.
+    let connected_id = context.status().await?.node_id;
+    let closes_socket = |node: &Node| node.id == connected_id && target == NodeRole::Worker;
+    let (last, first): (Vec<_>, Vec<_>) = nodes.into_iter().partition(closes_socket);
+    let deadline = Instant::now() + args.timeout;
+    for group in [first, last] {
+        for node in &group {
+            update_spec(context, &node.id, force, |spec| {
+                spec.set_desired_role(target)
+            })
             .await?;
+            print_text(&format!("{}\n", node.id))?;
+        }
+        for node in group.iter().filter(|_| args.wait) {
+            if closes_socket(node) {
+                wait_for_disconnect(context, deadline).await?;
+            } else {
+                let is_done = |current: &Node| {
+                    has_role(current, target) && !awaits_worker_certificate(node, current)
+                };
+                wait_for_role(context, &node.id, target, deadline, is_done).await?;
+            }
         }
     }
     Ok(())
 }
 
-/// Waits until a promoted node is a reachable raft member, or a demoted one has left the group. If
-/// the demoted node `was_live_manager` before the change and is still ready, also waits for its
-/// worker certificate, so that it can be promoted again. `is_self`: swarmctl is connected to it.
+/// Waits until the connected manager has stopped after its demotion.
+async fn wait_for_disconnect(context: &Context, deadline: Instant) -> anyhow::Result<()> {
+    while UnixStream::connect(&context.socket).await.is_ok() {
+        ensure!(
+            Instant::now() < deadline,
+            "this manager has not become a worker yet; see `swarmctl cluster status`"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Polls a node until its change to the `target` role `is_done`.
 async fn wait_for_role(
     context: &mut Context,
-    reference: &str,
-    is_self: bool,
-    was_live_manager: bool,
+    id: &str,
     target: NodeRole,
     deadline: Instant,
+    is_done: impl Fn(&Node) -> bool,
 ) -> anyhow::Result<()> {
     loop {
-        let node = match resolve::node(context, reference).await {
-            Ok(node) => node,
-            // A demoted manager closes its control socket.
-            Err(_) if is_self && target == NodeRole::Worker => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        let member = node.manager_status.as_ref();
-        let reached = node.role == target as i32
-            && match target {
-                NodeRole::Manager => member.is_some_and(|member| {
-                    member.reachability == raft_member_status::Reachability::Reachable as i32
-                }),
-                NodeRole::Worker => {
-                    let must_renew = was_live_manager && is_ready(&node);
-                    member.is_none() && (!must_renew || has_certificate_for(&node, target))
-                }
-            };
-        if reached {
+        let node = resolve::node(context, id).await?;
+        if is_done(&node) {
             return Ok(());
         }
-        if Instant::now() >= deadline {
-            bail!(
-                "node {reference} has not become a {} yet: {}; it keeps retrying, see its log",
-                target.as_str_name().to_lowercase(),
-                pending_step(&node, target)
-            );
-        }
+        ensure!(
+            Instant::now() < deadline,
+            "node {id} has not become a {} yet: {}; it keeps retrying, see its log",
+            target.as_str_name().to_lowercase(),
+            pending_step(&node, target)
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn connected_node_id(context: &mut Context) -> anyhow::Result<String> {
-    Ok(context.status().await?.node_id)
+/// Returns true once a promoted node is a reachable raft member, or a demoted one has left.
+fn has_role(node: &Node, role: NodeRole) -> bool {
+    node.role() == role
+        && match role {
+            NodeRole::Manager => is_reachable(node),
+            NodeRole::Worker => node.manager_status.is_none(),
+        }
+}
+
+/// Returns true if a live manager was demoted and lacks the worker certificate that it needs to be
+/// promoted again.
+fn awaits_worker_certificate(before: &Node, current: &Node) -> bool {
+    // Readiness alone is not enough: the dispatcher notices a crash later than raft does.
+    let is_live = is_reachable(before) && is_ready(before) && is_ready(current);
+    is_live && current.role() == NodeRole::Worker && !has_certificate_for(current, NodeRole::Worker)
 }
 
 /// Describes the step that a role change is waiting for.
@@ -475,12 +486,8 @@ fn is_ready(node: &Node) -> bool {
     node.status().state == node_status::State::Ready as i32
 }
 
-/// Returns true for a manager that is both ready and reachable. Readiness alone is not enough: the
-/// dispatcher notices a crash later than raft does.
-fn is_live_manager(node: &Node) -> bool {
-    let reachable = raft_member_status::Reachability::Reachable as i32;
-    let member = node.manager_status.as_ref();
-    is_ready(node) && member.is_some_and(|member| member.reachability == reachable)
+fn is_reachable(node: &Node) -> bool {
+    node.manager_status().reachability() == raft_member_status::Reachability::Reachable
 }
 
 /// Returns true if the node's latest certificate was issued for `role`.
@@ -540,22 +547,15 @@ pub async fn remove(
     for name in references {
         let node = resolve::node(context, name).await?;
         // Demote a manager first, except the connected one: demotion would close its socket.
-        if force && node.manager_status.is_some() && node.id != connected_node_id(context).await? {
+        if force && node.manager_status.is_some() && node.id != context.status().await?.node_id {
             let worker = NodeRole::Worker;
             update_spec(context, &node.id, false, |spec| {
                 spec.set_desired_role(worker)
             })
             .await?;
-            let (is_self, was_live_manager) = (false, false);
-            wait_for_role(
-                context,
-                &node.id,
-                is_self,
-                was_live_manager,
-                worker,
-                Instant::now() + DEMOTION_TIMEOUT,
-            )
-            .await?;
+            let deadline = Instant::now() + DEMOTION_TIMEOUT;
+            let is_done = |node: &Node| has_role(node, worker);
+            wait_for_role(context, &node.id, worker, deadline, is_done).await?;
         }
         let request = RemoveNodeRequest {
             node_id: node.id.clone(),
