@@ -64,8 +64,8 @@ pub struct Inventory {
     pub volumes: Vec<String>,
     /// Descriptions of the stored protobuf fields that `swarmd` does not know.
     pub unknown_fields: Vec<String>,
-    /// The IDs of all nodes whose certificates `swarmd` rejects.
-    pub removed_nodes: Vec<String>,
+    /// The IDs of all nodes whose certificates `swarmd` rejects; `None` if they were not listed.
+    pub removed_nodes: Option<Vec<String>>,
 }
 
 impl Inventory {
@@ -243,6 +243,14 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory.service_names(|service| publishes_port(service, ENGINE_PORT)),
         "Move them to another port.",
     );
+    // Not a risk, because an Engine usually leads when an interrupted revert is resumed.
+    let is_unchecked = inventory.removed_nodes.is_none();
+    findings.add(
+        Severity::Note,
+        "revoked certificates were not checked in cluster",
+        is_unchecked.then(|| inventory.cluster.id.clone()),
+        "Only a swarmd leader lists them. If over 10,000 nodes were removed, rotate the root CA.",
+    );
     let blacklisted = &inventory.cluster.blacklisted_certificates;
     findings.add(
         Severity::Risk,
@@ -250,6 +258,7 @@ fn check_to_engines(findings: &mut Findings, state: &State, inventory: &Inventor
         inventory
             .removed_nodes
             .iter()
+            .flatten()
             .filter(|id| !blacklisted.contains_key(*id))
             .cloned(),
         "Rotate the root CA, then pass --force.",

@@ -112,19 +112,22 @@ impl Client {
                 Direction::ToSwarmd => self.unknown_fields().await?,
                 Direction::ToEngines => Vec::new(),
             },
-            removed_nodes: self.removed_nodes().await?,
+            removed_nodes: match direction {
+                Direction::ToSwarmd => None,
+                Direction::ToEngines => self.removed_nodes().await?,
+            },
         })
     }
 
-    /// Lists the IDs of removed nodes, or none if an Engine serves the request or leads.
-    async fn removed_nodes(&self) -> anyhow::Result<Vec<String>> {
+    /// Lists the IDs of removed nodes, or returns `None` if an Engine serves the request or leads.
+    async fn removed_nodes(&self) -> anyhow::Result<Option<Vec<String>>> {
         let mut client =
             NodesClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let nodes = match client.list_removed_nodes(ListRemovedNodesRequest {}).await {
-            Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+            Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             response => response?.into_inner().nodes,
         };
-        Ok(nodes.into_iter().map(|node| node.node_id).collect())
+        Ok(Some(nodes.into_iter().map(|node| node.node_id).collect()))
     }
 
     /// Lists the protobuf fields in the cluster's objects that `swarmd` does not know. A `swarmd`

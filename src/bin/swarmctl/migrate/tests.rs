@@ -173,7 +173,8 @@ fn force_accepts_risks_but_not_blockers() {
 
 #[test]
 fn revert_needs_engines_with_a_free_port() {
-    let (mut state, inventory) = (mixed_group(), Inventory::default());
+    let (mut state, mut inventory) = (mixed_group(), Inventory::default());
+    inventory.removed_nodes = Some(Vec::new());
     // Give s1 the address of e1, with port 2377.
     node(&mut state, "s1").manager_status = node(&mut state, "e1").manager_status.clone();
     demote(node(&mut state, "e1"));
@@ -229,7 +230,7 @@ fn port_and_quorum_margin_are_checked_before_any_swarmd_joins() {
 #[test]
 fn revert_finds_revocations_that_engines_would_ignore() {
     let mut inventory = Inventory {
-        removed_nodes: vec!["listed".into(), "unlisted".into()],
+        removed_nodes: Some(vec!["listed".into(), "unlisted".into()]),
         ..Default::default()
     };
     // Engines know only the revocations in the cluster object.
@@ -238,5 +239,12 @@ fn revert_finds_revocations_that_engines_would_ignore() {
     assert_eq!(
         finding_summaries(ToEngines, &mixed_group(), &inventory),
         ["Risk: Engines would accept the certificates of removed nodes: unlisted"]
+    );
+
+    inventory.cluster.id = "c1".into();
+    inventory.removed_nodes = None;
+    assert_eq!(
+        finding_summaries(ToEngines, &mixed_group(), &inventory),
+        ["Note: revoked certificates were not checked in cluster: c1"]
     );
 }
