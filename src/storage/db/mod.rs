@@ -4,9 +4,12 @@
 //! nothing; a power loss reverts to an earlier consistent state, from which the raft log is
 //! replayed. Call [`Db::sync_wal`] before compacting the raft log.
 //!
-//! Automatic flushes are atomic, so even a corrupt manifest cannot leave one column family ahead of
-//! another. Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB
-//! compression is enabled only for indexes.
+//! Column families are flushed independently, so **every write must use the WAL**. Before RocksDB
+//! flushes a family, it syncs the WAL files with that data and records their sizes in its manifest.
+//! If such a file is later missing or corrupt, the database does not open.
+//!
+//! Callers seal values with [`Db::sealer`]; ciphertext does not compress, so RocksDB compression is
+//! enabled only for indexes.
 
 pub(super) mod active;
 mod error;
@@ -21,7 +24,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Cache, CompactOptions, DB, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
@@ -141,8 +143,6 @@ pub struct Db {
     /// The failure of a WAL append. RocksDB 7.8 aborts if that file is written or synced again, so
     /// the database must be reopened.
     wal_error: OnceLock<DbError>,
-    /// Held shared by writes, and exclusively by [`Db::flush`].
-    write_lock: RwLock<()>,
     /// The first corruption that a read has found.
     corruption: OnceLock<String>,
     sealer: Arc<Sealer>,
@@ -183,10 +183,6 @@ impl Drop for DirCleanup {
     }
 }
 
-/// Serializes manual flushes, compactions and checkpoints. RocksDB 7.8 aborts if two flushes with
-/// different reasons overlap.
-static FLUSH_LOCK: Mutex<()> = Mutex::new(());
-
 impl Db {
     /// Durably creates an empty database. `path` must be absent or an empty directory.
     pub fn create(path: &Path, ring: &DekRing, options: &DbOptions) -> Result<Db, DbError> {
@@ -217,7 +213,6 @@ impl Db {
             path: path.to_owned(),
             read_only: false,
             wal_error: OnceLock::new(),
-            write_lock: RwLock::new(()),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -305,7 +300,6 @@ impl Db {
             path: path.to_owned(),
             read_only,
             wal_error: OnceLock::new(),
-            write_lock: RwLock::new(()),
             corruption: OnceLock::new(),
             sealer: Arc::new(sealer),
             hasher: Arc::new(IndexHasher::new(&index_key)),
@@ -416,7 +410,6 @@ impl Db {
             ColumnFamily::Idx,
         ] {
             let handle = self.family(family)?;
-            let _guard = FLUSH_LOCK.lock();
             self.db
                 .compact_range_cf_opt(handle, None::<&[u8]>, None::<&[u8]>, &options);
         }
@@ -473,20 +466,10 @@ impl Db {
             .map_err(|error| rocksdb_error("sync", &self.path, error))
     }
 
-    /// Writes all unflushed changes of all families to SST files. Blocks writes meanwhile.
+    /// Writes all unflushed changes of all families to SST files.
     pub fn flush(&self) -> Result<(), DbError> {
-        // RocksDB 7.8 aborts if one family is flushed while an automatic flush of several is
-        // queued. Only writes queue those, so stop writes and flush all families together. The
-        // bindings have no call for that, but compacting the empty default family does it.
-        let _guards = (FLUSH_LOCK.lock(), self.write_lock.write());
-        self.check_wal()?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        self.db
-            .compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
-        // A compaction reports no errors, but these calls do. `meta` holds the applied index, so it
-        // goes last.
-        for family in ColumnFamily::ALL.into_iter().rev() {
+        for family in ColumnFamily::ALL {
+            self.check_wal()?;
             let handle = self.family(family)?;
             self.db
                 .flush_cf(handle)
@@ -497,7 +480,6 @@ impl Db {
 
     /// Creates a checkpoint in the new directory `target`, using hard links where possible.
     pub fn checkpoint(&self, target: &Path) -> Result<(), DbError> {
-        let _guard = FLUSH_LOCK.lock();
         self.check_wal()?;
         Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(target))
@@ -665,7 +647,6 @@ impl Changes<'_> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         fail::fail_point!("db::before_write");
-        let _guard = self.db.write_lock.read();
         self.db.check_wal()?;
         if let Err(error) = self.db.db.write_opt(self.batch, &options) {
             let in_wal = error.as_ref().contains(".log: ");

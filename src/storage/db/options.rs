@@ -18,7 +18,8 @@ pub struct DbOptions {
     pub write_buffer_bytes: usize,
     /// Block cache size, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// Size of RocksDB's WAL at which the memtables are flushed.
+    /// Size of RocksDB's WAL at which the memtables are flushed. A start replays up to this much,
+    /// and needs as much free disk space.
     pub wal_bytes: u64,
 }
 
@@ -27,7 +28,7 @@ impl Default for DbOptions {
         DbOptions {
             write_buffer_bytes: 64 << 20,
             block_cache_bytes: 64 << 20,
-            wal_bytes: 64 << 20,
+            wal_bytes: 16 << 20,
         }
     }
 }
@@ -49,7 +50,9 @@ pub(super) fn database_options(path: &Path, options: &DbOptions) -> Result<Optio
     db.set_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_wal_bytes_per_sync(WRITE_BACK_BYTES);
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    db.set_atomic_flush(true);
+    // The WAL keeps the families consistent. With atomic flushes, a RocksDB 7.8 with assertions
+    // aborts if a flush, compaction or checkpoint overlaps an automatic flush.
+    db.set_atomic_flush(false);
     db.set_max_background_jobs(2);
     db.set_max_open_files(256);
     // Child processes must not keep a dead manager's files open.

@@ -50,6 +50,117 @@ fn flush_succeeds_while_automatic_flushes_are_queued() {
     }
 }
 
+/// Writes `index` to every family in one batch.
+fn put_in_all_families(db: &Db, index: u8) {
+    let mut changes = db.changes();
+    for family in ColumnFamily::ALL {
+        changes.put(family, &[0, index], b"");
+    }
+    changes.commit().unwrap();
+}
+
+/// Returns the number of `put_in_all_families` batches, and asserts that all families agree.
+fn count_batches(db: Db) -> usize {
+    let view = Arc::new(db).view();
+    let found =
+        ColumnFamily::ALL.map(|family| keys(&mut view.rows_with_prefix(family, &[0]).unwrap()));
+    let expected: Vec<_> = (0..found[0].len())
+        .map(|index| vec![0, index as u8])
+        .collect();
+    assert!(found.iter().all(|keys| *keys == expected), "{found:?}");
+    expected.len()
+}
+
+#[test]
+fn checkpoints_are_consistent_during_writes_and_flushes() {
+    let temp = tempfile::tempdir().unwrap();
+    let options = DbOptions {
+        write_buffer_bytes: 8 << 20,
+        ..DbOptions::default()
+    };
+    let db = Db::create(&temp.path().join("db"), &ring(), &options).unwrap();
+    for round in 0..5 {
+        let copy = temp.path().join(round.to_string());
+        std::thread::scope(|scope| {
+            scope.spawn(|| db.checkpoint(&copy).unwrap());
+            scope.spawn(|| db.flush_and_compact().unwrap());
+            for index in round * 20..(round + 1) * 20 {
+                put_in_all_families(&db, index);
+                put(&db, ColumnFamily::Obj, b"filler", &[1; 256 << 10]);
+            }
+        });
+        let batches = count_batches(Db::open(&copy, &ring(), &options).unwrap());
+        assert!(batches >= usize::from(round) * 20);
+    }
+}
+
+#[test]
+fn families_agree_or_open_fails_after_a_partial_flush() {
+    let temp = tempfile::tempdir().unwrap();
+    let (path, options) = (temp.path().join("db"), DbOptions::default());
+    let db = Db::create(&path, &ring(), &options).unwrap();
+    db.flush().unwrap();
+    for index in 0..30 {
+        put_in_all_families(&db, index);
+        match index {
+            9 => db
+                .db
+                .flush_cf(db.family(ColumnFamily::Obj).unwrap())
+                .unwrap(),
+            19 => db
+                .db
+                .flush_cf(db.family(ColumnFamily::Meta).unwrap())
+                .unwrap(),
+            _ => {}
+        }
+    }
+    drop(db);
+    let mut files = files::children(&path).unwrap();
+    files.sort();
+    // Opens a copy in which `changed` has other content, or is missing.
+    let open_with = |changed: &Path, content: Option<&[u8]>| {
+        let copy = tempfile::tempdir().unwrap();
+        for file in &files {
+            let target = copy.path().join(file.file_name().unwrap());
+            if file != changed {
+                std::fs::copy(file, target).unwrap();
+            } else if let Some(content) = content {
+                std::fs::write(target, content).unwrap();
+            }
+        }
+        let db = Db::open(copy.path(), &ring(), &options);
+        db.map(count_batches).map_err(|error| error.kind())
+    };
+
+    let wals = Vec::from_iter(
+        files
+            .iter()
+            .filter(|file| file.extension() == Some("log".as_ref())),
+    );
+    assert_eq!(wals.len(), 3);
+    for wal in &wals {
+        let mut content = std::fs::read(wal).unwrap();
+        let middle = content.len() / 2;
+        content[middle] ^= 1;
+        let outcomes =
+            [None, Some(&content[..middle]), Some(&content)].map(|content| open_with(wal, content));
+        if *wal == wals[2] {
+            // Only the newest file is unsynced, and so can be affected by a power loss.
+            assert_eq!(outcomes, [Ok(20), Ok(25), Ok(25)]);
+        } else {
+            assert_eq!(outcomes, [Err(FailureKind::Corruption); 3]);
+        }
+    }
+
+    let current = std::fs::read_to_string(path.join("CURRENT")).unwrap();
+    let manifest = path.join(current.trim_end());
+    let content = std::fs::read(&manifest).unwrap();
+    for length in (0..content.len()).step_by(20) {
+        let outcome = open_with(&manifest, Some(&content[..length]));
+        assert!(matches!(outcome, Ok(30) | Err(_)), "{length}: {outcome:?}");
+    }
+}
+
 #[test]
 fn writes_and_safety_options_survive_reopen() {
     let temp = tempfile::tempdir().unwrap();
@@ -84,7 +195,7 @@ fn writes_and_safety_options_survive_reopen() {
     assert!(!options.is_empty());
     for text in options {
         assert!(text.contains("track_and_verify_wals_in_manifest=true"));
-        assert!(text.contains("atomic_flush=true") && text.contains("paranoid_checks=true"));
+        assert!(text.contains("atomic_flush=false") && text.contains("paranoid_checks=true"));
     }
 }
 
