@@ -347,13 +347,17 @@ impl Db {
         ))
     }
 
+    /// Records corruption that a read has found, so that the manager reports it and stops leading.
+    pub(super) fn record_corruption(&self, error: &impl fmt::Display) {
+        if self.corruption.set(error.to_string()).is_ok() && !self.read_only {
+            tracing::error!(%error, "database is corrupt");
+        }
+    }
+
     /// Wraps the error of a read, and records it if it shows corruption.
     fn read_error(&self, operation: &str, error: rocksdb::Error) -> DbError {
-        if FailureKind::of_rocksdb(&error) == FailureKind::Corruption
-            && self.corruption.set(error.to_string()).is_ok()
-            && !self.read_only
-        {
-            tracing::error!(%error, "database is corrupt");
+        if FailureKind::of_rocksdb(&error) == FailureKind::Corruption {
+            self.record_corruption(&error);
         }
         rocksdb_error(operation, &self.path, error)
     }

@@ -69,8 +69,11 @@ impl State {
         sealed: &[u8],
         fill_cache: bool,
     ) -> Result<AnyObject, StoreError> {
-        let row = rows::open(self.view.db(), key, sealed)?;
-        let object = row.decode(key)?;
+        let db = self.view.db();
+        let row = rows::open(db, key, sealed)?;
+        let object = row
+            .decode(key)
+            .inspect_err(|error| db.record_corruption(error))?;
         if fill_cache {
             let bytes = row.payload.len();
             self.cache

@@ -92,6 +92,13 @@ pub fn put(
 pub fn open(db: &Db, key: &[u8], sealed: &[u8]) -> Result<DecryptedRow, StoreError> {
     let family = family_of_row(key);
     let corrupt = |reason: String| {
+        // A long-lived view may hold a replaced row whose data key has since been rotated away.
+        if db
+            .get(family, key)
+            .is_ok_and(|latest| latest.as_deref() == Some(sealed))
+        {
+            db.record_corruption(&format!("{}: {reason}", describe(key)));
+        }
         StoreError::corrupt(format!(
             "cannot read {} in {}: {reason}; {ADVICE}",
             describe(key),
@@ -225,6 +232,8 @@ pub fn put_membership(
 /// Reads the membership, which is empty in a new database.
 pub fn read_membership(view: &View) -> Result<Membership, StoreError> {
     let disk_error = |error: String| {
+        view.db()
+            .record_corruption(&format!("the membership: {error}"));
         StoreError::corrupt(format!(
             "cannot read the membership in {}: {error}; {ADVICE}",
             view.db().path().display()

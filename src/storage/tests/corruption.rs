@@ -44,6 +44,8 @@ fn assert_unreadable(store: &TestStore, id: &str) {
         assert!(text.contains(&expected), "{text}");
         assert!(text.contains("swarm-db check"), "{text}");
     }
+    let corruption = store.db().corruption().unwrap();
+    assert!(corruption.contains(&expected), "{corruption}");
     let report = store.check().unwrap();
     let found = report.faults.iter().any(|fault| fault.id == id);
     assert!(found && !report.is_clean(), "{report:?}");
@@ -135,4 +137,17 @@ async fn key_rotation_reports_and_skips_corrupt_rows() {
         assert!(store.view(|tx| tx.get::<Service>(id)).unwrap().is_some());
     }
     assert_unreadable(&store, "b");
+}
+
+#[tokio::test]
+async fn view_that_outlives_its_data_key_is_not_corruption() {
+    let store = corrupted_store(|_| {}).await;
+    let old_view = store.view(|tx| tx.clone());
+    for _ in 0..2 {
+        let previous = store.data_keys().current().clone();
+        let keys = MemoryKeys(DekRing::new(Dek::generate().unwrap(), vec![previous]));
+        rotate(&keys, &store, &NoLog, &mut |_| ControlFlow::Continue(())).unwrap();
+    }
+    assert!(old_view.get::<Service>("a").is_err());
+    assert_eq!(store.db().corruption(), None);
 }
