@@ -1,5 +1,5 @@
-//! Comparison of the objects in two databases, as a constant-memory merge in ID order. Objects are
-//! compared without their unknown protobuf fields. Raft logs are not compared.
+//! Comparison of the objects in two databases, as a constant-memory merge in ID order. Unknown
+//! protobuf fields are compared by presence, not by value. Raft logs are not compared.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use crate::api::unknown::UnknownFields;
 use crate::storage::StoreError;
 use crate::storage::db::{Db, Rows, View};
 use crate::storage::tables::object::{AnyObject, Table};
@@ -147,9 +148,10 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Differe
             reason: error.to_string(),
         }))
     };
+    let have_same_unknown_fields = || unknown_fields(old) == unknown_fields(new);
     match (decoded(old, Side::First), decoded(new, Side::Second)) {
         // Equal objects can differ in bytes, because Docker Engines encode maps in random order.
-        (Some(Ok(old)), Some(Ok(new))) if old == new => {
+        (Some(Ok(old)), Some(Ok(new))) if old == new && have_same_unknown_fields() => {
             summary.same += 1;
             Vec::new()
         }
@@ -169,6 +171,40 @@ fn compare(old: &KeyedRow, new: &KeyedRow, summary: &mut Summary) -> Vec<Differe
             summary.unreadable += 1;
             let reasons = [old, new].into_iter().flatten();
             reasons.filter_map(Result::err).collect()
+        }
+    }
+}
+
+/// Describes the fields of a row that this release does not know.
+fn unknown_fields(row: &KeyedRow) -> Vec<String> {
+    let mut fields = UnknownFields::default();
+    if let Some((key, Ok(row))) = row
+        && let Some(table) = rows::table_of(key)
+    {
+        // Tables are named after their message types.
+        fields.scan(&format!("{table:?}"), &row.payload);
+    }
+    fields.report()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropped_unknown_field_is_a_change() {
+        let row = |suffix: &[u8]| {
+            let payload = [b"\x0a\x02id", suffix].concat();
+            Some((
+                vec![Table::Service as u8],
+                Ok(DecryptedRow { index: 1, payload }),
+            ))
+        };
+        // Field 99 is unknown. Engines also encode some fields that are not set.
+        for (value, changed) in [(1, 1), (0, 0)] {
+            let mut summary = Summary::default();
+            compare(&row(&[0x98, 0x06, value]), &row(&[]), &mut summary);
+            assert_eq!((summary.changed, summary.same), (changed, 1 - changed));
         }
     }
 }

@@ -198,6 +198,7 @@ fn to_line(table: Table, difference: &Difference, show_secrets: bool) -> anyhow:
         Difference::Removed(object) => make_line("removed", object),
         Difference::Changed { old, new } => Line {
             fields: changed_fields(old, new, show_secrets)?,
+            reason: (old == new).then(|| "fields that this release does not know".into()),
             ..make_line("changed", new)
         },
         Difference::Unreadable { side, reason } => Line {
