@@ -2,8 +2,12 @@
 
 use crate::member::{Member, create_node_key, read_files, service_name};
 use crate::tools::{UNLOCK_KEY, kek, path_text};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use std::fs::{self, File};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 use swarm_manager::storage::state_dir::StateDir;
 
 fn swarm_db(args: &[&str]) -> Output {
@@ -40,7 +44,7 @@ fn create_stopped_manager(dir: &Path, kek: Option<&[u8]>) {
 }
 
 fn only_backup_in(directory: &Path) -> PathBuf {
-    let found: Vec<PathBuf> = std::fs::read_dir(directory)
+    let found: Vec<PathBuf> = fs::read_dir(directory)
         .expect("list backups")
         .map(|entry| entry.expect("read directory entry").path())
         .collect();
@@ -82,6 +86,36 @@ fn offline_backup_includes_unapplied_entries() {
         "{}",
         output_text(&again)
     );
+}
+
+#[test]
+fn slow_restore_prints_progress_without_a_terminal() {
+    let temp = tempfile::tempdir().expect("create temp dir");
+    let [dir, backups, aside, target] =
+        ["state", "backups", "aside", "restored"].map(|name| temp.path().join(name));
+    create_stopped_manager(&dir, None);
+    let output = swarm_db(&["backup", path_text(&dir), path_text(&backups)]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    let backup = only_backup_in(&backups);
+
+    // A FIFO makes the first read of one file last for the interval between progress lines.
+    let slow_file = backup.join("raft/db/ACTIVE");
+    let content = fs::read(&slow_file).expect("read the file");
+    fs::rename(&slow_file, &aside).expect("move the file aside");
+    mkfifoat(CWD, &slow_file, Mode::RWXU).expect("create a FIFO");
+    std::thread::spawn(move || {
+        // Blocks until the restore opens the other end.
+        let mut fifo = File::create(&slow_file).expect("open the FIFO");
+        fs::rename(&aside, &slow_file).expect("move the file back");
+        std::thread::sleep(Duration::from_secs(5));
+        fifo.write_all(&content).expect("write to the FIFO");
+    });
+
+    let restored = swarm_db(&["restore", path_text(&backup), path_text(&target)]);
+    let text = output_text(&restored);
+    assert!(restored.status.success(), "{text}");
+    let is_progress = |line: &str| line.starts_with("verifying: ") && line.contains("B of ");
+    assert!(text.lines().any(is_progress), "{text}");
 }
 
 #[test]
@@ -163,5 +197,5 @@ fn backup_of_corrupt_database_fails_with_its_path() {
         "--without-log",
     ]);
     assert!(!refused.status.success());
-    assert!(!backups.exists() || std::fs::read_dir(&backups).expect("list backups").count() == 0);
+    assert!(!backups.exists() || fs::read_dir(&backups).expect("list backups").count() == 0);
 }
