@@ -38,21 +38,8 @@ pub trait Dialer: Send + Sync + 'static {
 pub enum ConnectError {
     #[error(transparent)]
     NoRemotes(#[from] NoRemotes),
-    #[error("cannot connect to manager {addr}: {error}")]
-    Dial { addr: String, error: DialError },
-}
-
-impl ConnectError {
-    /// Returns whether the manager's certificate was untrusted.
-    pub fn is_untrusted(&self) -> bool {
-        matches!(
-            self,
-            ConnectError::Dial {
-                error: DialError::Untrusted(_),
-                ..
-            }
-        )
-    }
+    #[error("cannot connect to manager {0}: {1}")]
+    Dial(String, DialError),
 }
 
 /// The connection broker, which selects and dials managers.
@@ -93,7 +80,6 @@ impl Broker {
             return Ok(Connection {
                 channel,
                 remote: None,
-                remotes: self.remotes.clone(),
             });
         }
         let remote = self.remotes.select(&[])?;
@@ -103,17 +89,13 @@ impl Broker {
                 return Ok(Connection {
                     channel,
                     remote: Some(remote),
-                    remotes: self.remotes.clone(),
                 });
             }
             Ok(Err(error)) => error,
             Err(_) => DialError::Failed(format!("timed out after {DIAL_TIMEOUT:?}")),
         };
         self.remotes.observe_if_exists(&remote, -SUCCESS_WEIGHT);
-        Err(ConnectError::Dial {
-            addr: remote.addr,
-            error,
-        })
+        Err(ConnectError::Dial(remote.addr, error))
     }
 
     /// Waits until the local manager starts serving. If it is already serving, waits for its next
@@ -135,7 +117,6 @@ pub struct Connection {
     pub channel: Channel,
     /// `None` for the local control socket.
     pub remote: Option<Remote>,
-    remotes: SharedRemotes,
 }
 
 impl Connection {
@@ -148,9 +129,9 @@ impl Connection {
     }
 
     /// Closes the connection and makes its manager less likely to be selected again.
-    pub fn close_after_failure(self) {
+    pub fn close_after_failure(self, remotes: &SharedRemotes) {
         if let Some(remote) = &self.remote {
-            self.remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
+            remotes.observe_if_exists(remote, -SUCCESS_WEIGHT);
         }
     }
 }

@@ -22,8 +22,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use prost::Message as _;
-use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{
+    ColumnFamily, ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch, WriteOptions,
+};
 use tokio::sync::oneshot;
 
 use super::key::WorkerKey;
@@ -142,7 +143,10 @@ impl TaskDb {
         match TaskDb::open(path, key, on_status.clone()) {
             Err(error) if error.is_corruption() => {
                 let quarantine = path.with_extension("damaged");
-                tracing::error!(%error, moved_to = %quarantine.display(), "task database is corrupt; starting with an empty one");
+                let moved_to = quarantine.display();
+                tracing::error!(
+                    %error, %moved_to, "task database is corrupt; starting with an empty one"
+                );
                 crate::storage::files::remove_directory(&quarantine)
                     .and_then(|()| std::fs::rename(path, &quarantine))
                     .map_err(|error| io_error("quarantine", path, &error))?;
@@ -191,9 +195,6 @@ impl TaskDb {
     /// Queues a status write. Statuses of unknown tasks are dropped.
     pub fn put_status(&self, id: &str, status: TaskStatus) {
         let mut queue = self.shared.queue.lock();
-        if queue.closing {
-            return;
-        }
         queue.statuses.insert(id.to_owned(), status);
         self.shared.wake.notify_one();
     }
@@ -202,9 +203,6 @@ impl TaskDb {
         let (reply, done) = oneshot::channel();
         {
             let mut queue = self.shared.queue.lock();
-            if queue.closing {
-                return Err(DbError::Closed);
-            }
             if queue.changes.len() >= QUEUED_CHANGES_MAX {
                 return Err(DbError::Busy);
             }
@@ -238,13 +236,13 @@ struct Writer {
 
 impl Writer {
     fn run(mut self) {
-        while let Some((changes, statuses)) = self.next_work() {
-            for (change, reply) in changes {
+        while let Some(work) = self.next_work() {
+            for (change, reply) in work.changes {
                 let result = self.apply(change);
                 // The caller may have been cancelled. The change applies regardless.
                 let _ = reply.send(result);
             }
-            self.write_statuses(statuses);
+            self.write_statuses(work.statuses);
             self.compact_if_due();
         }
         if let Err(error) = self.disk.db.flush_wal(true) {
@@ -253,8 +251,7 @@ impl Writer {
     }
 
     /// Waits for work and drains the queue. Returns `None` once it is closed and empty.
-    #[allow(clippy::type_complexity)]
-    fn next_work(&self) -> Option<(VecDeque<(Change, Reply)>, BTreeMap<String, TaskStatus>)> {
+    fn next_work(&self) -> Option<Queue> {
         let mut queue = self.shared.queue.lock();
         while queue.changes.is_empty() && queue.statuses.is_empty() {
             if queue.closing {
@@ -262,37 +259,33 @@ impl Writer {
             }
             self.shared.wake.wait(&mut queue);
         }
-        Some((
-            std::mem::take(&mut queue.changes),
-            std::mem::take(&mut queue.statuses),
-        ))
+        let work = std::mem::take(&mut *queue);
+        queue.closing = work.closing;
+        Some(work)
     }
 
     fn apply(&mut self, change: Change) -> Result<(), DbError> {
         let mut batch = WriteBatch::default();
-        match &change {
+        match change {
             Change::Assign(assignments) => {
                 for task in &assignments.put {
-                    self.disk
-                        .put_task(&mut batch, task, !self.stored_ids.contains(&task.id))?;
+                    self.disk.put_task(&mut batch, task)?;
+                    if !self.stored_ids.contains(&task.id) {
+                        self.disk.put(&mut batch, STATUS, &task.id, task.status())?;
+                    }
                 }
                 for id in &assignments.unassign {
                     batch.delete_cf(self.disk.family(ASSIGNED)?, id);
                 }
-            }
-            Change::Delete(ids) => {
-                for id in ids {
-                    self.disk.delete(&mut batch, id)?;
-                }
-            }
-        }
-        self.disk.write(batch)?;
-        match change {
-            Change::Assign(assignments) => {
+                self.disk.write(batch)?;
                 let ids = assignments.put.iter().map(|task| task.id.clone());
                 self.stored_ids.extend(ids);
             }
             Change::Delete(ids) => {
+                for id in &ids {
+                    self.disk.delete(&mut batch, id)?;
+                }
+                self.disk.write(batch)?;
                 self.deletes_since_compaction += ids.len();
                 for id in &ids {
                     self.stored_ids.remove(id);
@@ -311,13 +304,14 @@ impl Writer {
         let mut batch = WriteBatch::default();
         let result = statuses
             .iter()
-            .try_for_each(|(id, status)| self.disk.put_status(&mut batch, id, status))
+            .try_for_each(|(id, status)| self.disk.put(&mut batch, STATUS, id, status))
             .and_then(|()| self.disk.write(batch));
         for (id, status) in &statuses {
             (self.on_status)(id, status);
         }
         if let Err(error) = result {
-            tracing::warn!(%error, tasks = statuses.len(), "failed to store task statuses; will retry");
+            let tasks = statuses.len();
+            tracing::warn!(%error, tasks, "failed to store task statuses; will retry");
             self.requeue(statuses);
         }
     }
@@ -377,7 +371,7 @@ impl Disk {
         let mut stored = Vec::new();
         let tasks = self.family(TASK)?;
         for row in self.db.iterator_cf(tasks, IteratorMode::Start) {
-            let (key, value) = row.map_err(|error| self.error("read", &error))?;
+            let (key, value) = row.map_err(|error| rocks_error("read", &self.path, &error))?;
             let id = String::from_utf8_lossy(&key).into_owned();
             let mut task: Task = self.decode(TASK, &id, &value)?;
             task.status = match self.get(STATUS, &id)? {
@@ -390,27 +384,14 @@ impl Disk {
         Ok(stored)
     }
 
-    fn put_task(&self, batch: &mut WriteBatch, task: &Task, is_new: bool) -> Result<(), DbError> {
+    fn put_task(&self, batch: &mut WriteBatch, task: &Task) -> Result<(), DbError> {
         let without_status = Task {
             status: None,
             ..task.clone()
         };
-        self.put_sealed(batch, TASK, &task.id, &without_status.encode_to_vec())?;
-        if is_new {
-            let status = task.status.clone().unwrap_or_default();
-            self.put_status(batch, &task.id, &status)?;
-        }
+        self.put(batch, TASK, &task.id, &without_status)?;
         batch.put_cf(self.family(ASSIGNED)?, &task.id, ASSIGNED_MARK);
         Ok(())
-    }
-
-    fn put_status(
-        &self,
-        batch: &mut WriteBatch,
-        id: &str,
-        status: &TaskStatus,
-    ) -> Result<(), DbError> {
-        self.put_sealed(batch, STATUS, id, &status.encode_to_vec())
     }
 
     fn delete(&self, batch: &mut WriteBatch, id: &str) -> Result<(), DbError> {
@@ -426,11 +407,7 @@ impl Disk {
             &self.path,
             &"injected failure"
         )));
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        self.db
-            .write_opt(batch, &options)
-            .map_err(|error| self.error("write to", &error))
+        write_synced(&self.db, batch, &self.path)
     }
 
     fn compact(&self) {
@@ -442,26 +419,25 @@ impl Disk {
         }
     }
 
-    fn family(&self, name: &'static str) -> Result<&rocksdb::ColumnFamily, DbError> {
+    fn family(&self, name: &'static str) -> Result<&ColumnFamily, DbError> {
         family(&self.db, name, &self.path)
     }
 
     fn get(&self, family: &'static str, id: &str) -> Result<Option<Vec<u8>>, DbError> {
         self.db
             .get_cf(self.family(family)?, id)
-            .map_err(|error| self.error("read", &error))
+            .map_err(|error| rocks_error("read", &self.path, &error))
     }
 
-    fn put_sealed(
+    fn put(
         &self,
         batch: &mut WriteBatch,
         family: &'static str,
         id: &str,
-        body: &[u8],
+        row: &impl prost::Message,
     ) -> Result<(), DbError> {
-        let sealed = self
-            .sealer
-            .seal(&[family.as_bytes(), id.as_bytes()], &[], body)?;
+        let aad = [family.as_bytes(), id.as_bytes()];
+        let sealed = self.sealer.seal(&aad, &[], &row.encode_to_vec())?;
         batch.put_cf(self.family(family)?, id, sealed);
         Ok(())
     }
@@ -483,17 +459,9 @@ impl Disk {
             .map_err(|error| corrupt(error.to_string()))?;
         M::decode(opened.body.as_slice()).map_err(|error| corrupt(error.to_string()))
     }
-
-    fn error(&self, action: &'static str, error: &rocksdb::Error) -> DbError {
-        rocks_error(action, &self.path, error)
-    }
 }
 
-fn family<'a>(
-    db: &'a DB,
-    name: &'static str,
-    path: &Path,
-) -> Result<&'a rocksdb::ColumnFamily, DbError> {
+fn family<'a>(db: &'a DB, name: &str, path: &Path) -> Result<&'a ColumnFamily, DbError> {
     db.cf_handle(name)
         .ok_or_else(|| io_error("find a column family of", path, &name))
 }
@@ -519,11 +487,15 @@ fn load_or_init_meta(db: &DB, path: &Path) -> Result<Vec<u8>, DbError> {
     let mut batch = WriteBatch::default();
     batch.put_cf(meta, "version", VERSION);
     batch.put_cf(meta, "salt", &salt);
+    write_synced(db, batch, path)?;
+    Ok(salt)
+}
+
+fn write_synced(db: &DB, batch: WriteBatch, path: &Path) -> Result<(), DbError> {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     db.write_opt(batch, &options)
-        .map_err(|error| rocks_error("write to", path, &error))?;
-    Ok(salt)
+        .map_err(|error| rocks_error("write to", path, &error))
 }
 
 fn family_options() -> Options {

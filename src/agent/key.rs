@@ -80,14 +80,11 @@ pub struct WorkerKey(Dek);
 impl WorkerKey {
     /// Loads the key, or creates it if the file is missing. Leaves it wrapped with `kek` only.
     pub(crate) fn open_or_create(path: &Path, kek: &Kek) -> Result<WorkerKey, KeyError> {
-        let bytes = match std::fs::read(path) {
-            Ok(bytes) => Zeroizing::new(bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = WorkerKey(Dek::generate()?);
-                key.write(path, &[kek])?;
-                return Ok(key);
-            }
-            Err(error) => return Err(io_error("read", path, error)),
+        let content = files::if_exists(std::fs::read(path).map(Zeroizing::new));
+        let Some(bytes) = content.map_err(|error| io_error("read", path, error))? else {
+            let key = WorkerKey(Dek::generate()?);
+            key.write(path, &[kek])?;
+            return Ok(key);
         };
         let record = parse(path, &bytes)?;
         let key = WorkerKey(record.open(path, kek)?);
@@ -119,18 +116,7 @@ impl WorkerKey {
 
     /// Replaces the file with one that holds a copy of the key for each KEK.
     fn write(&self, path: &Path, keks: &[&Kek]) -> Result<(), KeyError> {
-        let copies = keks.iter().map(|kek| WrappedKey::wrap(&self.0, kek));
-        let copies: io::Result<Vec<WrappedKey>> = copies.collect();
-        let record = copies.and_then(|mut more| {
-            let first = more.pop().ok_or_else(|| io::Error::other("no KEK given"))?;
-            let record = KeyRecord {
-                version: VERSION,
-                first,
-                more,
-            };
-            Ok(Zeroizing::new(serde_json::to_vec(&record)?))
-        });
-        record
+        KeyRecord::encode(&self.0, keks)
             .and_then(|text| files::replace(path, &text, 0o600))
             .map_err(|error| io_error("write", path, error))
     }
@@ -166,6 +152,17 @@ impl KekListener for Rewrapper {
 }
 
 impl KeyRecord {
+    fn encode(key: &Dek, keks: &[&Kek]) -> io::Result<Zeroizing<Vec<u8>>> {
+        let copies = keks.iter().map(|kek| WrappedKey::wrap(key, kek));
+        let mut more = copies.collect::<io::Result<Vec<_>>>()?;
+        let record = KeyRecord {
+            version: VERSION,
+            first: more.pop().ok_or_else(|| io::Error::other("no KEK given"))?,
+            more,
+        };
+        Ok(Zeroizing::new(serde_json::to_vec(&record)?))
+    }
+
     /// Unwraps the first copy that `kek` opens. `path` is for the error message.
     fn open(&self, path: &Path, kek: &Kek) -> Result<Dek, KeyError> {
         let mut copies = self.more.iter().chain([&self.first]);
@@ -209,9 +206,8 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<KeyRecord, KeyError> {
     };
     let record: KeyRecord =
         serde_json::from_slice(bytes).map_err(|error| invalid(error.to_string()))?;
-    let is_supported =
-        |copy: &WrappedKey| [WRAPPING_NONE, WRAPPING_KEK].contains(&copy.wrapping.as_str());
-    if record.version != VERSION || !is_supported(&record.first) {
+    let is_supported = [WRAPPING_NONE, WRAPPING_KEK].contains(&record.first.wrapping.as_str());
+    if record.version != VERSION || !is_supported {
         return Err(invalid(format!(
             "version {} with wrapping {:?} requires a newer release",
             record.version, record.first.wrapping

@@ -71,13 +71,13 @@ impl Publisher {
                 logs.insert(task.id.clone(), log);
                 for batch in messages.chunks(BATCH_LINES_MAX) {
                     idle = false;
-                    self.send(batch.to_vec(), /* close */ false).await?;
+                    self.send(batch.to_vec()).await?;
                 }
             }
             // All lines of a task that appears later are new, so `tail` must not skip any.
             self.options.tail = 0;
             if idle && !self.options.follow {
-                return self.send(Vec::new(), /* close */ true).await;
+                return self.send(Vec::new()).await;
             }
             if idle {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -91,16 +91,14 @@ impl Publisher {
             || self.selector.node_ids.contains(&task.node_id)
     }
 
-    async fn send(&self, messages: Vec<LogMessage>, close: bool) -> anyhow::Result<()> {
-        let subscription_id = self.id.clone();
-        Ok(self
-            .sender
-            .send(PublishLogsMessage {
-                subscription_id,
-                messages,
-                close,
-            })
-            .await?)
+    /// Sends a batch of lines. An empty batch closes the subscription.
+    async fn send(&self, messages: Vec<LogMessage>) -> anyhow::Result<()> {
+        let batch = PublishLogsMessage {
+            subscription_id: self.id.clone(),
+            close: messages.is_empty(),
+            messages,
+        };
+        Ok(self.sender.send(batch).await?)
     }
 }
 
@@ -177,12 +175,8 @@ impl TaskLog {
             entries.retain(|entry| self.matches(entry));
             let skipped = self.skip.min(entries.len() as u64);
             self.skip -= skipped;
-            messages.extend(
-                entries
-                    .into_iter()
-                    .skip(skipped as usize)
-                    .map(|entry| self.message(entry)),
-            );
+            let unskipped = entries.into_iter().skip(skipped as usize);
+            messages.extend(unskipped.map(|entry| self.message(entry)));
         }
         Ok(messages)
     }
@@ -193,18 +187,12 @@ impl TaskLog {
         let mut times = VecDeque::new();
         loop {
             let entries = cursor.read()?;
-            if entries
-                .first()
-                .is_none_or(|first| i128::from(first.time_ns) > now)
-            {
+            let is_new = |entry: &LogEntry| i128::from(entry.time_ns) > now;
+            if entries.first().is_none_or(is_new) {
                 return Ok(());
             }
-            times.extend(
-                entries
-                    .iter()
-                    .filter(|entry| self.matches(entry))
-                    .map(|entry| entry.time_ns),
-            );
+            let matching = entries.iter().filter(|entry| self.matches(entry));
+            times.extend(matching.map(|entry| entry.time_ns));
             let excess = (times.len() as u64).saturating_sub(lines) as usize;
             if let Some(last_dropped) = times.drain(..excess).next_back() {
                 self.since_ns = i128::from(last_dropped) + 1;

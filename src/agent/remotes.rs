@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::api::types::{Peer, WeightedPeer};
 use crate::runtime::blocking;
+use crate::storage::files;
 
 /// Bound on the magnitude of weights and observations.
 pub(crate) const WEIGHT_MAX: i64 = 256;
@@ -38,6 +39,14 @@ pub struct Remote {
     pub node_id: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub addr: String,
+}
+
+impl Remote {
+    /// Returns a manager of which only the address is known.
+    pub(crate) fn at(addr: String) -> Remote {
+        let node_id = String::new();
+        Remote { node_id, addr }
+    }
 }
 
 impl From<&Peer> for Remote {
@@ -63,20 +72,16 @@ pub struct Remotes {
 impl Remotes {
     /// Moves the weight halfway towards `observation`. An unknown manager is first added at 0.
     pub fn observe(&mut self, remote: &Remote, observation: i64) {
-        let count = self.weights.len();
-        match self.weights.get_mut(remote) {
-            Some(weight) => *weight = blend(*weight, observation),
-            None if count < REMOTES_MAX => {
-                self.weights.insert(remote.clone(), blend(0, observation));
-            }
-            None => {}
+        if self.weights.len() < REMOTES_MAX {
+            self.weights.entry(remote.clone()).or_insert(0);
         }
+        self.observe_if_exists(remote, observation);
     }
 
-    /// Calls [`Remotes::observe`] only if the manager is known.
+    /// Like [`Remotes::observe`], but ignores an unknown manager.
     pub(crate) fn observe_if_exists(&mut self, remote: &Remote, observation: i64) {
-        if self.weights.contains_key(remote) {
-            self.observe(remote, observation);
+        if let Some(weight) = self.weights.get_mut(remote) {
+            *weight = blend(*weight, observation);
         }
     }
 
@@ -86,18 +91,12 @@ impl Remotes {
 
     /// Selects a manager whose node ID and address are not in `excludes`.
     pub fn select<R: Rng>(&self, excludes: &[&str], rng: &mut R) -> Result<Remote, NoRemotes> {
-        let candidates: Vec<(&Remote, f64)> = self
-            .weights
-            .iter()
-            .filter(|(remote, _)| {
-                !excludes
-                    .iter()
-                    .any(|exclude| remote.node_id == *exclude || remote.addr == *exclude)
-            })
-            .map(|(remote, weight)| (remote, (*weight).max(0) as f64 + SELECTION_BIAS))
-            .collect();
+        let is_excluded = |name: &str| excludes.contains(&name);
+        let mut candidates: Vec<(&Remote, &i64)> = self.weights.iter().collect();
+        candidates
+            .retain(|(remote, _)| !is_excluded(&remote.node_id) && !is_excluded(&remote.addr));
         let (remote, _) = candidates
-            .choose_weighted(rng, |(_, share)| *share)
+            .choose_weighted(rng, |&(_, &weight)| weight.max(0) as f64 + SELECTION_BIAS)
             .map_err(|_| NoRemotes)?;
         Ok((*remote).clone())
     }
@@ -126,10 +125,6 @@ impl Remotes {
     /// Returns all managers, sorted by node ID and address.
     pub fn list(&self) -> Vec<Remote> {
         self.weights.keys().cloned().collect()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.weights.is_empty()
     }
 }
 
@@ -162,16 +157,18 @@ impl SharedRemotes {
 
     /// Adds managers with weight 0, which are rarely selected until the others fail.
     pub(crate) fn add_fallbacks(&self, fallbacks: impl IntoIterator<Item = Remote>) {
-        let list = {
-            let mut remotes = self.remotes.lock();
-            for remote in fallbacks {
-                if remotes.weight(&remote).is_none() {
-                    remotes.observe(&remote, 0);
-                }
+        let mut remotes = self.remotes.lock();
+        for remote in fallbacks {
+            if remotes.weight(&remote).is_none() {
+                remotes.observe(&remote, 0);
             }
-            remotes.list()
-        };
-        self.list.send_replace(list);
+        }
+        self.list.send_replace(remotes.list());
+    }
+
+    /// See [`Remotes::list`].
+    pub(crate) fn list(&self) -> Vec<Remote> {
+        self.remotes.lock().list()
     }
 
     /// Subscribes to the sorted list of managers.
@@ -223,29 +220,20 @@ impl SharedRemotes {
 
 /// Reads `state.json`; a missing file is an empty list.
 pub fn load(path: &Path) -> io::Result<Vec<Remote>> {
-    let bytes = match std::fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-        Ok(metadata) if metadata.len() > FILE_BYTES_MAX => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "{} is too large for a manager list ({} bytes)",
-                    path.display(),
-                    metadata.len()
-                ),
-            ));
-        }
-        Ok(_) => std::fs::read(path)?,
+    let Some(metadata) = files::if_exists(path.metadata())? else {
+        return Ok(Vec::new());
     };
-    serde_json::from_slice(&bytes).map_err(|error| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!(
-                "{} is not a list of managers ({error}); remove it and give the address of a manager instead",
-                path.display()
-            ),
-        )
+    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
+    let (name, size) = (path.display(), metadata.len());
+    if size > FILE_BYTES_MAX {
+        let text = format!("{name} is too large for a manager list ({size} bytes)");
+        return Err(invalid(text));
+    }
+    serde_json::from_slice(&std::fs::read(path)?).map_err(|error| {
+        invalid(format!(
+            "{name} is not a list of managers ({error}); remove it and give the address of a \
+             manager instead"
+        ))
     })
 }
 
@@ -257,7 +245,7 @@ pub(crate) fn save(path: &Path, remotes: &[Remote]) -> io::Result<()> {
     if std::fs::read(path).is_ok_and(|current| current == text) {
         return Ok(());
     }
-    crate::storage::files::replace(path, &text, 0o600)
+    files::replace(path, &text, 0o600)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! switches to batches when many are pending.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,20 +62,14 @@ impl StatusQueue {
         self.acked.remove(id);
     }
 
-    /// Returns the next batch, which is empty if nothing is pending.
+    /// Returns the next batch, which is empty if nothing is pending. It starts after the cursor,
+    /// wraps around and advances the cursor.
     pub(crate) fn next_batch(&mut self) -> Vec<(String, TaskStatus)> {
         let count = if self.unacked.len() > UNBATCHED_BACKLOG_MAX {
             BATCH_MAX
         } else {
             1
         };
-        self.next_batch_up_to(count)
-    }
-
-    /// Returns up to `count` statuses after the cursor (wrapping around), within the size limit,
-    /// and advances the cursor.
-    fn next_batch_up_to(&mut self, count: usize) -> Vec<(String, TaskStatus)> {
-        use std::ops::Bound::{Excluded, Unbounded};
         let after = self
             .unacked
             .range::<str, _>((Excluded(self.cursor.as_str()), Unbounded));
@@ -118,11 +113,6 @@ impl StatusQueue {
             }
         }
     }
-
-    #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
-        self.unacked.is_empty()
-    }
 }
 
 /// The session through which statuses are reported.
@@ -135,6 +125,7 @@ pub struct ReportChannel {
 }
 
 /// The sender of task statuses, which outlives individual sessions.
+#[derive(Default)]
 pub struct Reporter {
     pending: Mutex<StatusQueue>,
     wake: Notify,
@@ -143,11 +134,7 @@ pub struct Reporter {
 
 impl Reporter {
     pub fn new() -> Arc<Reporter> {
-        Arc::new(Reporter {
-            pending: Mutex::default(),
-            wake: Notify::new(),
-            channel: watch::Sender::new(None),
-        })
+        Arc::default()
     }
 
     /// Queues a status.
@@ -294,13 +281,13 @@ mod tests {
         let batch = pending.next_batch();
         assert_eq!(states(&batch), [("a", FAILED)]);
         pending.acknowledge(batch);
-        assert!(pending.is_empty());
+        assert!(pending.unacked.is_empty());
         pending.put("a", status(TaskState::Failed));
-        assert!(pending.is_empty(), "already acknowledged");
+        assert!(pending.unacked.is_empty(), "already acknowledged");
         pending.reset([("a".to_owned(), status(TaskState::Failed))]);
         assert_eq!(states(&pending.next_batch()), [("a", FAILED)]);
         pending.forget("a");
-        assert!(pending.is_empty());
+        assert!(pending.unacked.is_empty());
     }
 
     #[test]
@@ -322,7 +309,10 @@ mod tests {
         pending.acknowledge(batch);
         assert_eq!(states(&pending.next_batch()), [("a", FAILED)]);
         pending.discard(&[("a".to_owned(), status(TaskState::Running))]);
-        assert!(!pending.is_empty(), "only the older status was rejected");
+        assert!(
+            !pending.unacked.is_empty(),
+            "only the older status was rejected"
+        );
     }
 
     #[test]
@@ -354,7 +344,7 @@ mod tests {
             pending.put(&format!("t{n:02}"), rejected);
         }
         let mut acked = 0;
-        while !pending.is_empty() {
+        while !pending.unacked.is_empty() {
             let batch = pending.next_batch();
             let bytes: usize = batch.iter().map(|(_, status)| status.err.len()).sum();
             assert!(bytes > 0 && bytes <= BATCH_BYTES_MAX, "{bytes}");

@@ -9,16 +9,16 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::connect::Broker;
+use super::connect::{Broker, ConnectError, DialError};
 use super::db::{DbError, TaskDb};
 use super::exec::Executor;
 use super::exec::dependencies::Dependencies;
 use super::exec::sim::SimExecutor;
-use super::key::{KeyError, WorkerKey};
+use super::key::WorkerKey;
 use super::reporter::Reporter;
 use super::session::{Context, Session, SessionEnd};
 use super::view::{ClusterView, NodeChanges};
-use super::worker::{LeaveOutcome, Worker};
+use super::worker::Worker;
 use crate::api::types::NodeTlsInfo;
 use crate::runtime::blocking;
 use crate::storage::files;
@@ -68,8 +68,6 @@ pub enum AgentError {
     #[error("cannot create the worker directory {}: {reason}", path.display())]
     Directory { path: PathBuf, reason: String },
     #[error(transparent)]
-    Key(Arc<KeyError>),
-    #[error(transparent)]
     Db(#[from] DbError),
     /// The manager belongs to another cluster.
     #[error("{0}; this node trusts another cluster: check the address of the manager")]
@@ -77,12 +75,6 @@ pub enum AgentError {
     /// The agent was stopped before it registered.
     #[error("the agent has stopped")]
     Stopped,
-}
-
-impl From<KeyError> for AgentError {
-    fn from(error: KeyError) -> AgentError {
-        AgentError::Key(Arc::new(error))
-    }
 }
 
 /// The lifecycle state of the agent.
@@ -108,7 +100,13 @@ impl Agent {
             }
         })?;
         let reporter = Reporter::new();
-        let (db, stored) = open_db(&config, reporter.clone()).await?;
+        let on_status = Arc::new({
+            let reporter = reporter.clone();
+            move |id: &str, status: &_| reporter.put(id, status)
+        });
+        let (path, key) = (config.worker_dir.join("tasks"), config.worker_key);
+        let (db, stored) =
+            blocking(move || TaskDb::open_or_quarantine(&path, &key, on_status)).await?;
         let (worker, worker_task) = Worker::start(
             db,
             stored,
@@ -207,20 +205,6 @@ impl Supervisor {
     }
 }
 
-/// Opens the task database on the blocking pool.
-async fn open_db(
-    config: &AgentConfig,
-    reporter: Arc<Reporter>,
-) -> Result<(TaskDb, Vec<super::db::StoredTask>), AgentError> {
-    let path = config.worker_dir.join("tasks");
-    let key = config.worker_key.clone();
-    let opened = blocking(move || {
-        let on_status = Arc::new(move |id: &str, status: &_| reporter.put(id, status));
-        TaskDb::open_or_quarantine(&path, &key, on_status)
-    });
-    Ok(opened.await?)
-}
-
 /// The loop that reopens sessions with backoff.
 struct SessionLoop {
     context: Arc<Context>,
@@ -276,7 +260,9 @@ impl SessionLoop {
         };
         let connection = match self.broker.connect().await {
             Ok(connection) => connection,
-            Err(error) if error.is_untrusted() && self.fail_if_untrusted => {
+            Err(error @ ConnectError::Dial(_, DialError::Untrusted(_)))
+                if self.fail_if_untrusted =>
+            {
                 return Err(AgentError::Untrusted(error.to_string()));
             }
             Err(error) => return Ok(SessionEnd::Failed(error.to_string())),
@@ -317,26 +303,20 @@ impl AgentHandle {
     /// Waits for the first registration. Fails if the agent stops first.
     pub async fn ready(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
-        let reached = phase
-            .wait_for(|phase| !matches!(phase, Phase::Starting))
-            .await
-            .map_err(|_| AgentError::Stopped)?;
-        match &*reached {
-            Phase::Ended(Err(error)) => Err(error.clone()),
-            Phase::Ended(Ok(())) => Err(AgentError::Stopped),
-            Phase::Ready | Phase::Starting => Ok(()),
+        let reached = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
+        match reached.await.as_deref() {
+            Ok(Phase::Ready) => Ok(()),
+            Ok(Phase::Ended(Err(error))) => Err(error.clone()),
+            _ => Err(AgentError::Stopped),
         }
     }
 
     /// Waits until the agent has stopped.
     pub async fn ended(&self) -> Result<(), AgentError> {
         let mut phase = self.phase.clone();
-        let reached = phase
-            .wait_for(|phase| matches!(phase, Phase::Ended(_)))
-            .await
-            .map_err(|_| AgentError::Stopped)?;
-        match &*reached {
-            Phase::Ended(result) => result.clone(),
+        let reached = phase.wait_for(|phase| matches!(phase, Phase::Ended(_)));
+        match reached.await.as_deref() {
+            Ok(Phase::Ended(result)) => result.clone(),
             _ => Err(AgentError::Stopped),
         }
     }
@@ -352,11 +332,12 @@ impl AgentHandle {
         self.ended().await
     }
 
-    /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops.
-    pub async fn leave(&self) -> Result<LeaveOutcome, AgentError> {
-        let outcome = self.worker.leave(LEAVE_TIMEOUT).await;
+    /// Removes all tasks, waiting up to [`LEAVE_TIMEOUT`], and then stops. Returns the number of
+    /// tasks that remain.
+    pub async fn leave(&self) -> Result<usize, AgentError> {
+        let remaining = self.worker.leave(LEAVE_TIMEOUT).await;
         self.stop().await?;
-        outcome.map_err(|_| AgentError::Stopped)
+        remaining.map_err(|_| AgentError::Stopped)
     }
 }
 
@@ -368,7 +349,6 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::agent::connect::DialError;
     use crate::agent::remotes::{Remote, SharedRemotes};
     use crate::agent::testutil::{
         Behavior, Call, FakeDialer, FakeManager, SharedExecutor, TestExecutor, complete,
@@ -811,7 +791,7 @@ mod tests {
         assert!(!fixture.executor.take_log().contains(&"start a".to_owned()));
         // Leaving waits for the disk, which needs real time.
         tokio::time::resume();
-        assert_eq!(agent.leave().await.unwrap(), LeaveOutcome::Clean);
+        assert_eq!(agent.leave().await.unwrap(), 0);
         assert!(fixture.executor.take_log().contains(&"remove a".to_owned()));
     }
 

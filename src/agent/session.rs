@@ -71,20 +71,18 @@ impl Context {
 }
 
 /// The reason a session ended.
-#[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionEnd {
-    #[error("the node's description changed")]
     NewDescription,
-    #[error("{0}")]
     Failed(String),
 }
 
+fn failure(reason: impl ToString) -> SessionEnd {
+    SessionEnd::Failed(reason.to_string())
+}
+
 fn rpc_failure(event: &str, status: &Status) -> SessionEnd {
-    SessionEnd::Failed(format!(
-        "{event}: {} ({:?})",
-        status.message(),
-        status.code()
-    ))
+    let (message, code) = (status.message(), status.code());
+    failure(format!("{event}: {message} ({code:?})"))
 }
 
 /// A registration that a manager has confirmed.
@@ -114,11 +112,7 @@ impl Session {
         let opening = open(client.clone(), request);
         let opened = tokio::time::timeout(REGISTRATION_TIMEOUT, opening)
             .await
-            .unwrap_or_else(|_| {
-                Err(SessionEnd::Failed(
-                    "session initiation timed out".to_owned(),
-                ))
-            });
+            .unwrap_or_else(|_| Err(failure("session initiation timed out")));
         match opened {
             Ok((first, messages)) => {
                 let session = Session {
@@ -132,7 +126,7 @@ impl Session {
                 Ok(session)
             }
             Err(reason) => {
-                connection.close_after_failure();
+                connection.close_after_failure(&context.remotes);
                 Err(reason)
             }
         }
@@ -146,7 +140,7 @@ impl Session {
         let (failed_sender, mut reports_failed) = mpsc::channel(1);
         let statuses = match context.worker.statuses().await {
             Ok(statuses) => statuses,
-            Err(error) => return SessionEnd::Failed(error.to_string()),
+            Err(error) => return failure(error),
         };
         let channel = ReportChannel {
             client: self.client.clone(),
@@ -167,7 +161,7 @@ impl Session {
         context.reporter.session_ended();
         // A description change is not the manager's fault and does not count against it.
         if matches!(reason, SessionEnd::Failed(_)) {
-            self.connection.close_after_failure();
+            self.connection.close_after_failure(&context.remotes);
         }
         reason
     }
@@ -185,10 +179,8 @@ async fn open(
         .into_inner();
     match messages.message().await {
         Ok(Some(first)) if !first.session_id.is_empty() => Ok((first, messages)),
-        Ok(Some(_)) => Err(SessionEnd::Failed("manager sent no session ID".to_owned())),
-        Ok(None) => Err(SessionEnd::Failed(
-            "manager closed the session during registration".to_owned(),
-        )),
+        Ok(Some(_)) => Err(failure("manager sent no session ID")),
+        Ok(None) => Err(failure("manager closed the session during registration")),
         Err(status) => Err(rpc_failure("cannot open a session", &status)),
     }
 }
@@ -197,7 +189,7 @@ async fn read_messages(context: &Context, mut messages: Streaming<SessionMessage
     loop {
         match messages.message().await {
             Ok(Some(message)) => handle_message(context, message).await,
-            Ok(None) => return SessionEnd::Failed("the manager closed the session".to_owned()),
+            Ok(None) => return failure("the manager closed the session"),
             Err(status) => return rpc_failure("session ended", &status),
         }
     }
@@ -234,7 +226,7 @@ async fn send_heartbeats(mut client: DispatcherClient<Channel>, session_id: Stri
         let period = match response {
             Ok(Ok(response)) => response.into_inner().period,
             Ok(Err(status)) => return rpc_failure("heartbeat failed", &status),
-            Err(_) => return SessionEnd::Failed("heartbeat timed out".to_owned()),
+            Err(_) => return failure("heartbeat timed out"),
         };
         let period = match time::to_std_or_zero(period.as_ref()) {
             Duration::ZERO => DEFAULT_HEARTBEAT_PERIOD,
@@ -263,38 +255,32 @@ async fn receive_assignments(
         loop {
             let message = match stream.message().await {
                 Ok(Some(message)) => message,
-                Ok(None) => {
-                    return SessionEnd::Failed("manager closed the assignment stream".to_owned());
-                }
+                Ok(None) => return failure("manager closed the assignment stream"),
                 Err(status) => return rpc_failure("assignment stream failed", &status),
             };
-            let kind = match sequence.check(&message) {
-                SequenceCheck::Complete => AssignmentKind::Complete,
-                SequenceCheck::Incremental => AssignmentKind::Incremental,
-                SequenceCheck::Gap => {
-                    tracing::warn!(
-                        applies_to = message.applies_to,
-                        results_in = message.results_in,
-                        "gap in assignment sequence; resynchronizing"
-                    );
-                    break;
-                }
+            let Some(kind) = sequence.check(&message) else {
+                tracing::warn!(
+                    applies_to = message.applies_to,
+                    results_in = message.results_in,
+                    "gap in assignment sequence; resynchronizing"
+                );
+                break;
             };
             // A timeout means that the disk hangs. The next session then blocks on the worker
             // before its first heartbeat, so the node is marked down and its tasks are rescheduled.
             let applying = context.worker.assign(kind, message.changes);
             let Ok(applied) = tokio::time::timeout(ASSIGN_TIMEOUT, applying).await else {
-                return SessionEnd::Failed("timed out storing assignments".to_owned());
+                return failure("timed out storing assignments");
             };
             if let Err(error) = applied {
                 tokio::time::sleep(REJECTION_GRACE).await;
-                return SessionEnd::Failed(error.to_string());
+                return failure(error);
             }
             gaps = 0;
         }
         gaps += 1;
         if gaps > GAPS_MAX {
-            return SessionEnd::Failed("too many gaps in the assignment sequence".to_owned());
+            return failure("too many gaps in the assignment sequence");
         }
         tokio::time::sleep(GAP_DELAY * 2u32.pow(gaps)).await;
     }
@@ -303,10 +289,8 @@ async fn receive_assignments(
 /// Serves log subscriptions. A manager without a log broker is not an error.
 async fn serve_log_subscriptions(context: &Context, channel: Channel) -> SessionEnd {
     let mut client = LogBrokerClient::new(channel);
-    let mut subscriptions = match client
-        .listen_subscriptions(ListenSubscriptionsRequest {})
-        .await
-    {
+    let request = ListenSubscriptionsRequest {};
+    let mut subscriptions = match client.listen_subscriptions(request).await {
         Ok(stream) => stream.into_inner(),
         Err(status) if status.code() == Code::Unimplemented => return std::future::pending().await,
         Err(status) => return rpc_failure("cannot listen for log requests", &status),
@@ -324,9 +308,7 @@ async fn serve_log_subscriptions(context: &Context, channel: Channel) -> Session
                     super::logs::publish(client.clone(), worker, executor, subscription);
                 publishers.insert(id, AbortOnDropHandle::new(tokio::spawn(publishing)));
             }
-            Ok(None) => {
-                return SessionEnd::Failed("the manager ended the log requests".to_owned());
-            }
+            Ok(None) => return failure("the manager ended the log requests"),
             Err(status) if status.code() == Code::Unimplemented => {
                 return std::future::pending().await;
             }
@@ -354,27 +336,18 @@ async fn watch_description(context: &Context, registered: &NodeDescription) -> S
     }
 }
 
-/// The classification of an assignment message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SequenceCheck {
-    /// Replaces all assignments.
-    Complete,
-    /// Applies on top of the previous message.
-    Incremental,
-    /// Out of sequence. It must not be applied, and the stream must be reopened.
-    Gap,
-}
-
 /// The gap detector of an assignment stream. The stream starts with a complete set, and each later
 /// message's `applies_to` must equal the previous `results_in`.
 #[derive(Debug, Default)]
-pub(crate) struct GapDetector {
+struct GapDetector {
     /// The last `results_in`, or `None` at the start and after a gap.
     last_results_in: Option<String>,
 }
 
 impl GapDetector {
-    pub(crate) fn check(&mut self, message: &AssignmentsMessage) -> SequenceCheck {
+    /// Returns the kind of the message, or `None` if it is out of sequence. Such a message must not
+    /// be applied, and the stream must be reopened.
+    fn check(&mut self, message: &AssignmentsMessage) -> Option<AssignmentKind> {
         let complete = message.r#type == Type::Complete as i32;
         let is_in_sequence = match &self.last_results_in {
             None => complete,
@@ -384,13 +357,13 @@ impl GapDetector {
         let starts_new_sequence = complete && message.applies_to.is_empty();
         if !is_in_sequence && !starts_new_sequence {
             self.last_results_in = None;
-            return SequenceCheck::Gap;
+            return None;
         }
         self.last_results_in = Some(message.results_in.clone());
         if complete {
-            SequenceCheck::Complete
+            Some(AssignmentKind::Complete)
         } else {
-            SequenceCheck::Incremental
+            Some(AssignmentKind::Incremental)
         }
     }
 }
@@ -412,14 +385,14 @@ mod tests {
     fn consecutive_messages_are_accepted() {
         let mut sequence = GapDetector::default();
         let complete = message(Type::Complete, "", "1");
-        assert_eq!(sequence.check(&complete), SequenceCheck::Complete);
+        assert_eq!(sequence.check(&complete), Some(AssignmentKind::Complete));
         for n in 1..5 {
             let next = message(Type::Incremental, &n.to_string(), &(n + 1).to_string());
-            assert_eq!(sequence.check(&next), SequenceCheck::Incremental);
+            assert_eq!(sequence.check(&next), Some(AssignmentKind::Incremental));
         }
         assert_eq!(
             sequence.check(&message(Type::Complete, "", "1")),
-            SequenceCheck::Complete
+            Some(AssignmentKind::Complete)
         );
     }
 
@@ -428,25 +401,22 @@ mod tests {
         let mut sequence = GapDetector::default();
         assert_eq!(
             sequence.check(&message(Type::Incremental, "1", "2")),
-            SequenceCheck::Gap,
+            None,
             "a stream must start with a complete set"
         );
         assert_eq!(
             sequence.check(&message(Type::Complete, "", "1")),
-            SequenceCheck::Complete
+            Some(AssignmentKind::Complete)
         );
-        assert_eq!(
-            sequence.check(&message(Type::Incremental, "2", "3")),
-            SequenceCheck::Gap
-        );
+        assert_eq!(sequence.check(&message(Type::Incremental, "2", "3")), None);
         assert_eq!(
             sequence.check(&message(Type::Incremental, "1", "2")),
-            SequenceCheck::Gap,
+            None,
             "only a complete set may follow a gap"
         );
         assert_eq!(
             sequence.check(&message(Type::Complete, "", "1")),
-            SequenceCheck::Complete
+            Some(AssignmentKind::Complete)
         );
     }
 }

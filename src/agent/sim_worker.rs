@@ -18,7 +18,7 @@ use super::exec::sim::{SimExecutor, container_id, plan_for_task};
 use crate::agent::exec::TaskError;
 use crate::agent::reporter::Reporter;
 use crate::agent::task::machine::{self, Step};
-use crate::agent::worker::{self, AssignmentKind, LeaveOutcome, Request, Worker};
+use crate::agent::worker::{self, AssignmentKind, Request, Worker};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
 use crate::api::types::{AssignmentChange, ContainerStatus, Task, TaskState, TaskStatus};
@@ -65,15 +65,10 @@ async fn run(mut tasks: SimTasks, reporter: Arc<Reporter>, mut inbox: mpsc::Rece
                 let _ = reply.send(Vec::new());
             }
             Some(Request::Leave { reply, .. }) => {
-                for id in tasks.assign(
-                    AssignmentKind::Complete,
-                    Vec::new(),
-                    Instant::now(),
-                    &report,
-                ) {
+                for (id, _) in tasks.tasks.drain() {
                     reporter.forget(&id);
                 }
-                let _ = reply.send(LeaveOutcome::Clean);
+                let _ = reply.send(0);
             }
             Some(Request::Stop(reply)) => {
                 let _ = reply.send(());
@@ -121,47 +116,17 @@ impl SimTasks {
             removed.extend(self.tasks.remove_entry(id.as_str()).map(|(id, _)| id));
         }
         if kind == AssignmentKind::Complete {
-            self.tasks.retain(|id, _| {
-                let keep = updates.contains_key(&**id);
-                if !keep {
-                    removed.push(id.clone());
-                }
-                keep
-            });
+            let unlisted = self.tasks.extract_if(|id, _| !updates.contains_key(&**id));
+            removed.extend(unlisted.map(|(id, _)| id));
         }
         for (id, task) in updates {
-            let id = self.add_or_raise_desired(id, &task);
+            let entry = self.tasks.entry(id.into());
+            let id = entry.key().clone();
+            let simulated = entry.or_insert_with(|| SimTask::new(&task, &self.plan));
+            simulated.desired_state = simulated.desired_state.max(task.desired_state);
             self.advance(&id, now, report);
         }
         removed
-    }
-
-    fn add_or_raise_desired(&mut self, id: String, task: &Task) -> Arc<str> {
-        if let Some((id, existing)) = self.tasks.get_key_value(id.as_str()) {
-            let (id, desired) = (id.clone(), existing.desired_state.max(task.desired_state));
-            if let Some(existing) = self.tasks.get_mut(&id) {
-                existing.desired_state = desired;
-            }
-            return id;
-        }
-        let status = task.status.clone().unwrap_or_default();
-        let (plan, rejected) = match plan_for_task(task, &self.plan) {
-            Ok(plan) => (plan, None),
-            Err(error) => (
-                Plan::default(),
-                machine::controller_failed(&status, &error.to_string()),
-            ),
-        };
-        let id: Arc<str> = Arc::from(id);
-        let task = SimTask {
-            desired_state: task.desired_state,
-            needs_report: rejected.is_some(),
-            status: rejected.unwrap_or(status),
-            timeline: plan.timeline(&id),
-            in_progress: None,
-        };
-        self.tasks.insert(id.clone(), task);
-        id
     }
 
     /// Completes the steps that are due.
@@ -200,6 +165,21 @@ impl SimTasks {
 }
 
 impl SimTask {
+    fn new(task: &Task, node_plan: &Plan) -> SimTask {
+        let plan = plan_for_task(task, node_plan);
+        let rejected = match &plan {
+            Ok(_) => None,
+            Err(error) => machine::controller_failed(task.status(), &error.to_string()),
+        };
+        SimTask {
+            desired_state: task.desired_state,
+            needs_report: rejected.is_some(),
+            status: rejected.unwrap_or_else(|| task.status().clone()),
+            timeline: plan.unwrap_or_default().timeline(&task.id),
+            in_progress: None,
+        }
+    }
+
     /// Starts or completes the next step. Returns its deadline (`now` if it completed), or `None`
     /// if only a new desired state can advance the task.
     fn step(&mut self, id: &str, now: Instant) -> Option<Instant> {

@@ -74,18 +74,12 @@ fn has_new_key(current_keys: &[EncryptionKey], offered: &[EncryptionKey]) -> boo
 
 /// Compares two nodes, ignoring metadata and status.
 pub(crate) fn same_except_status(one: Option<&Arc<Node>>, other: Option<&Arc<Node>>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => {
-            let without_status = |node: &Node| Node {
-                meta: None,
-                status: None,
-                ..node.clone()
-            };
-            Arc::ptr_eq(one, other) || without_status(one) == without_status(other)
-        }
-        (None, None) => true,
-        _ => false,
-    }
+    let without_status = |node: &Arc<Node>| Node {
+        meta: None,
+        status: None,
+        ..Node::clone(node)
+    };
+    one == other || one.map(without_status) == other.map(without_status)
 }
 
 /// A change that the node must act on.
@@ -107,10 +101,8 @@ pub enum NodeChange {
 /// change.
 pub fn changes(before: &ClusterView, after: &ClusterView) -> Vec<NodeChange> {
     let mut changes = Vec::new();
-    if let Some(root) = Some(&after.root_ca).filter(|root| !root.is_empty())
-        && *root != before.root_ca
-    {
-        changes.push(NodeChange::RootCa(root.clone()));
+    if !after.root_ca.is_empty() && after.root_ca != before.root_ca {
+        changes.push(NodeChange::RootCa(after.root_ca.clone()));
     }
     if let Some(role) = after.desired_role()
         && before.desired_role() != Some(role)

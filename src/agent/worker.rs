@@ -19,7 +19,7 @@ use super::reporter::Reporter;
 use super::task::driver::{StatusSink, TaskHandle};
 use crate::api::types::assignment::Item;
 use crate::api::types::assignment_change::AssignmentAction;
-use crate::api::types::{Assignment, AssignmentChange, Task, TaskState, TaskStatus};
+use crate::api::types::{AssignmentChange, Task, TaskState, TaskStatus};
 use crate::runtime::blocking;
 
 /// Capacity of the request queue. Sessions send one request at a time.
@@ -42,14 +42,6 @@ pub enum WorkerError {
     Db(#[from] DbError),
 }
 
-/// The result of removing all tasks when the node leaves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaveOutcome {
-    Clean,
-    /// This many tasks could not be removed in time.
-    Remaining(usize),
-}
-
 /// A request to a real or simulated worker.
 pub(crate) enum Request {
     Assign {
@@ -61,7 +53,7 @@ pub(crate) enum Request {
     Tasks(oneshot::Sender<Vec<Arc<Task>>>),
     Leave {
         timeout: Duration,
-        reply: oneshot::Sender<LeaveOutcome>,
+        reply: oneshot::Sender<usize>,
     },
     Stop(oneshot::Sender<()>),
 }
@@ -129,8 +121,8 @@ impl Worker {
         self.call(Request::Tasks).await
     }
 
-    /// Removes all tasks, waiting up to `timeout`.
-    pub async fn leave(&self, timeout: Duration) -> Result<LeaveOutcome, WorkerError> {
+    /// Removes all tasks, waiting up to `timeout`. Returns the number of tasks that remain.
+    pub async fn leave(&self, timeout: Duration) -> Result<usize, WorkerError> {
         self.call(|reply| Request::Leave { timeout, reply }).await
     }
 
@@ -144,10 +136,8 @@ impl Worker {
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, WorkerError> {
         let (reply, response) = oneshot::channel();
-        self.requests
-            .send(request(reply))
-            .await
-            .map_err(|_| WorkerError::Stopped)?;
+        let sent = self.requests.send(request(reply)).await;
+        sent.map_err(|_| WorkerError::Stopped)?;
         response.await.map_err(|_| WorkerError::Stopped)
     }
 }
@@ -428,7 +418,7 @@ impl Actor {
             .collect()
     }
 
-    async fn leave(&mut self, timeout: Duration) -> LeaveOutcome {
+    async fn leave(&mut self, timeout: Duration) -> usize {
         if let Err(error) = self.assign(AssignmentKind::Complete, Vec::new()).await {
             tracing::warn!(%error, "failed to store task removals");
             let ids: Vec<String> = self.tasks.keys().cloned().collect();
@@ -436,19 +426,15 @@ impl Actor {
         }
         self.leaving = true;
         let removals_done = async {
-            while !self.tasks.is_empty() {
-                match self.driver_exits.join_next().await {
-                    Some(exit) => self.on_driver_exit(exit).await,
-                    None => return,
-                }
+            while !self.tasks.is_empty()
+                && let Some(exit) = self.driver_exits.join_next().await
+            {
+                self.on_driver_exit(exit).await;
             }
         };
         // Tasks that remain after the timeout are counted below.
         let _ = tokio::time::timeout(timeout, removals_done).await;
-        match self.tasks.len() {
-            0 => LeaveOutcome::Clean,
-            remaining => LeaveOutcome::Remaining(remaining),
-        }
+        self.tasks.len()
     }
 
     /// Stops all drivers. Removals in progress resume at the next start.
@@ -472,10 +458,8 @@ pub(crate) fn split_changes(
     let mut updates = BTreeMap::new();
     let mut removals = BTreeSet::new();
     for change in changes {
-        let Some(Assignment {
-            item: Some(Item::Task(task)),
-        }) = change.assignment
-        else {
+        let item = change.assignment.and_then(|assignment| assignment.item);
+        let Some(Item::Task(task)) = item else {
             continue;
         };
         if change.action == AssignmentAction::Update as i32 {
@@ -778,8 +762,8 @@ mod tests {
             .assign_complete(vec![put_running("a"), put_running("b")])
             .await;
         fixture.wait_for_states(&["a Running", "b Running"]).await;
-        let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(outcome, LeaveOutcome::Clean);
+        let tasks_left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(tasks_left, 0);
         let rejected = fixture
             .worker
             .assign(AssignmentKind::Complete, vec![put_running("c")])
@@ -800,8 +784,8 @@ mod tests {
             .executor
             .removals_hang
             .store(true, Ordering::Release);
-        let outcome = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
-        assert_eq!(outcome, LeaveOutcome::Remaining(2));
+        let tasks_left = fixture.worker.leave(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(tasks_left, 2);
         fixture.stop().await;
     }
 

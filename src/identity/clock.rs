@@ -3,78 +3,26 @@
 //! All validity checks read a [`Clock`] instead of the system time, so tests can apply an offset or
 //! follow tokio's virtual time.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::api::time;
 
-/// A source of wall-clock time. Clones share their offset.
-#[derive(Clone, Debug)]
-pub struct Clock(Source);
-
-#[derive(Clone, Debug)]
-enum Source {
-    /// System time plus an offset in seconds.
-    System(Arc<AtomicI64>),
-    /// A fixed base plus the time elapsed on tokio's clock.
+/// A source of wall-clock time.
+#[derive(Clone, Debug, Default)]
+pub struct Clock {
     #[cfg(test)]
-    Tokio {
-        base: SystemTime,
-        started: tokio::time::Instant,
-    },
-}
-
-impl Default for Clock {
-    fn default() -> Self {
-        Clock::system()
-    }
+    source: tests::Source,
 }
 
 impl Clock {
     pub fn system() -> Clock {
-        Clock::with_offset(0)
+        Clock::default()
     }
 
-    /// Returns the system clock shifted by `offset_secs`.
-    pub(crate) fn with_offset(offset_secs: i64) -> Clock {
-        Clock(Source::System(Arc::new(AtomicI64::new(offset_secs))))
-    }
-
-    /// Returns a clock that starts at `base` and advances with tokio's clock.
-    #[cfg(test)]
-    pub(crate) fn following_tokio(base: SystemTime) -> Clock {
-        Clock(Source::Tokio {
-            base,
-            started: tokio::time::Instant::now(),
-        })
-    }
-
-    /// Changes the offset of a system clock and its clones. Has no effect on a tokio clock.
-    #[cfg(test)]
-    pub(crate) fn set_offset(&self, offset_secs: i64) {
-        if let Source::System(offset) = &self.0 {
-            offset.store(offset_secs, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns the current time, or 1970-01-01 if the offset overflows.
+    /// Returns the current time. Unit tests substitute their own version.
+    #[cfg(not(test))]
     pub fn now(&self) -> SystemTime {
-        match &self.0 {
-            Source::System(offset) => {
-                let offset = offset.load(Ordering::Relaxed);
-                let distance = Duration::from_secs(offset.unsigned_abs());
-                let now = time::system_now();
-                let shifted = if offset < 0 {
-                    now.checked_sub(distance)
-                } else {
-                    now.checked_add(distance)
-                };
-                shifted.unwrap_or(UNIX_EPOCH)
-            }
-            #[cfg(test)]
-            Source::Tokio { base, started } => *base + started.elapsed(),
-        }
+        time::system_now()
     }
 
     /// Returns the current Unix time in seconds.
@@ -101,7 +49,57 @@ pub fn unix_secs(time: SystemTime) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicI64, Ordering};
+
     use super::*;
+
+    #[derive(Clone, Debug, Default)]
+    pub(super) struct Source {
+        /// The offset from the system time, shared by clones.
+        offset_secs: Arc<AtomicI64>,
+        /// A fixed time and its instant on tokio's clock, which then replaces the system's.
+        virtual_start: Option<(SystemTime, tokio::time::Instant)>,
+    }
+
+    impl Clock {
+        /// Returns the system clock shifted by `offset_secs`.
+        pub(crate) fn with_offset(offset_secs: i64) -> Clock {
+            let clock = Clock::system();
+            clock.set_offset(offset_secs);
+            clock
+        }
+
+        /// Returns a clock that starts at `base` and advances with tokio's clock.
+        pub(crate) fn following_tokio(base: SystemTime) -> Clock {
+            let mut clock = Clock::system();
+            clock.source.virtual_start = Some((base, tokio::time::Instant::now()));
+            clock
+        }
+
+        /// Changes the offset of a system clock and its clones. Has no effect on a tokio clock.
+        pub(crate) fn set_offset(&self, offset_secs: i64) {
+            self.source
+                .offset_secs
+                .store(offset_secs, Ordering::Relaxed);
+        }
+
+        /// Returns the current time, or 1970-01-01 if the offset overflows.
+        pub fn now(&self) -> SystemTime {
+            if let Some((base, started)) = self.source.virtual_start {
+                return base + started.elapsed();
+            }
+            let offset = self.source.offset_secs.load(Ordering::Relaxed);
+            let distance = Duration::from_secs(offset.unsigned_abs());
+            let now = time::system_now();
+            let shifted = if offset < 0 {
+                now.checked_sub(distance)
+            } else {
+                now.checked_add(distance)
+            };
+            shifted.unwrap_or(UNIX_EPOCH)
+        }
+    }
 
     #[test]
     fn offset_applies_to_all_clones() {

@@ -25,8 +25,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::pki::cert::{Certificate, Roots};
 use super::pki::cross_sign::CrossSignRequest;
-use super::pki::issue::{CA_NAME, NodeNames};
-use crate::api::roles::Role;
+use super::pki::issue::NodeNames;
 use crate::identity::tls::connect::tls_error;
 use crate::identity::tls::{SecurityConfig, TlsError};
 
@@ -112,12 +111,8 @@ impl ExternalCa {
 
     /// Requests a node certificate. Returns the unverified PEM.
     pub async fn sign(&self, csr: &[u8], names: NodeNames<'_>) -> Result<Vec<u8>, ExternalError> {
-        let mut hosts = vec![names.role.organizational_unit(), names.node_id];
-        if names.role == Role::Manager {
-            hosts.push(CA_NAME);
-        }
         let request = json!({
-            "hosts": hosts,
+            "hosts": names.dns_names(),
             "certificate_request": String::from_utf8_lossy(csr),
             "subject": {
                 "CN": names.node_id,
@@ -152,12 +147,8 @@ impl ExternalCa {
     pub async fn probe(&self) -> Result<(), Vec<ExternalError>> {
         let mut failures = Vec::new();
         for url in self.urls.iter() {
-            let connected = with_timeout(async {
-                let address = Address::parse(url)?;
-                self.connect(&address).await.map(drop)
-            });
-            match connected.await {
-                Ok(()) => return Ok(()),
+            match with_timeout(async { self.connect(&Address::parse(url)?).await }).await {
+                Ok(_) => return Ok(()),
                 Err(kind) => failures.push(external_error(url, kind)),
             }
         }
@@ -167,18 +158,15 @@ impl ExternalCa {
     /// Tries each URL until one signs. Returns the last error if none does.
     async fn submit(&self, request: Value) -> Result<Vec<u8>, ExternalError> {
         let body = Bytes::from(request.to_string());
-        let mut last_error = None;
+        let mut failure = external_error("", ExternalErrorKind::InvalidUrl);
         for url in self.urls.iter() {
             match with_timeout(self.post(url, body.clone())).await {
                 Ok(certificate) => return Ok(certificate),
-                Err(kind) => {
-                    let failure = external_error(url, kind);
-                    tracing::warn!(%failure, "external CA request failed");
-                    last_error = Some(failure);
-                }
+                Err(kind) => failure = external_error(url, kind),
             }
+            tracing::warn!(%failure, "external CA request failed");
         }
-        Err(last_error.unwrap_or_else(|| external_error("", ExternalErrorKind::InvalidUrl)))
+        Err(failure)
     }
 
     async fn connect(&self, address: &Address) -> Result<TlsStream<TcpStream>, ExternalErrorKind> {
@@ -278,15 +266,12 @@ pub fn is_usable_url(url: &str) -> bool {
 /// Reads at most [`RESPONSE_BYTES_MAX`] of a response body.
 async fn read_body(mut body: Incoming) -> Result<Vec<u8>, hyper::Error> {
     let mut bytes = Vec::new();
-    while let Some(frame) = body.frame().await {
-        if let Ok(data) = frame?.into_data() {
-            let remaining = RESPONSE_BYTES_MAX - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(remaining)]);
-            if bytes.len() == RESPONSE_BYTES_MAX {
-                break;
-            }
-        }
+    while bytes.len() < RESPONSE_BYTES_MAX
+        && let Some(frame) = body.frame().await
+    {
+        bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
     }
+    bytes.truncate(RESPONSE_BYTES_MAX);
     Ok(bytes)
 }
 
@@ -309,10 +294,8 @@ fn parse_response(body: &[u8]) -> Result<Vec<u8>, ExternalErrorKind> {
             let message = error["message"].as_str().unwrap_or_default();
             format!("{} {message}", error["code"])
         });
-        let texts: Vec<String> = texts.collect();
-        return Err(ExternalErrorKind::Rejected(excerpt(
-            texts.join("; ").as_bytes(),
-        )));
+        let text = texts.collect::<Vec<_>>().join("; ");
+        return Err(ExternalErrorKind::Rejected(excerpt(text.as_bytes())));
     }
     let result = result
         .as_object()
@@ -335,17 +318,15 @@ fn subject_json(root: &Certificate) -> Value {
     let mut names: Vec<serde_json::Map<String, Value>> = Vec::new();
     if let Ok((_, parsed)) = X509Certificate::from_der(&root.der) {
         for (attribute_name, oid) in ATTRIBUTES {
-            let values = parsed.subject().iter_attributes().filter(|attribute| {
-                attribute.attr_type().to_id_string() == oid && attribute.as_str().is_ok()
-            });
+            let attributes = parsed.subject().iter_attributes();
+            let values = attributes
+                .filter(|attribute| attribute.attr_type().to_id_string() == oid)
+                .filter_map(|attribute| attribute.as_str().ok());
             for (position, value) in values.enumerate() {
                 if names.len() == position {
                     names.push(serde_json::Map::new());
                 }
-                names[position].insert(
-                    attribute_name.into(),
-                    value.as_str().unwrap_or_default().into(),
-                );
+                names[position].insert(attribute_name.into(), value.into());
             }
         }
     }
@@ -358,6 +339,7 @@ mod tests {
     use std::time::{Instant, SystemTime};
 
     use super::*;
+    use crate::api::roles::Role;
     use crate::identity::RootCa;
     use crate::identity::pki::issue::signing_request;
     use crate::identity::pki::private_key::PrivateKey;
@@ -405,8 +387,8 @@ mod tests {
         let client = fixture.client(&[&fixture.server.url]);
         let issued = fixture.request_certificate(&client).await.unwrap();
         let now = SystemTime::now();
-        let verified = fixture.cluster.root.verify(&issued, now, false).unwrap();
-        let leaf = verified.leaf().unwrap();
+        let verified = fixture.cluster.root.verify(&issued, now).unwrap();
+        let leaf = verified.leaf();
         assert_eq!(
             leaf.dns_names,
             ["swarm-manager", "joiner", "swarm-ca"].map(str::to_owned)

@@ -51,7 +51,8 @@ pub fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileEr
 /// Renames a file within its directory and syncs the directory.
 pub fn rename(from: &Path, to: &Path) -> Result<(), FileError> {
     fs::rename(from, to).map_err(file_error("rename to", to))?;
-    sync_dir(to.parent().unwrap_or(Path::new(".")))
+    let dir = files::parent_of(to);
+    files::sync_directory(dir).map_err(file_error("sync directory", dir))
 }
 
 /// Removes a file if it exists.
@@ -97,11 +98,8 @@ pub fn remove_temp_files(dir: &Path) {
         return;
     };
     for entry in entries.flatten() {
-        if entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with(files::TEMP_PREFIX)
-        {
+        let name = entry.file_name();
+        if name.to_string_lossy().starts_with(files::TEMP_PREFIX) {
             // Best effort: leftovers are harmless.
             let _ = fs::remove_file(entry.path());
         }
@@ -111,8 +109,4 @@ pub fn remove_temp_files(dir: &Path) {
 /// Returns whether the file has any group or world permissions.
 pub fn is_accessible_to_others(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
-}
-
-fn sync_dir(dir: &Path) -> Result<(), FileError> {
-    files::sync_directory(dir).map_err(file_error("sync directory", dir))
 }

@@ -120,8 +120,8 @@ pub fn recertify(
         RootCaError::NoSigner => RecertifyError::ExternalCa,
         error => RecertifyError::Root(error.into()),
     })?;
-    let verified = signer.verify(&issued, clock.now(), false)?;
-    let leaf = verified.leaf().ok_or(CertError::NoCertificates)?;
+    let verified = signer.verify(&issued, clock.now())?;
+    let leaf = verified.leaf();
     // Save the root certificate first, in case the node's file predates a root CA rotation.
     tls::save_root(&dir.certificates(), &root.ca_cert)?;
     key_file.write(&issued, &key, None)?;

@@ -20,7 +20,8 @@ pub enum AddressError {
     #[error("could not find the system's IP address{FLAG_HINT}")]
     NotFound,
     #[error(
-        "could not choose an IP address to advertise since this system has multiple addresses {0}{FLAG_HINT}"
+        "could not choose an IP address to advertise since this system has multiple addresses \
+         {0}{FLAG_HINT}"
     )]
     Ambiguous(String),
     #[error(
@@ -46,15 +47,19 @@ pub struct InterfaceAddress {
     pub ip: IpAddr,
 }
 
+impl From<if_addrs::Interface> for InterfaceAddress {
+    fn from(interface: if_addrs::Interface) -> InterfaceAddress {
+        InterfaceAddress {
+            ip: interface.ip(),
+            interface: interface.name,
+        }
+    }
+}
+
 /// Returns all addresses of this host.
 pub fn all_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
     let all = if_addrs::get_if_addrs()?.into_iter();
-    Ok(all
-        .map(|interface| InterfaceAddress {
-            ip: interface.ip(),
-            interface: interface.name,
-        })
-        .collect())
+    Ok(all.map(Into::into).collect())
 }
 
 /// Returns the addresses that other hosts may reach: not loopback, link-local or container bridges.
@@ -64,10 +69,7 @@ pub(crate) fn usable_addresses() -> std::io::Result<Vec<InterfaceAddress>> {
         .into_iter()
         .filter(|interface| !interface.is_loopback() && !interface.is_link_local())
         .filter(|interface| !is_container_interface(&interface.name))
-        .map(|interface| InterfaceAddress {
-            ip: interface.ip(),
-            interface: interface.name,
-        })
+        .map(Into::into)
         .collect())
 }
 
@@ -213,20 +215,13 @@ pub(crate) fn non_local_warning(address: IpAddr, all: &[InterfaceAddress]) -> Op
 
 /// Returns the only IPv4 address or, if there is none, the only IPv6 address.
 fn only_address(usable: &[InterfaceAddress]) -> Result<IpAddr, AddressError> {
-    for v4 in [true, false] {
-        let family: Vec<&InterfaceAddress> = usable
-            .iter()
-            .filter(|address| address.ip.is_ipv4() == v4)
-            .collect();
-        match family.as_slice() {
-            [] => continue,
-            [one] => return Ok(one.ip),
-            [first, second, ..] => {
-                return Err(AddressError::Ambiguous(describe_ambiguity(first, second)));
-            }
-        }
+    let has_v4 = usable.iter().any(|address| address.ip.is_ipv4());
+    let mut family = usable.iter().filter(|local| local.ip.is_ipv4() == has_v4);
+    let first = family.next().ok_or(AddressError::NotFound)?;
+    match family.next() {
+        None => Ok(first.ip),
+        Some(second) => Err(AddressError::Ambiguous(describe_ambiguity(first, second))),
     }
-    Err(AddressError::NotFound)
 }
 
 fn describe_ambiguity(first: &InterfaceAddress, second: &InterfaceAddress) -> String {

@@ -45,7 +45,7 @@ pub enum NodeError {
     #[error(transparent)]
     WrongKey(#[from] WrongKey),
     #[error("cannot generate credentials for the local sockets: {0}")]
-    EphemeralCredentials(String),
+    EphemeralCredentials(anyhow::Error),
     #[error(transparent)]
     Preflight(#[from] PreflightError),
     #[error("cannot drop the data key of the erased raft data: {0}")]
@@ -78,7 +78,7 @@ pub enum LeaveError {
     )]
     Locked,
     #[error(transparent)]
-    StateDir(StateDirError),
+    StateDir(#[from] StateDirError),
 }
 
 /// None of the given keys unlocks the node.

@@ -12,25 +12,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use super::control::{get_node, update_node};
 use super::error::LeaveError;
+use super::local_server::LocalServer;
 use super::supervisor::RunningManager;
 use crate::api::admin::node_server::{Node as NodeApi, NodeServer};
 use crate::api::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use crate::api::roles::Role;
-use crate::api::types::control_client::ControlClient;
-use crate::api::types::{GetNodeRequest, NodeRole, UpdateNodeRequest};
+use crate::api::types::NodeRole;
 use crate::docker_api::lifecycle::{Command, Lifecycle};
 use crate::identity::SecurityConfig;
-use crate::identity::auth::authorize::Authorizer;
 use crate::services::control::error::METADATA_VERSION_STORED;
 use crate::services::server::control_socket::ControlSocket;
-use crate::services::server::{self, Listener};
-use crate::storage::quarantine;
 use crate::storage::state_dir::StateDir;
 
 /// Name of the socket in the state directory.
@@ -38,51 +35,24 @@ const SOCKET: &str = "node.sock";
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Status updates also change the node's version, so a demotion may need retries.
 const DEMOTION_ATTEMPTS: u32 = 10;
-/// The time allowed for in-flight responses at shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the path of the socket that accepts leave requests.
 pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join(SOCKET)
 }
 
-/// The server for leave requests.
-pub struct NodeSocket {
-    stop: CancellationToken,
-    serving: JoinHandle<()>,
-}
-
-impl NodeSocket {
-    /// Starts serving. A bind failure, such as an overlong path, is only logged, because the node
-    /// works without this socket.
-    pub fn start(
-        state_dir: &StateDir,
-        security: &Arc<SecurityConfig>,
-        lifecycle: Lifecycle,
-    ) -> Option<NodeSocket> {
-        let socket = match ControlSocket::bind(&socket_path(state_dir.path()), None) {
-            Ok(socket) => socket,
-            Err(error) => {
-                tracing::warn!(%error, "cannot bind the socket for `swarmd leave`");
-                return None;
-            }
-        };
-        let stop = CancellationToken::new();
-        let serving = tokio::spawn(server::serve(
-            Listener::Control(socket),
-            security.clone(),
-            Arc::new(Authorizer::new(security.clone(), |_| Ok(false))),
-            None,
-            Routes::new(NodeServer::new(NodeService(lifecycle))),
-            stop.clone(),
-        ));
-        Some(NodeSocket { stop, serving })
-    }
-
-    /// Finishes in-flight responses and stops.
-    pub async fn stop(self) {
-        server::shutdown(self.serving, &self.stop, DRAIN_TIMEOUT).await;
-    }
+/// Starts serving leave requests. A bind failure, such as an overlong path, is only logged, because
+/// the node works without this socket.
+pub(super) fn serve(
+    state_dir: &StateDir,
+    security: Arc<SecurityConfig>,
+    lifecycle: Lifecycle,
+) -> Option<LocalServer> {
+    let socket = ControlSocket::bind(&socket_path(state_dir.path()), None)
+        .inspect_err(|error| tracing::warn!(%error, "cannot bind the socket for `swarmd leave`"))
+        .ok()?;
+    let routes = Routes::new(NodeServer::new(NodeService(lifecycle)));
+    Some(LocalServer::start(socket, security, routes))
 }
 
 struct NodeService(Lifecycle);
@@ -109,39 +79,15 @@ pub(super) async fn demote(
     running: &watch::Receiver<Option<RunningManager>>,
 ) -> Result<(), LeaveError> {
     let credentials = security.current();
-    let manager = running.borrow().clone();
-    let Some(manager) = manager else {
+    let Some(channel) = running.borrow().clone().map(|manager| manager.channel) else {
         return match credentials.role() {
             Role::Worker => Ok(()),
             Role::Manager => Err(LeaveError::NotRunning),
         };
     };
-    let rejected = |status: Status| LeaveError::Demotion(status.message().to_owned());
-    let mut control = ControlClient::new(manager.channel.clone());
-    drop(manager);
-    let node_id = credentials.node_id().to_owned();
-    let request = GetNodeRequest {
-        node_id: node_id.clone(),
-    };
-    for attempt in 1.. {
-        let response = control.get_node(request.clone()).await.map_err(rejected)?;
-        let node = response.into_inner().node.unwrap_or_default();
-        let mut spec = node.spec.unwrap_or_default();
-        if spec.desired_role() == NodeRole::Worker {
-            break;
-        }
-        spec.set_desired_role(NodeRole::Worker);
-        let request = UpdateNodeRequest {
-            node_id: node_id.clone(),
-            node_version: node.meta.and_then(|meta| meta.version),
-            spec: Some(spec),
-        };
-        match control.update_node(request).await {
-            Ok(_) => break,
-            Err(status) if attempt < DEMOTION_ATTEMPTS && is_version_conflict(&status) => {}
-            Err(status) => return Err(rejected(status)),
-        }
-    }
+    request_demotion(channel, credentials.node_id())
+        .await
+        .map_err(|status| LeaveError::Demotion(status.message().to_owned()))?;
     let mut running = running.clone();
     let mut credential_updates = security.subscribe();
     let demoted = async {
@@ -155,11 +101,22 @@ pub(super) async fn demote(
         .map_err(|_| LeaveError::DemotionTimeout(DEMOTION_TIMEOUT))
 }
 
-fn is_version_conflict(status: &Status) -> bool {
-    status.metadata().contains_key(METADATA_VERSION_STORED)
+async fn request_demotion(manager: Channel, node_id: &str) -> Result<(), Status> {
+    for attempt in 1.. {
+        let mut node = get_node(&manager, node_id).await?;
+        let spec = node.spec.get_or_insert_default();
+        if spec.desired_role() == NodeRole::Worker {
+            break;
+        }
+        spec.set_desired_role(NodeRole::Worker);
+        match update_node(&manager, node).await {
+            Err(status) if attempt < DEMOTION_ATTEMPTS && is_version_conflict(&status) => {}
+            result => return result,
+        }
+    }
+    Ok(())
 }
 
-/// Erases the state of a node that has left its cluster; see [`quarantine::erase_node`]. Blocks.
-pub(crate) fn erase_state(state_dir: &StateDir) -> Result<(), LeaveError> {
-    quarantine::erase_node(state_dir).map_err(LeaveError::StateDir)
+fn is_version_conflict(status: &Status) -> bool {
+    status.metadata().contains_key(METADATA_VERSION_STORED)
 }

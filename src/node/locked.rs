@@ -8,46 +8,35 @@
 //! A forced leave needs no key and quarantines the encrypted state: it is moved aside, not deleted.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::config::NodeConfig;
 use super::error::{LeaveError, NodeError, WrongKey};
-use super::leave;
+use super::local_server::{LocalServer, ephemeral_credentials};
 use crate::api::admin::admin_server::{Admin, AdminServer};
 use crate::api::admin::*;
-use crate::api::ids::new_id;
-use crate::api::roles::Role;
-use crate::identity::auth::authorize::Authorizer;
 use crate::identity::enroll::start::{certificates_dir, has_certificate};
 use crate::identity::keys::key_file::NoMatchingKey;
 use crate::identity::pki::cert::{Certificate, Subject};
-use crate::identity::pki::issue::NodeNames;
-use crate::identity::{
-    CertAndKey, Clock, Kek, KeyFile, ParsedKeyFile, PrivateKey, RootCa, SecurityConfig, UnlockKey,
-};
+use crate::identity::{Kek, KeyFile, ParsedKeyFile, UnlockKey};
 use crate::runtime::blocking;
 use crate::services::monitor::Collector;
 use crate::services::monitor::http::Listeners;
 use crate::services::server::control_socket::ControlSocket;
 use crate::services::server::health::{self, HealthService};
-use crate::services::server::{self, Listener};
 use crate::storage::files::disk_usage;
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::state_dir::StateDir;
 
 const LOCKED_MESSAGE: &str =
     "node is locked, and needs a valid unlock key; give it with `swarmctl unlock`";
-/// The time allowed for in-flight responses at shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the directory holds a node's certificate, key or raft data. A key may exist
 /// without its certificate after a crash.
@@ -96,14 +85,12 @@ pub(super) fn select_key(dir: &Path, keys: &[UnlockKey]) -> Result<UnlockKey, Wr
 /// state, and a lost unlock key may be found later, so in both cases the state is quarantined and
 /// its new path is returned. Blocks.
 pub fn erase_or_quarantine(dir: &StateDir) -> Result<Option<PathBuf>, LeaveError> {
-    let path = (dir.has_raft_data() || is_locked(dir))
-        .then(|| {
-            quarantine::evict_oldest(dir, Kind::Node)?;
-            quarantine::create(dir, Kind::Node)
-        })
-        .transpose()
-        .map_err(LeaveError::StateDir)?;
-    leave::erase_state(dir)?;
+    let mut path = None;
+    if dir.has_raft_data() || is_locked(dir) {
+        quarantine::evict_oldest(dir, Kind::Node)?;
+        path = Some(quarantine::create(dir, Kind::Node)?);
+    }
+    quarantine::erase_node(dir)?;
     Ok(path)
 }
 
@@ -121,11 +108,8 @@ fn key_path(dir: &Path) -> PathBuf {
 /// Returns the key encryption key that opens the node key. A missing or corrupt file counts as
 /// unlocked, so that startup reports the actual problem.
 fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
-    let content = std::fs::read(key_path(dir)).map(Zeroizing::new);
-    match content
-        .ok()
-        .and_then(|content| ParsedKeyFile::parse(&content))
-    {
+    let content = Zeroizing::new(std::fs::read(key_path(dir)).unwrap_or_default());
+    match ParsedKeyFile::parse(&content) {
         Some(key_file) => key_file.find_kek(keys),
         None => Ok(Kek::default()),
     }
@@ -134,33 +118,25 @@ fn find_kek(dir: &Path, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
 /// The control socket and monitoring ports of a locked node.
 pub(super) struct LockedServer {
     keys: mpsc::Receiver<UnlockKey>,
-    stop: CancellationToken,
-    control: JoinHandle<()>,
+    control: LocalServer,
     monitoring: JoinHandle<()>,
 }
 
 impl LockedServer {
     pub fn start(config: &NodeConfig, dir: &StateDir) -> Result<LockedServer, NodeError> {
-        let security = ephemeral_credentials(dir)?;
+        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
         let socket = ControlSocket::bind(&config.control_socket, config.control_group)
             .map_err(|error| NodeError::Manager(error.into()))?;
         let (sender, keys) = mpsc::channel(1);
-        let stop = CancellationToken::new();
         let collector = Collector::locked(static_status(dir.path()));
-        let control = tokio::spawn(server::serve(
-            Listener::Control(socket),
-            security.clone(),
-            Arc::new(Authorizer::new(security, |_| Ok(false))),
-            None,
-            routes(LockedAdmin {
-                dir: dir.path().to_owned(),
-                started: Instant::now(),
-                keys: sender,
-            })
-            .add_service(collector.server()),
-            stop.clone(),
-        ));
-        let (binding, cancel) = (Listeners::bind(config.metrics, config.ui), stop.clone());
+        let routes = routes(LockedAdmin {
+            dir: dir.path().to_owned(),
+            started: Instant::now(),
+            keys: sender,
+        });
+        let control = LocalServer::start(socket, security, routes.add_service(collector.server()));
+        let binding = Listeners::bind(config.metrics, config.ui);
+        let cancel = control.stopping.clone();
         let monitoring = tokio::spawn(async move {
             match binding.await {
                 Ok(listeners) => listeners.serve(collector, cancel).await,
@@ -174,7 +150,6 @@ impl LockedServer {
         );
         Ok(LockedServer {
             keys,
-            stop,
             control,
             monitoring,
         })
@@ -187,35 +162,9 @@ impl LockedServer {
 
     /// Releases the socket and the ports, which the manager binds next.
     pub async fn stop(self) {
-        server::shutdown(self.control, &self.stop, DRAIN_TIMEOUT).await;
+        self.control.stop().await;
         let _ = self.monitoring.await;
     }
-}
-
-/// Generates in-memory credentials for a local socket that must work without the node's key.
-pub(super) fn ephemeral_credentials(dir: &StateDir) -> Result<Arc<SecurityConfig>, NodeError> {
-    let clock = Clock::system();
-    let failed = |error: &dyn std::fmt::Display| NodeError::EphemeralCredentials(error.to_string());
-    let root = RootCa::generate(clock.now()).map_err(|error| failed(&error))?;
-    let key = PrivateKey::generate().map_err(|error| failed(&error))?;
-    let public = key.public_key_info().map_err(|error| failed(&error))?;
-    let (node_id, organization) = (new_id(), new_id());
-    let names = NodeNames {
-        node_id: &node_id,
-        role: Role::Worker,
-        organization: &organization,
-    };
-    let certificate_pem = root
-        .issue_for_key(&public, names, clock.now())
-        .map_err(|error| failed(&error))?;
-    let pair = CertAndKey {
-        certificate_pem,
-        key,
-    };
-    let dir = dir.certificates();
-    let key_file = Arc::new(KeyFile::new(&dir, Kek::default()));
-    let security = SecurityConfig::new(&dir, key_file, root.without_signer(), &pair, clock, false);
-    security.map(Arc::new).map_err(|error| failed(&error))
 }
 
 fn routes(locked: LockedAdmin) -> Routes {

@@ -13,9 +13,11 @@
 pub mod addresses;
 mod changes;
 mod config;
+mod control;
 pub mod daemon;
 mod error;
 pub mod leave;
+mod local_server;
 pub mod locked;
 mod preflight;
 mod remotes;

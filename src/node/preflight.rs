@@ -47,8 +47,8 @@ pub enum PreflightError {
     )]
     AlreadyUsed { flag: OneShotFlag, rearm: String },
     #[error(
-        "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; run \
-         `swarmd leave` first, or start without --join-addr and --join-token"
+        "cannot join the cluster at {addr}: this node belongs to another cluster, {cluster_id}; \
+         run `swarmd leave` first, or start without --join-addr and --join-token"
     )]
     OtherCluster { addr: String, cluster_id: String },
     #[error(

@@ -9,9 +9,9 @@ use tonic::transport::Channel;
 
 use super::supervisor::RunningManager;
 use crate::agent::connect::{DialError, Dialer};
-use crate::agent::remotes::{Remote, SUCCESS_WEIGHT, SharedRemotes};
+use crate::agent::remotes::{SUCCESS_WEIGHT, SharedRemotes};
 use crate::identity::SecurityConfig;
-use crate::identity::enroll::join::Managers;
+use crate::identity::enroll::join::{Managers, Scope};
 use crate::identity::tls::connect::{Address, connect_manager};
 
 /// The managers that can renew this node's certificate. The local one is preferred.
@@ -33,11 +33,19 @@ impl NodeManagers {
             local_socket: PathBuf::new(),
         }
     }
+
+    fn observe(&self, address: &Address, weight: i64) {
+        for remote in self.remotes.list() {
+            if matches!(address, Address::Tcp(addr) if *addr == remote.addr) {
+                self.remotes.observe_if_exists(&remote, weight);
+            }
+        }
+    }
 }
 
 impl Managers for NodeManagers {
-    fn pick(&self, remote_only: bool) -> Option<Address> {
-        if !remote_only && self.local.borrow().is_some() {
+    fn pick(&self, scope: Scope) -> Option<Address> {
+        if scope == Scope::Any && self.local.borrow().is_some() {
             return Some(Address::Unix(self.local_socket.clone()));
         }
         // Prefer other nodes: this one may still be listed after its manager has stopped.
@@ -46,19 +54,12 @@ impl Managers for NodeManagers {
         Some(Address::tcp(&remote.addr))
     }
 
-    fn observe(&self, address: &Address, succeeded: bool) {
-        let Address::Tcp(addr) = address else {
-            return;
-        };
-        let weight = if succeeded {
-            SUCCESS_WEIGHT
-        } else {
-            -SUCCESS_WEIGHT
-        };
-        let remotes: Vec<Remote> = self.remotes.watch().borrow().clone();
-        for remote in remotes.iter().filter(|remote| remote.addr == *addr) {
-            self.remotes.observe_if_exists(remote, weight);
-        }
+    fn record_success(&self, address: &Address) {
+        self.observe(address, SUCCESS_WEIGHT);
+    }
+
+    fn record_failure(&self, address: &Address) {
+        self.observe(address, -SUCCESS_WEIGHT);
     }
 }
 

@@ -5,21 +5,18 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 use super::changes::ChangeHandler;
-use super::config::{ExecutorFactory, ExecutorParts, NodeConfig};
+use super::config::{ExecutorParts, NodeConfig};
 use super::error::{LeaveError, NodeError};
 use super::preflight::{IdentityState, PreflightError};
 use super::remotes::{NodeDialer, NodeManagers};
 use super::supervisor::{RunningManager, Supervisor};
 use super::{addresses, leave, preflight};
 use crate::agent::connect::Broker;
-use crate::agent::exec::Executor;
 use crate::agent::exec::dependencies::Dependencies;
 use crate::agent::key::WorkerKey;
 use crate::agent::remotes::{Remote, SharedRemotes, load};
-use crate::agent::worker::LeaveOutcome;
 use crate::agent::{Agent, AgentConfig, AgentError, AgentHandle};
 use crate::api::roles::Role;
 use crate::identity::enroll::renewal::Renewer;
@@ -67,8 +64,15 @@ impl Node {
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity)?;
 
+        let dependencies = Dependencies::new();
         // Fail on a bad executor flag before the raft group counts on this manager for its quorum.
-        let runtime = TaskRuntime::new(config.executor.clone(), &state_dir, worker_key, &security)?;
+        let executor = (config.executor)(ExecutorParts {
+            node_id: security.current().node_id().to_owned(),
+            worker_dir: state_dir.worker(),
+            worker_key: worker_key.clone(),
+            dependencies: dependencies.clone(),
+        })
+        .map_err(NodeError::Executor)?;
         let (running, manager_rx) = watch::channel(None);
         let managers = NodeManagers {
             node_id: security.current().node_id().to_owned(),
@@ -96,30 +100,30 @@ impl Node {
         fail::fail_point!("node::agent");
         tokio::spawn(renewer.run(cancel.clone()));
         let dialer = Arc::new(NodeDialer(security.clone()));
-        let broker = Broker::new(
-            remotes.clone(),
-            dialer,
-            local_channel(manager_rx.clone(), cancel.clone()),
-        );
-
-        let agent = start_agent(
-            &config,
-            is_new_identity,
-            &state_dir,
-            runtime,
-            &security,
-            broker,
-            &cancel,
-        )
-        .await;
-        let agent = match agent {
+        let local_channel = map_watch(manager_rx.clone(), &cancel, |running| {
+            running.as_ref().map(|running| running.channel.clone())
+        });
+        let tls_info = map_watch(security.subscribe(), &cancel, |new| Some(new.tls_info()));
+        let agent = Agent::start(AgentConfig {
+            hostname: config.hostname.unwrap_or_default(),
+            worker_dir: state_dir.worker(),
+            worker_key,
+            state_file: state_dir.state_json(),
+            broker: Broker::new(remotes.clone(), dialer, local_channel),
+            executor,
+            dependencies,
+            tls_info,
+            // A node that has joined before skips a manager of another cluster instead of failing.
+            fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
+        });
+        let agent = match agent.await {
             Ok(agent) => agent,
             Err(error) => {
                 cancel.cancel();
                 if let Some(manager) = manager {
                     manager.stop().await?;
                 }
-                return Err(error);
+                return Err(error.into());
             }
         };
         let changes = ChangeHandler {
@@ -161,15 +165,10 @@ impl Node {
     /// Waits until the agent or the manager fails.
     pub async fn failed(&self) -> NodeError {
         let mut failed = self.failed.clone();
-        let manager = async {
-            match failed.wait_for(Option::is_some).await {
-                Ok(failure) => failure.clone(),
-                // The supervisor stopped without an error.
-                Err(_) => std::future::pending().await,
-            }
-        };
+        let manager = async { failed.wait_for(Option::is_some).await.ok()?.clone() };
         tokio::select! {
-            error = manager => error.map_or(NodeError::Interrupted, NodeError::Supervisor),
+            // `None` means that the supervisor stopped without an error.
+            Some(error) = manager => NodeError::Supervisor(error),
             result = self.agent.ended() => match result {
                 Ok(()) => AgentError::Stopped.into(),
                 Err(error) => error.into(),
@@ -193,12 +192,9 @@ impl Node {
     /// Removes the node's tasks, stops it and erases its state. With `force`, a manager's state is
     /// quarantined instead, and tasks that cannot be removed are not an error: returns their count.
     pub(super) async fn leave(self, force: bool) -> Result<usize, NodeError> {
-        let tasks_left = match self.agent.leave().await? {
-            LeaveOutcome::Clean => 0,
-            LeaveOutcome::Remaining(count) => count,
-        };
+        let tasks_left = self.agent.leave().await?;
         let state_dir = self.state_dir.clone();
-        if let Err(error) = self.stop_manager(Ok(())).await {
+        if let Err(error) = self.stop_manager().await {
             tracing::warn!(%error, "node did not stop cleanly");
         }
         if tasks_left > 0 && !force {
@@ -207,7 +203,7 @@ impl Node {
         if force {
             blocking(move || super::locked::erase_or_quarantine(&state_dir)).await?;
         } else {
-            blocking(move || leave::erase_state(&state_dir)).await?;
+            blocking(move || quarantine::erase_node(&state_dir)).await?;
         }
         Ok(tasks_left)
     }
@@ -215,35 +211,32 @@ impl Node {
     /// Stops the agent, then the manager. Tasks keep running.
     pub async fn stop(self) -> Result<(), NodeError> {
         let agent_result = self.agent.stop().await;
-        self.stop_manager(agent_result).await
+        self.stop_manager().await?;
+        Ok(agent_result?)
     }
 
-    /// Stops the manager and returns its error, or else the agent's.
-    async fn stop_manager(self, agent_result: Result<(), AgentError>) -> Result<(), NodeError> {
+    async fn stop_manager(self) -> Result<(), NodeError> {
         self.cancel.cancel();
         self.supervision.await.map_err(|_| NodeError::Interrupted)?;
         if let Some(error) = self.failed.borrow().clone() {
             return Err(NodeError::Supervisor(error));
         }
-        Ok(agent_result?)
+        Ok(())
     }
 }
 
-/// Tracks the channel to the local manager. The sender stays open until `cancel` fires.
-fn local_channel(
-    mut running: watch::Receiver<Option<RunningManager>>,
-    cancel: CancellationToken,
-) -> watch::Receiver<Option<Channel>> {
-    let channel_of =
-        |running: &Option<RunningManager>| running.as_ref().map(|running| running.channel.clone());
-    let sender = watch::Sender::new(channel_of(&running.borrow_and_update()));
-    let receiver = sender.subscribe();
-    tokio::spawn(async move {
-        while let Some(Ok(())) = cancel.run_until_cancelled(running.changed()).await {
-            sender.send_replace(channel_of(&running.borrow_and_update()));
+/// Returns a channel that follows `source` through `map` until `cancel` fires.
+fn map_watch<T: Send + Sync + 'static, U: Send + Sync + 'static>(
+    mut source: watch::Receiver<T>,
+    cancel: &CancellationToken,
+    map: fn(&T) -> U,
+) -> watch::Receiver<U> {
+    let (sender, receiver) = watch::channel(map(&source.borrow_and_update()));
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
+        while source.changed().await.is_ok() {
+            sender.send_replace(map(&source.borrow_and_update()));
         }
-        cancel.cancelled().await;
-    });
+    }));
     receiver
 }
 
@@ -277,10 +270,8 @@ async fn checked_identity(
         return Err(PreflightError::Worker(flag).into());
     }
     if let (Some(addr), Some(token)) = (&config.join_addr, &config.join_token) {
-        let (addr, token) = (
-            addresses::with_default_port(addr),
-            JoinToken::parse(token).map_err(StartError::Token)?,
-        );
+        let addr = addresses::with_default_port(addr);
+        let token = JoinToken::parse(token).map_err(StartError::Token)?;
         let state = preflight::check_join_flags(state_dir, &security, &addr, &token, pending);
         if state.await? == IdentityState::Quarantined {
             return Ok((load_identity(config, state_dir).await?, true));
@@ -323,10 +314,7 @@ fn known_managers(
         };
         return Ok(SharedRemotes::new(initial));
     };
-    let remotes = SharedRemotes::new([Remote {
-        node_id: String::new(),
-        addr: addresses::with_default_port(addr),
-    }]);
+    let remotes = SharedRemotes::new([Remote::at(addresses::with_default_port(addr))]);
     if !is_new_identity {
         // `--join-addr` is also the remedy for an unreadable list.
         remotes.add_fallbacks(saved().unwrap_or_default());
@@ -347,65 +335,4 @@ fn open_worker_key(
     let key = WorkerKey::open_or_create(&path, &key_file.kek())?;
     key_file.add_kek_listener(key.kek_listener(&path));
     Ok(key)
-}
-
-/// The executor and the state that it shares with the agent.
-struct TaskRuntime {
-    worker_key: WorkerKey,
-    executor: Arc<dyn Executor>,
-    dependencies: Arc<Dependencies>,
-}
-
-impl TaskRuntime {
-    fn new(
-        factory: ExecutorFactory,
-        state_dir: &StateDir,
-        worker_key: WorkerKey,
-        security: &SecurityConfig,
-    ) -> Result<TaskRuntime, NodeError> {
-        let dependencies = Dependencies::new();
-        let executor = factory(ExecutorParts {
-            node_id: security.current().node_id().to_owned(),
-            worker_dir: state_dir.worker(),
-            worker_key: worker_key.clone(),
-            dependencies: dependencies.clone(),
-        });
-        Ok(TaskRuntime {
-            worker_key,
-            executor: executor.map_err(NodeError::Executor)?,
-            dependencies,
-        })
-    }
-}
-
-async fn start_agent(
-    config: &NodeConfig,
-    is_new_identity: bool,
-    state_dir: &StateDir,
-    runtime: TaskRuntime,
-    security: &Arc<SecurityConfig>,
-    broker: Broker,
-    cancel: &CancellationToken,
-) -> Result<AgentHandle, NodeError> {
-    let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
-    let mut credentials = security.subscribe();
-    let cancel = cancel.clone();
-    tokio::spawn(async move {
-        while let Some(Ok(())) = cancel.run_until_cancelled(credentials.changed()).await {
-            tls_info.send_replace(Some(credentials.borrow_and_update().tls_info()));
-        }
-    });
-    Ok(Agent::start(AgentConfig {
-        hostname: config.hostname.clone().unwrap_or_default(),
-        worker_dir: state_dir.worker(),
-        worker_key: runtime.worker_key,
-        state_file: state_dir.state_json(),
-        broker,
-        executor: runtime.executor,
-        dependencies: runtime.dependencies,
-        tls_info: tls_info_rx,
-        // A node that has joined before skips a manager of another cluster instead of failing.
-        fail_if_untrusted: config.join_addr.is_some() && is_new_identity,
-    })
-    .await?)
 }

@@ -4,7 +4,6 @@
 //! Its tasks are simulated by [`crate::agent::exec::sim`]. Nothing is stored on disk and
 //! certificates are not renewed, so a fleet is short-lived.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use backon::{ConstantBuilder, Retryable as _};
@@ -22,7 +21,7 @@ use crate::identity::enroll::join::{self, JoinCredential, JoinError};
 use crate::identity::enroll::token::TokenError;
 use crate::identity::tls::SecurityError;
 use crate::identity::tls::connect::Address;
-use crate::identity::{Clock, JoinToken, Kek, KeyFile, RootCa, SecurityConfig};
+use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
 
 /// The number of concurrent joins; more would only queue at the managers.
 const MAX_CONCURRENT_JOINS: usize = 32;
@@ -83,10 +82,7 @@ impl Fleet {
             .map_err(FleetError::Root)?;
         let context = JoinContext {
             config: &config,
-            first_node_remotes: SharedRemotes::new([Remote {
-                node_id: String::new(),
-                addr: config.join_addr.clone(),
-            }]),
+            first_node_remotes: SharedRemotes::new([Remote::at(config.join_addr.clone())]),
             root,
             clock,
         };
@@ -117,11 +113,8 @@ impl Fleet {
 
     /// Closes all sessions. The managers mark the nodes down after the heartbeat timeout.
     pub async fn stop(self) {
-        let stops = self.nodes.iter().map(|node| async {
-            // An agent that has already failed counts as stopped.
-            let _ = node.agent.stop().await;
-        });
-        futures::future::join_all(stops).await;
+        // An agent that has already failed counts as stopped.
+        futures::future::join_all(self.nodes.iter().map(|node| node.agent.stop())).await;
     }
 }
 
@@ -147,7 +140,7 @@ impl JoinContext<'_> {
         let remotes = if number == 0 {
             self.first_node_remotes.clone()
         } else {
-            SharedRemotes::new(self.first_node_remotes.watch().borrow().clone())
+            SharedRemotes::new(self.first_node_remotes.list())
         };
         let (tls_info, tls_info_rx) = watch::channel(Some(security.current().tls_info()));
         let id = security.current().node_id().to_owned();
@@ -182,12 +175,7 @@ impl JoinContext<'_> {
             name: name.to_owned(),
             source,
         })?;
-        // Only a renewal would write to this directory.
-        let dir = Path::new("");
-        let key_file = Arc::new(KeyFile::new(dir, Kek::default()));
-        let (root, clock) = (self.root.clone(), self.clock.clone());
-        let security =
-            SecurityConfig::new(dir, key_file, root, &obtained.cert_and_key, clock, false);
+        let security = SecurityConfig::in_memory(self.root.clone(), &obtained.cert_and_key);
         let security = security.map_err(|source| FleetError::Security {
             name: name.to_owned(),
             source,

@@ -8,8 +8,8 @@
 //! At most one manager runs at a time, raft data is moved only after it has stopped, and a node
 //! that regains the role never bootstraps a second group.
 
+use std::mem::take;
 use std::net::SocketAddr;
-
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -82,6 +82,18 @@ pub struct Supervisor {
     pub cancel: CancellationToken,
 }
 
+/// The occasion of a manager start.
+#[derive(Default)]
+enum StartReason {
+    /// The node starts. Only then do bootstrapping and one-shot flags apply.
+    NodeStart,
+    /// The node was promoted, or its manager has stopped.
+    #[default]
+    Later,
+    /// The forced recovery of the manager at this address has superseded this member's group.
+    Superseded(String),
+}
+
 enum StopReason {
     Shutdown,
     /// The node has a worker certificate.
@@ -117,23 +129,19 @@ impl Supervisor {
 
     /// Starts the manager when the node starts, unless the node turns out to be demoted.
     pub async fn start_initial_manager(&self) -> Result<Option<Manager>, NodeError> {
-        match self.start_handling_removal(true, None).await {
+        match self.start_handling_removal(StartReason::NodeStart).await {
             Err(NodeError::Demoted) => Ok(None),
             result => result.map(Some),
         }
     }
 
     /// Starts the manager. A member that was removed while it was down joins again.
-    async fn start_handling_removal(
-        &self,
-        is_node_start: bool,
-        recovered_addr: Option<String>,
-    ) -> Result<Manager, NodeError> {
-        let mut result = self.start(is_node_start, recovered_addr).await;
+    async fn start_handling_removal(&self, reason: StartReason) -> Result<Manager, NodeError> {
+        let mut result = self.start(reason).await;
         if let Err(NodeError::Manager(ManagerError::Removed)) = result {
             tracing::info!("removed from the raft group; joining again");
             self.quarantine_after_removal().await?;
-            result = self.start(false, None).await;
+            result = self.start(StartReason::Later).await;
         }
         match result {
             Err(NodeError::Manager(ManagerError::Join(JoinGroupError::Demoted))) => {
@@ -147,13 +155,7 @@ impl Supervisor {
         }
     }
 
-    /// Starts the manager. Bootstrapping and one-shot flags apply only if `is_node_start`.
-    /// `recovered_addr` names a manager whose forced recovery has superseded this member's group.
-    async fn start(
-        &self,
-        is_node_start: bool,
-        recovered_addr: Option<String>,
-    ) -> Result<Manager, NodeError> {
+    async fn start(&self, reason: StartReason) -> Result<Manager, NodeError> {
         let config = &self.config;
         // Reject an ambiguous address before binding.
         let usable = addresses::usable_addresses().map_err(NodeError::Interfaces)?;
@@ -167,7 +169,10 @@ impl Supervisor {
             tracing::warn!("{hint}");
         }
         let mut managers = self.other_managers();
-        managers.extend(recovered_addr);
+        let is_node_start = matches!(reason, StartReason::NodeStart);
+        if let StartReason::Superseded(addr) = reason {
+            managers.push(addr);
+        }
         // The node that created the cluster holds the CA key until the cluster object is stored.
         let can_bootstrap =
             is_node_start && managers.is_empty() && self.security.current().root().can_sign();
@@ -225,9 +230,8 @@ impl Supervisor {
     /// Returns the addresses of the other known managers.
     fn other_managers(&self) -> Vec<String> {
         let credentials = self.security.current();
-        let remotes = self.remotes.watch().borrow().clone();
+        let remotes = self.remotes.list().into_iter();
         remotes
-            .into_iter()
             .filter(|remote| remote.node_id != credentials.node_id() && !remote.addr.is_empty())
             .map(|remote| remote.addr)
             .collect()
@@ -236,38 +240,32 @@ impl Supervisor {
     /// Starts and stops the manager as the role changes, until the node stops or the manager fails.
     pub async fn run(self, mut initial: Option<Manager>) -> Result<(), NodeError> {
         let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
-        let mut recovered_addr = None;
+        let mut next_start = StartReason::Later;
         while self.wait_for_role(Role::Manager).await {
-            let manager = match initial.take() {
-                Some(manager) => manager,
-                None => match self
-                    .start_handling_removal(false, recovered_addr.take())
-                    .await
-                {
-                    Ok(manager) => manager,
-                    Err(_) if self.cancel.is_cancelled() => return Ok(()),
-                    Err(NodeError::Demoted) => {
-                        if self.confirm_demotion().await {
-                            self.quarantine_raft_data_if_worker().await?;
-                        }
-                        continue;
+            let started = match initial.take() {
+                Some(manager) => Ok(manager),
+                None => self.start_handling_removal(take(&mut next_start)).await,
+            };
+            let manager = match started {
+                Ok(manager) => manager,
+                Err(_) if self.cancel.is_cancelled() => return Ok(()),
+                Err(NodeError::Demoted) => {
+                    self.complete_demotion().await?;
+                    continue;
+                }
+                Err(
+                    error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
+                ) => return Err(error),
+                Err(error) => {
+                    if matches!(&error, NodeError::Manager(error) if error.is_disk_full()) {
+                        backoff.reset();
                     }
-                    Err(
-                        error @ NodeError::Manager(ManagerError::Start(StartError::NodeRemoved(_))),
-                    ) => return Err(error),
-                    Err(error) => {
-                        if matches!(&error, NodeError::Manager(error) if error.is_disk_full()) {
-                            backoff.reset();
-                        }
-                        let delay = backoff.next_delay();
-                        tracing::error!(%error, retry_in = ?delay, "cannot start manager");
-                        tokio::select! {
-                            () = tokio::time::sleep(delay) => {}
-                            () = self.cancel.cancelled() => return Ok(()),
-                        }
-                        continue;
-                    }
-                },
+                    let delay = backoff.next_delay();
+                    tracing::error!(%error, retry_in = ?delay, "cannot start manager");
+                    let retry = tokio::time::sleep(delay);
+                    self.cancel.run_until_cancelled(retry).await;
+                    continue;
+                }
             };
             backoff.reset();
             let reason = self.wait_for_stop(&manager).await;
@@ -275,7 +273,9 @@ impl Supervisor {
             let stopped = manager.stop().await;
             match reason {
                 StopReason::Shutdown => return Ok(stopped?),
-                StopReason::Failed(ManagerError::Superseded(addr)) => recovered_addr = Some(addr),
+                StopReason::Failed(ManagerError::Superseded(addr)) => {
+                    next_start = StartReason::Superseded(addr);
+                }
                 StopReason::Failed(error) => {
                     if let Err(error) = stopped {
                         tracing::warn!(%error, "failed manager did not stop cleanly");
@@ -290,9 +290,7 @@ impl Supervisor {
                 StopReason::Removed => {
                     tracing::warn!("removed from the raft group");
                     self.quarantine_after_removal().await?;
-                    if self.confirm_demotion().await {
-                        self.quarantine_raft_data_if_worker().await?;
-                    }
+                    self.complete_demotion().await?;
                 }
             }
         }
@@ -336,9 +334,9 @@ impl Supervisor {
         }
     }
 
-    /// Renews the certificate up to twice, and returns whether that yields the worker role. False
-    /// means that the node is still (or again) a manager, cannot renew, or is stopping.
-    async fn confirm_demotion(&self) -> bool {
+    /// Renews the certificate up to twice. If that yields the worker role, gives up the manager's
+    /// state. Otherwise the node is still (or again) a manager, cannot renew, or is stopping.
+    async fn complete_demotion(&self) -> Result<(), NodeError> {
         for _ in 0..2 {
             let mut renewals = self.renewals.clone();
             let before = renewals.borrow_and_update().renewed;
@@ -355,12 +353,17 @@ impl Supervisor {
                 tokio::time::sleep(ROLE_SETTLE_TIME).await;
             };
             tokio::select! {
-                is_worker = self.wait_for_role(Role::Worker) => return is_worker,
+                is_worker = self.wait_for_role(Role::Worker) => {
+                    if is_worker {
+                        self.quarantine_raft_data_if_worker().await?;
+                    }
+                    return Ok(());
+                }
                 _ = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, renewed) => {}
             }
         }
         tracing::warn!("still a manager after removal; joining the raft group again");
-        false
+        Ok(())
     }
 
     /// Quarantines the raft data of a member that its group has removed. If the member has detected

@@ -46,17 +46,6 @@ impl Dependencies {
         changes.iter().for_each(|change| stores.apply(change));
     }
 
-    /// Returns the IDs of all secrets, configs and volumes.
-    #[cfg(test)]
-    pub fn ids(&self) -> (Vec<String>, Vec<String>, Vec<String>) {
-        let stores = self.0.read();
-        (
-            stores.secrets.keys().cloned().collect(),
-            stores.configs.keys().cloned().collect(),
-            stores.volumes.keys().cloned().collect(),
-        )
-    }
-
     /// Returns a view restricted to the references of `task`.
     pub fn for_task(self: &Arc<Self>, task: Arc<Task>) -> TaskDependencies {
         TaskDependencies {
@@ -71,29 +60,35 @@ impl Stores {
         let Some(Assignment { item: Some(item) }) = &change.assignment else {
             return;
         };
-        let is_update = change.action == AssignmentAction::Update as i32;
+        let action = change.action;
         match item {
             Item::Task(_) => {}
-            Item::Secret(secret) => {
-                insert_or_remove(&mut self.secrets, &secret.id, secret, is_update)
-            }
-            Item::Config(config) => {
-                insert_or_remove(&mut self.configs, &config.id, config, is_update)
-            }
-            Item::Volume(volume) => {
-                insert_or_remove(&mut self.volumes, &volume.id, volume, is_update)
-            }
+            Item::Secret(secret) => apply_action(action, &mut self.secrets, &secret.id, secret),
+            Item::Config(config) => apply_action(action, &mut self.configs, &config.id, config),
+            Item::Volume(volume) => apply_action(action, &mut self.volumes, &volume.id, volume),
+        }
+    }
+
+    /// Fails if the object is missing. A restarted agent loads its tasks before their dependencies
+    /// arrive, so the error is temporary until the first complete assignment set.
+    fn require<T>(
+        &self,
+        found: Option<&Arc<T>>,
+        kind: &str,
+        id: &str,
+    ) -> Result<Arc<T>, TaskError> {
+        match found {
+            Some(object) => Ok(object.clone()),
+            None if self.initialized => Err(TaskError::Fatal(format!("{kind} {id} not found"))),
+            None => Err(TaskError::Temporary(format!(
+                "{kind} {id} not found: no assignments from a manager yet"
+            ))),
         }
     }
 }
 
-fn insert_or_remove<T: Clone>(
-    map: &mut BTreeMap<String, Arc<T>>,
-    id: &str,
-    value: &T,
-    is_update: bool,
-) {
-    if is_update {
+fn apply_action<T: Clone>(action: i32, map: &mut BTreeMap<String, Arc<T>>, id: &str, value: &T) {
+    if action == AssignmentAction::Update as i32 {
         map.insert(id.to_owned(), Arc::new(value.clone()));
     } else {
         map.remove(id);
@@ -122,7 +117,7 @@ impl TaskDependencies {
             secret.id = id.to_owned();
             return Ok(Arc::new(secret));
         }
-        require(stores.secrets.get(id), "secret", id, stores.initialized)
+        stores.require(stores.secrets.get(id), "secret", id)
     }
 
     /// Returns a referenced config.
@@ -132,41 +127,12 @@ impl TaskDependencies {
             return Err(unauthorized("config", id));
         }
         let stores = self.all.0.read();
-        require(stores.configs.get(id), "config", id, stores.initialized)
-    }
-
-    /// Returns a cluster volume attached to the task.
-    #[cfg(test)]
-    pub fn volume(&self, id: &str) -> Result<Arc<VolumeAssignment>, TaskError> {
-        if !self.task.volumes.iter().any(|volume| volume.id == id) {
-            return Err(unauthorized("volume", id));
-        }
-        let stores = self.all.0.read();
-        require(stores.volumes.get(id), "volume", id, stores.initialized)
+        stores.require(stores.configs.get(id), "config", id)
     }
 }
 
 fn unauthorized(kind: &str, id: &str) -> TaskError {
     TaskError::Fatal(format!("task not authorized to access {kind} {id}"))
-}
-
-/// Fails if the object is missing. A restarted agent loads its tasks before their dependencies
-/// arrive, so the error is temporary until the first complete assignment set.
-fn require<T>(
-    object: Option<&Arc<T>>,
-    kind: &str,
-    id: &str,
-    initialized: bool,
-) -> Result<Arc<T>, TaskError> {
-    let missing = || {
-        let reason = format!("{kind} {id} not found");
-        if initialized {
-            TaskError::Fatal(reason)
-        } else {
-            TaskError::Temporary(format!("{reason}: no assignments from a manager yet"))
-        }
-    };
-    object.cloned().ok_or_else(missing)
 }
 
 #[cfg(test)]
@@ -176,6 +142,28 @@ mod tests {
     use crate::api::types::{
         ConfigReference, ContainerSpec, SecretReference, TaskSpec, VolumeAttachment,
     };
+
+    impl Dependencies {
+        /// Returns the IDs of all secrets, configs and volumes.
+        pub(crate) fn ids(&self) -> (Vec<String>, Vec<String>, Vec<String>) {
+            let stores = self.0.read();
+            (
+                stores.secrets.keys().cloned().collect(),
+                stores.configs.keys().cloned().collect(),
+                stores.volumes.keys().cloned().collect(),
+            )
+        }
+    }
+
+    impl TaskDependencies {
+        fn volume(&self, id: &str) -> Result<Arc<VolumeAssignment>, TaskError> {
+            if !self.task.volumes.iter().any(|volume| volume.id == id) {
+                return Err(unauthorized("volume", id));
+            }
+            let stores = self.all.0.read();
+            stores.require(stores.volumes.get(id), "volume", id)
+        }
+    }
 
     fn change(item: Item, action: AssignmentAction) -> AssignmentChange {
         AssignmentChange {

@@ -26,7 +26,10 @@ pub enum TaskError {
     #[error("{0}")]
     Temporary(String),
     /// The process exited with a non-zero code. Death by signal `n` is reported as `128 + n`.
-    #[error("task: non-zero exit ({code}){}", cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
+    #[error(
+        "task: non-zero exit ({code}){}",
+        cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default()
+    )]
     Exit { code: i32, cause: Option<String> },
     /// The step was interrupted and will be retried.
     #[error("cancelled")]

@@ -15,7 +15,7 @@ use super::machine::{self, Retry, Step};
 use crate::agent::exec::{Controller, Executor, TaskError};
 use crate::api::time;
 use crate::api::types::task_status::RuntimeStatus;
-use crate::api::types::{ContainerStatus, Task, TaskState, TaskStatus};
+use crate::api::types::{Task, TaskState, TaskStatus};
 
 /// Initial retry delay of a failed step. It doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -90,10 +90,8 @@ impl TaskHandle {
 
     /// Stops the driver and leaves the task's process running.
     pub fn close(&self) {
-        self.stop.send_if_modified(|stop| {
-            let first = stop.is_none();
+        self.stop.send_modify(|stop| {
             stop.get_or_insert(StopMode::Close);
-            first
         });
     }
 
@@ -122,20 +120,15 @@ impl Driver {
             () = stop_requested(&mut stop) => None,
             controller = self.create_controller() => controller,
         };
-        match controller {
-            Some(controller) => {
-                tokio::select! {
-                    biased;
-                    () = stop_requested(&mut stop) => {}
-                    () = self.run_steps(&*controller) => {}
-                }
-                self.finish(Some(controller)).await;
-            }
-            None => {
-                stop_requested(&mut stop).await;
-                self.finish(None).await;
-            }
+        match &controller {
+            Some(controller) => tokio::select! {
+                biased;
+                () = stop_requested(&mut stop) => {}
+                () = self.run_steps(&**controller) => {}
+            },
+            None => stop_requested(&mut stop).await,
         }
+        self.finish(controller).await;
     }
 
     /// Creates the controller. On a permanent failure, publishes the reason and returns `None`.
@@ -153,8 +146,7 @@ impl Driver {
                     let mut status = self.status.borrow().clone();
                     status.err = reason;
                     self.publish(status);
-                    self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-                    tokio::time::sleep(retry_delay(self.consecutive_failures - 1)).await;
+                    tokio::time::sleep(self.record_failure()).await;
                 }
                 Err(error) => {
                     let status =
@@ -235,12 +227,15 @@ impl Driver {
                 None
             }
             Some(Retry::Cancelled) => Some(RETRY_DELAY_MIN),
-            Some(Retry::Temporary) => {
-                let delay = retry_delay(self.consecutive_failures);
-                self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-                Some(delay)
-            }
+            Some(Retry::Temporary) => Some(self.record_failure()),
         }
+    }
+
+    /// Counts a temporary failure and returns the delay before the retry.
+    fn record_failure(&mut self) -> Duration {
+        let delay = retry_delay(self.consecutive_failures);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+        delay
     }
 
     fn publish(&self, status: TaskStatus) {
@@ -297,9 +292,7 @@ async fn add_runtime_status(
 ) {
     let mut container = controller.container_status().await;
     if let Some(code) = exit_code {
-        container
-            .get_or_insert_with(ContainerStatus::default)
-            .exit_code = code;
+        container.get_or_insert_default().exit_code = code;
     }
     if let Some(container) = container {
         status.runtime_status = Some(RuntimeStatus::Container(container));
@@ -336,7 +329,7 @@ mod tests {
 
     use super::*;
     use crate::agent::exec::ExecutorError;
-    use crate::api::types::NodeDescription;
+    use crate::api::types::{ContainerStatus, NodeDescription};
 
     /// The behavior of a scripted step.
     #[derive(Clone)]

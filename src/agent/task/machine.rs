@@ -31,20 +31,13 @@ pub fn next_step(desired: i32, state: i32) -> Step {
             Step::Pause
         };
     }
-    if desired < state {
-        return Step::Pause;
-    }
-    // These states have work in progress, even if they equal the desired state.
     match TaskState::try_from(state) {
-        Ok(TaskState::Preparing) => return Step::Prepare,
-        Ok(TaskState::Starting) => return Step::Start,
-        Ok(TaskState::Running) => return Step::Wait,
-        _ => {}
-    }
-    if desired == state {
-        return Step::Pause;
-    }
-    match TaskState::try_from(state) {
+        _ if desired < state => Step::Pause,
+        // These states have work in progress, even if they equal the desired state.
+        Ok(TaskState::Preparing) => Step::Prepare,
+        Ok(TaskState::Starting) => Step::Start,
+        Ok(TaskState::Running) => Step::Wait,
+        _ if desired == state => Step::Pause,
         Ok(TaskState::New | TaskState::Pending | TaskState::Assigned) => {
             Step::Advance(TaskState::Accepted, "accepted")
         }
@@ -76,47 +69,24 @@ pub fn apply_result(
     result: Result<(), TaskError>,
     prior_failures: u32,
 ) -> Outcome {
-    let done = |status| Outcome {
-        status,
-        retry: None,
+    let result = match (step, result) {
+        (Step::Prepare, Err(TaskError::AlreadyPrepared))
+        | (Step::Start, Err(TaskError::AlreadyStarted)) => Ok(()),
+        (_, result) => result,
     };
-    let error = match result {
-        Ok(()) => return done(succeeded(step, before)),
-        Err(TaskError::AlreadyPrepared) if step == Step::Prepare => {
-            return done(succeeded(step, before));
-        }
-        Err(TaskError::AlreadyStarted) if step == Step::Start => {
-            return done(succeeded(step, before));
-        }
-        Err(error) => error,
-    };
-    let mut status = before.clone();
-    match error {
-        TaskError::Cancelled => Outcome {
-            status,
-            retry: Some(Retry::Cancelled),
-        },
-        TaskError::Temporary(reason) => {
-            let message = strip_attempt_count(&before.message).to_owned();
-            status.message = format!("{message}{ATTEMPT_PREFIX}{})", prior_failures + 1);
+    let message = || strip_attempt_count(&before.message);
+    let (status, retry) = match result {
+        Ok(()) => (succeeded(step, before), None),
+        Err(TaskError::Cancelled) => (before.clone(), Some(Retry::Cancelled)),
+        Err(TaskError::Temporary(reason)) => {
+            let mut status = before.clone();
+            status.message = format!("{}{ATTEMPT_PREFIX}{})", message(), prior_failures + 1);
             status.err = reason;
-            Outcome {
-                status,
-                retry: Some(Retry::Temporary),
-            }
+            (status, Some(Retry::Temporary))
         }
-        error => {
-            let started = before.state >= TaskState::Starting as i32;
-            status.state = if started {
-                TaskState::Failed
-            } else {
-                TaskState::Rejected
-            } as i32;
-            status.message = strip_attempt_count(&before.message).to_owned();
-            status.err = error.to_string();
-            done(status)
-        }
-    }
+        Err(error) => (failed(before, message(), &error.to_string()), None),
+    };
+    Outcome { status, retry }
 }
 
 /// Start of the suffix that a status message has during retries.
@@ -152,19 +122,22 @@ pub fn accepted_status(before: &TaskStatus) -> Option<TaskStatus> {
 
 /// Returns the status after failing to create a controller, or `None` if the task is terminal.
 pub fn controller_failed(before: &TaskStatus, reason: &str) -> Option<TaskStatus> {
+    (before.state <= TaskState::Running as i32)
+        .then(|| failed(before, "resolving controller failed", reason))
+}
+
+fn failed(before: &TaskStatus, message: &str, reason: &str) -> TaskStatus {
     let state = if before.state < TaskState::Starting as i32 {
         TaskState::Rejected
-    } else if before.state <= TaskState::Running as i32 {
-        TaskState::Failed
     } else {
-        return None;
+        TaskState::Failed
     };
-    Some(TaskStatus {
+    TaskStatus {
         state: state as i32,
-        message: "resolving controller failed".to_owned(),
+        message: message.to_owned(),
         err: reason.to_owned(),
         ..before.clone()
-    })
+    }
 }
 
 /// Timestamps a changed status. Returns `None` if it is unchanged or would move backwards.
@@ -181,21 +154,17 @@ pub fn timestamp_if_changed(
     Some(after)
 }
 
-pub fn eq_ignoring_meta_and_status(one: &Task, other: &Task) -> bool {
+/// Returns whether `update` changes more than the task's metadata and status, and does not lower
+/// its desired state.
+pub fn should_apply(current: &Task, update: &Task) -> bool {
     let without_status = |task: &Task| Task {
         meta: None,
         status: None,
         ..task.clone()
     };
-    without_status(one) == without_status(other)
-}
-
-/// Returns whether `update` changes more than the task's metadata and status, and does not lower
-/// its desired state.
-pub fn should_apply(current: &Task, update: &Task) -> bool {
     current.id == update.id
         && update.desired_state >= current.desired_state
-        && !eq_ignoring_meta_and_status(current, update)
+        && without_status(current) != without_status(update)
 }
 
 #[cfg(test)]

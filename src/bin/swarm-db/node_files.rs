@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 use swarm_manager::agent::key::WorkerKey;
 use swarm_manager::agent::remotes;
 use swarm_manager::api::time;
+use swarm_manager::identity::pki::cert::Expiry;
 use swarm_manager::identity::{Kek, KeyFile, ParsedKeyFile, RootCa, UnlockKey, tls};
 use swarm_manager::storage::inspect::{Inspection, LogReport, Part};
 use swarm_manager::storage::safety::EpochHistory;
@@ -41,17 +42,11 @@ pub fn check(inspection: &Inspection, unlock_keys: &[UnlockKey]) -> anyhow::Resu
         .validate()
         .with_context(|| error_context(&key_file.key_path()))?;
     // A backup is started with --force-new-cluster, which accepts an expired certificate.
+    let expiry = Expiry::ignore_if(inspection.is_backup());
     let chain = root
-        .verify(
-            &pair.certificate_pem,
-            time::system_now(),
-            inspection.is_backup(),
-        )
+        .verify_with(&pair.certificate_pem, time::system_now(), expiry)
         .with_context(|| error_context(&path))?;
-    let subject = chain
-        .leaf()
-        .with_context(|| error_context(&path))?
-        .node_subject()?;
+    let subject = chain.leaf().node_subject()?;
     if let Part::Read(LogReport {
         member: Some(owner),
         ..

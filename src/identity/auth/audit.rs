@@ -4,7 +4,6 @@
 //! count. The total rate is also capped, so unauthenticated clients cannot fill the disk.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ impl Audit {
         let Some(suppressed) = self.state.lock().admit(key, Instant::now()) else {
             return;
         };
-        let from = address.map_or("unknown".to_owned(), |address: IpAddr| address.to_string());
+        let from = address.map_or("unknown".to_owned(), |address| address.to_string());
         tracing::warn!(
             rpc = path,
             node = node_id,

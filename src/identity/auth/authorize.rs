@@ -67,15 +67,13 @@ impl Authorizer {
     ) -> Result<Caller, Status> {
         let mut result = self.authorize(path, connection, headers);
         if let Err(status) = &mut result
-            && is_removal(status)
-        {
-            status
-                .metadata_mut()
-                .insert(METADATA_EPOCH, self.epoch.into());
-        }
-        if let Err(status) = &result
             && status.code() == Code::PermissionDenied
         {
+            if is_removal(status) {
+                status
+                    .metadata_mut()
+                    .insert(METADATA_EPOCH, self.epoch.into());
+            }
             let reason = status.message();
             self.audit.log_denied(path, connection, headers, reason);
         }
@@ -94,14 +92,14 @@ impl Authorizer {
             return Ok(self.local_caller());
         }
         let method = roles::lookup(path).ok_or_else(|| Status::unimplemented(""))?;
-        let caller = self.identify(method, connection, headers);
-        let is_retryable =
-            matches!(&caller, Err(status) if status.code() == tonic::Code::Unavailable);
-        if method.insecure && !is_retryable {
-            // Open methods treat any caller that fails authentication as anonymous.
-            return Ok(caller.unwrap_or_else(|_| self.anonymous(connection, headers)));
+        match self.identify(method, connection, headers) {
+            // Open methods treat a caller that fails authentication as anonymous, unless a retry
+            // may succeed.
+            Err(status) if method.insecure && status.code() != Code::Unavailable => {
+                Ok(self.anonymous(connection, headers))
+            }
+            result => result,
         }
-        caller
     }
 
     /// Authenticates the caller against the method's roles. Open methods accept any role.
@@ -200,15 +198,12 @@ impl Authorizer {
         let forwarder = self.check_direct(&[Role::Manager], connection).ok();
         let origin = forwarded::read(headers).filter(|_| forwarder.is_some());
         Caller {
-            node_id: String::new(),
-            organization: String::new(),
-            role: None,
             remote_addr: match &origin {
                 Some(origin) => origin.remote_addr,
                 None => connection.remote_addr,
             },
             forwarded_by: origin.and(forwarder).map(|manager| manager.node_id),
-            local: false,
+            ..Caller::default()
         }
     }
 
@@ -244,14 +239,15 @@ fn denied(text: impl AsRef<str>) -> Status {
     Status::permission_denied(format!("Permission denied: {}", text.as_ref()))
 }
 
-/// Wraps the denial of a peer or forwarder in SwarmKit's text. Other errors are unchanged.
+/// Wraps the denial of a peer or forwarder in SwarmKit's text, which nests it as grpc-go does.
+/// Other errors are unchanged.
 fn unauthorized(party: &str, inner: Status) -> Status {
     if inner.code() != Code::PermissionDenied {
         return inner;
     }
     denied(format!(
-        "unauthorized {party} role: {}",
-        format_like_grpc_go(&inner)
+        "unauthorized {party} role: rpc error: code = PermissionDenied desc = {}",
+        inner.message()
     ))
 }
 
@@ -276,15 +272,6 @@ pub fn removal_epoch(status: &Status) -> Option<u64> {
         .get(METADATA_EPOCH)
         .and_then(|value| value.to_str().ok()?.parse().ok());
     is_removal(status).then_some(epoch.unwrap_or_default())
-}
-
-/// Formats a nested status as grpc-go does.
-fn format_like_grpc_go(inner: &Status) -> String {
-    let code = match inner.code() {
-        Code::PermissionDenied => "PermissionDenied",
-        _ => "Unknown",
-    };
-    format!("rpc error: code = {code} desc = {}", inner.message())
 }
 
 /// Formats roles like a Go slice: `[a b]`.
@@ -338,7 +325,7 @@ where
 }
 
 /// The authorized identity behind a request, placed into the request's extensions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
     /// Certificate CN; this node's own ID on the control socket; empty for an anonymous caller.
     pub node_id: String,

@@ -48,21 +48,19 @@ pub fn read(headers: &HeaderMap) -> Option<Forwarded> {
     if markers.next()?.as_bytes() != b"true" || markers.next().is_some() {
         return None;
     }
-    let text = |name| {
-        let value = headers.get(name)?;
-        value.to_str().ok().map(str::to_owned)
-    };
+    let text = |name| headers.get(name)?.to_str().ok().map(str::to_owned);
     Some(Forwarded {
         node_id: text(CERT_CN).unwrap_or_default(),
         organization: text(CERT_ORG).unwrap_or_default(),
-        units: headers
-            .get_all(CERT_OU)
-            .iter()
-            .filter_map(|unit| unit.to_str().ok())
-            .map(str::to_owned)
-            .collect(),
+        units: values(headers, CERT_OU),
         remote_addr: text(REMOTE_ADDR).and_then(|address| address.parse().ok()),
     })
+}
+
+/// Returns the values of a repeated header that are text.
+fn values(headers: &HeaderMap, name: HeaderName) -> Vec<String> {
+    let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
+    headers.get_all(name).iter().filter_map(text).collect()
 }
 
 /// Removes all forwarding metadata, so that the request runs under this manager's identity.
@@ -80,15 +78,9 @@ pub fn set_origin(headers: &mut HeaderMap, connection: &Connection) -> Result<()
     let subject = connection.subject.as_deref();
     let from_manager = subject.is_some_and(|subject| subject.role == Some(Role::Manager));
     if from_manager && headers.contains_key(REDIRECT) {
-        let hops: Vec<&str> = headers
-            .get_all(REDIRECT)
-            .iter()
-            .filter_map(|hop| hop.to_str().ok())
-            .collect();
-        return Err(Status::resource_exhausted(format!(
-            "{REDIRECT_ERROR_PREFIX} {}",
-            hops.join(" ")
-        )));
+        let hops = values(headers, REDIRECT).join(" ");
+        let message = format!("{REDIRECT_ERROR_PREFIX} {hops}");
+        return Err(Status::resource_exhausted(message));
     }
     let Some(address) = connection.remote_addr else {
         return Err(Status::invalid_argument(

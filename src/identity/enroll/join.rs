@@ -29,9 +29,9 @@ use crate::api::types::{
 };
 use crate::identity::clock::Clock;
 use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFileError};
-use crate::identity::pki::cert::{CertError, Certificate};
-use crate::identity::pki::cert::{Digest, sha256};
+use crate::identity::pki::cert::{CertError, Certificate, Digest, sha256};
 use crate::identity::pki::issue::{self, IssueError};
+use crate::identity::pki::pem;
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
 use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::identity::tls::connect::{self, Address, ConnectError, PeerName, TransportSecurity};
@@ -114,21 +114,31 @@ impl JoinError {
     }
 }
 
+/// The managers that a call may go to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Any,
+    /// All but the local manager.
+    Remote,
+}
+
 /// A source of manager addresses.
 pub trait Managers: Send + Sync {
-    /// Picks the next manager to try, if any is known. `remote_only` excludes the local manager.
-    fn pick(&self, remote_only: bool) -> Option<Address>;
-    /// Records the outcome of a call, so that failing managers are picked less often.
-    fn observe(&self, address: &Address, success: bool);
+    /// Picks the next manager to try, if any is known.
+    fn pick(&self, scope: Scope) -> Option<Address>;
+
+    /// Makes a manager more likely to be picked.
+    fn record_success(&self, _address: &Address) {}
+
+    /// Makes a manager less likely to be picked.
+    fn record_failure(&self, _address: &Address) {}
 }
 
 /// A single manager, as named on the command line.
 impl Managers for Address {
-    fn pick(&self, _remote_only: bool) -> Option<Address> {
+    fn pick(&self, _scope: Scope) -> Option<Address> {
         Some(self.clone())
     }
-
-    fn observe(&self, _address: &Address, _success: bool) {}
 }
 
 /// Exponential backoff with full jitter, as in SwarmKit. After `n` failures the delay is uniform
@@ -158,19 +168,12 @@ pub async fn download_root(
     digest: Option<&Digest>,
     clock: &Clock,
 ) -> Result<RootCa, JoinError> {
-    (|| download_root_once(managers, digest, clock))
+    let transport = TransportSecurity::unverified(clock)?;
+    let roots = (|| request_root(managers, transport.clone()))
         .retry(RETRY)
         .when(|error| !error.is_permanent())
         .notify(|error, _| tracing::warn!(%error, "failed to download root CA"))
-        .await
-}
-
-async fn download_root_once(
-    managers: &dyn Managers,
-    digest: Option<&Digest>,
-    clock: &Clock,
-) -> Result<RootCa, JoinError> {
-    let roots = request_root(managers, TransportSecurity::unverified(clock)?).await?;
+        .await?;
     let found = sha256(&roots);
     if let Some(expected) = digest.copied()
         && found != expected
@@ -211,12 +214,24 @@ pub async fn obtain_certificate(
     clock: &Clock,
 ) -> Result<IssuedCertificate, JoinError> {
     let key = PrivateKey::generate()?;
-    let csr = issue::signing_request(&key)?;
-    let certificate_pem = request_certificate(managers, root, credential, &csr, clock).await?;
+    let request = CertificateRequest {
+        managers,
+        credential,
+        transport: match credential {
+            JoinCredential::Certificate(security) => TransportSecurity::node(security),
+            JoinCredential::Token { .. } => {
+                let config = tls::anonymous_client_config(root, clock)?;
+                TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
+            }
+        },
+        csr: issue::signing_request(&key)?,
+        assigned_node_id: None,
+    };
+    let certificate_pem = request.run().await?;
     let verified = root
-        .verify(&certificate_pem, clock.now(), false)
+        .verify(&certificate_pem, clock.now())
         .map_err(|error| certificate_error(error, &certificate_pem))?;
-    let leaf = verified.leaf().ok_or(JoinError::NoCertificate)?;
+    let leaf = verified.leaf();
     if !leaf.matches_key(&key.public_key_info()?) {
         return Err(JoinError::KeyMismatch);
     }
@@ -258,9 +273,7 @@ async fn request_root(
     managers: &dyn Managers,
     transport: TransportSecurity,
 ) -> Result<Vec<u8>, JoinError> {
-    let address = managers.pick(true).ok_or(JoinError::NoManager)?;
-    let channel = connect::connect(&address, transport).await;
-    let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
+    let (address, channel) = connect_any(managers, Scope::Remote, &transport).await?;
     let response = CaClient::new(channel)
         .get_root_ca_certificate(with_timeout(GetRootCaCertificateRequest {}))
         .await;
@@ -269,93 +282,60 @@ async fn request_root(
     Ok(response.into_inner().certificate)
 }
 
-async fn request_certificate(
+/// Picks a manager and connects to it.
+async fn connect_any(
     managers: &dyn Managers,
-    root: &RootCa,
-    credential: &JoinCredential,
-    csr: &[u8],
-    clock: &Clock,
-) -> Result<Vec<u8>, JoinError> {
-    let is_new_node = matches!(credential, JoinCredential::Token { .. });
-    // Each use of a token creates a node, and the token may be single-use, so retries reuse the
-    // node ID instead of sending the token again.
-    let mut assigned_node_id = None;
-    let mut attempt = 1;
-    loop {
-        // Only the first attempt may go to the local manager.
-        let remote_only = attempt > 1;
-        let request = CertificateRequest {
-            managers,
-            transport: transport_for(root, credential, clock)?,
-            csr,
-        };
-        match request
-            .attempt(credential, remote_only, &mut assigned_node_id)
-            .await
-        {
-            Ok(certificate) => return Ok(certificate),
-            Err(error @ JoinError::IssuanceFailed(_)) => return Err(error),
-            Err(error) if attempt >= ATTEMPTS_MAX || (is_new_node && error.is_permanent()) => {
-                return Err(error);
-            }
-            Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
-        }
-        attempt += 1;
-        if is_new_node {
-            tokio::time::sleep(JOIN_RETRY_DELAY).await;
-        }
-    }
-}
-
-fn transport_for(
-    root: &RootCa,
-    credential: &JoinCredential,
-    clock: &Clock,
-) -> Result<TransportSecurity, JoinError> {
-    Ok(match credential {
-        JoinCredential::Certificate(security) => TransportSecurity::node(security),
-        JoinCredential::Token { .. } => {
-            let config = tls::anonymous_client_config(root, clock)?;
-            TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
-        }
-    })
+    scope: Scope,
+    transport: &TransportSecurity,
+) -> Result<(Address, Channel), JoinError> {
+    let address = managers.pick(scope).ok_or(JoinError::NoManager)?;
+    let transport = match &address {
+        // The control socket authenticates the local node without TLS.
+        Address::Unix(_) => TransportSecurity::Plain,
+        Address::Tcp(_) => transport.clone(),
+    };
+    let channel = connect::connect(&address, transport).await;
+    let channel = channel.inspect_err(|_| managers.record_failure(&address))?;
+    Ok((address, channel))
 }
 
 /// An in-flight certificate request.
 struct CertificateRequest<'a> {
     managers: &'a dyn Managers,
     transport: TransportSecurity,
-    csr: &'a [u8],
+    credential: &'a JoinCredential,
+    csr: Vec<u8>,
+    /// The ID that a new node was given. Each use of a token creates a node, and the token may be
+    /// single-use, so retries poll for this ID instead of sending the token again.
+    assigned_node_id: Option<String>,
 }
 
 impl CertificateRequest<'_> {
-    async fn connect(&self, remote_only: bool) -> Result<(Address, Channel), JoinError> {
-        let address = self
-            .managers
-            .pick(remote_only)
-            .ok_or(JoinError::NoManager)?;
-        let transport = match &address {
-            // The control socket authenticates the local node without TLS.
-            Address::Unix(_) => TransportSecurity::Plain,
-            Address::Tcp(_) => self.transport.clone(),
-        };
-        let channel = connect::connect(&address, transport).await;
-        let channel = channel.inspect_err(|_| self.managers.observe(&address, false))?;
-        Ok((address, channel))
+    /// Sends the request, with retries, and returns the certificate.
+    async fn run(mut self) -> Result<Vec<u8>, JoinError> {
+        let is_new_node = matches!(self.credential, JoinCredential::Token { .. });
+        let mut result = self.attempt(Scope::Any).await;
+        for attempt in 1..ATTEMPTS_MAX {
+            match &result {
+                Ok(_) | Err(JoinError::IssuanceFailed(_)) => break,
+                Err(error) if is_new_node && error.is_permanent() => break,
+                Err(error) => tracing::warn!(%error, attempt, "failed to obtain certificate"),
+            }
+            if is_new_node {
+                tokio::time::sleep(JOIN_RETRY_DELAY).await;
+            }
+            // Only the first attempt may go to the local manager.
+            result = self.attempt(Scope::Remote).await;
+        }
+        result
     }
 
-    /// Makes one attempt. Stores a new node's ID in `assigned_node_id`, so retries only poll.
-    async fn attempt(
-        &self,
-        credential: &JoinCredential,
-        remote_only: bool,
-        assigned_node_id: &mut Option<String>,
-    ) -> Result<Vec<u8>, JoinError> {
-        let (address, channel) = self.connect(remote_only).await?;
-        if let Some(node_id) = assigned_node_id {
+    async fn attempt(&mut self, scope: Scope) -> Result<Vec<u8>, JoinError> {
+        let (address, channel) = connect_any(self.managers, scope, &self.transport).await?;
+        if let Some(node_id) = &self.assigned_node_id {
             return self.wait_until_issued(node_id, address, channel).await;
         }
-        let (token, availability) = match credential {
+        let (token, availability) = match self.credential {
             JoinCredential::Token {
                 token,
                 availability,
@@ -363,7 +343,7 @@ impl CertificateRequest<'_> {
             JoinCredential::Certificate(_) => (String::new(), 0),
         };
         let request = IssueNodeCertificateRequest {
-            csr: self.csr.to_vec(),
+            csr: self.csr.clone(),
             token,
             availability,
             ..Default::default()
@@ -372,14 +352,14 @@ impl CertificateRequest<'_> {
             .issue_node_certificate(with_timeout(request))
             .await
             .map_err(|status| {
-                self.managers.observe(&address, false);
+                self.managers.record_failure(&address);
                 call_error(&address, "IssueNodeCertificate", status)
             })?
             .into_inner()
             .node_id;
-        self.managers.observe(&address, true);
-        if let JoinCredential::Token { .. } = credential {
-            *assigned_node_id = Some(node_id.clone());
+        self.managers.record_success(&address);
+        if let JoinCredential::Token { .. } = self.credential {
+            self.assigned_node_id = Some(node_id.clone());
         }
         self.wait_until_issued(&node_id, address, channel).await
     }
@@ -414,7 +394,8 @@ impl CertificateRequest<'_> {
                 }
                 Err(status) => {
                     tracing::debug!(node_id, error = status.message(), "trying another manager");
-                    (address, channel) = self.connect(true).await?;
+                    (address, channel) =
+                        connect_any(self.managers, Scope::Remote, &self.transport).await?;
                 }
             }
         }
@@ -449,37 +430,24 @@ async fn fetch_kek(
     cert_and_key: &CertAndKey,
     clock: &Clock,
 ) -> Result<Kek, JoinError> {
-    (|| fetch_kek_once(managers, root, cert_and_key, clock))
+    let chain = pem::blocks(&cert_and_key.certificate_pem)
+        .map(|block| CertificateDer::from(block.der.to_vec()))
+        .collect();
+    let key = PrivateKeyDer::Pkcs8(cert_and_key.key.to_pkcs8()?.der().to_vec().into());
+    let config = tls::fixed_client_config(root, chain, key, clock)?;
+    let transport = TransportSecurity::Tls(Arc::new(config), PeerName::Ca);
+    let fetch = || async {
+        let (address, channel) = connect_any(managers, Scope::Any, &transport).await?;
+        match request_kek(channel, RPC_TIMEOUT).await {
+            // The manager does not support autolock.
+            Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
+            response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
+        }
+    };
+    fetch
         .retry(RETRY)
         .notify(|error, _| tracing::warn!(%error, "failed to fetch unlock key"))
         .await
-}
-
-async fn fetch_kek_once(
-    managers: &dyn Managers,
-    root: &RootCa,
-    cert_and_key: &CertAndKey,
-    clock: &Clock,
-) -> Result<Kek, JoinError> {
-    let address = managers.pick(false).ok_or(JoinError::NoManager)?;
-    let transport = match &address {
-        Address::Unix(_) => TransportSecurity::Plain,
-        Address::Tcp(_) => {
-            let chain = crate::identity::pki::pem::blocks(&cert_and_key.certificate_pem)
-                .map(|block| CertificateDer::from(block.der.to_vec()))
-                .collect();
-            let key = PrivateKeyDer::Pkcs8(cert_and_key.key.to_pkcs8()?.der().to_vec().into());
-            let config = tls::fixed_client_config(root, chain, key, clock)?;
-            TransportSecurity::Tls(Arc::new(config), PeerName::Ca)
-        }
-    };
-    let channel = connect::connect(&address, transport).await;
-    let channel = channel.inspect_err(|_| managers.observe(&address, false))?;
-    match request_kek(channel, RPC_TIMEOUT).await {
-        // The manager does not support autolock.
-        Err(status) if status.code() == Code::Unimplemented => Ok(Kek::default()),
-        response => response.map_err(|status| call_error(&address, "GetUnlockKey", status)),
-    }
 }
 
 pub async fn request_kek(channel: Channel, timeout: Duration) -> Result<Kek, Status> {

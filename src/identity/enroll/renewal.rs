@@ -91,10 +91,7 @@ impl RenewalTrigger {
     }
 
     fn clear_expected_role_if(&self, role: Role) {
-        let mut expected = self.expected.lock();
-        if *expected == Some(role) {
-            *expected = None;
-        }
+        self.expected.lock().take_if(|expected| *expected == role);
     }
 
     pub fn expected_role(&self) -> Option<Role> {
@@ -219,18 +216,14 @@ impl Renewer {
         {
             return Err(RenewalError::RolePending(role));
         }
-        let mut cert_and_key = issued.cert_and_key;
+        let mut pair = issued.cert_and_key;
         if issued.role == Role::Manager {
             let current = self.security.current();
-            cert_and_key.certificate_pem =
-                current.with_intermediates(&cert_and_key.certificate_pem);
+            pair.certificate_pem = current.with_intermediates(&pair.certificate_pem);
         }
-        self.security.key_file().write(
-            &cert_and_key.certificate_pem,
-            &cert_and_key.key,
-            Some(issued.kek),
-        )?;
-        self.security.replace_certificate(&cert_and_key)?;
+        let key_file = self.security.key_file();
+        key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
+        self.security.replace_certificate(&pair)?;
         let (_, not_after) = self.security.current().validity();
         tracing::info!(
             not_after,
@@ -312,12 +305,10 @@ mod tests {
     }
 
     impl Managers for NoManagers {
-        fn pick(&self, _remote_only: bool) -> Option<Address> {
+        fn pick(&self, _scope: join::Scope) -> Option<Address> {
             self.attempts.lock().push(self.clock.unix_secs());
             None
         }
-
-        fn observe(&self, _address: &Address, _success: bool) {}
     }
 
     /// Creates a node, on a virtual clock, whose one-hour certificate was issued `age` ago.

@@ -19,10 +19,9 @@ use crate::identity::keys::ca_key::CaPassphrases;
 use crate::identity::keys::dek::{self, Dek};
 use crate::identity::keys::key_file::{CertAndKey, Kek, KeyFile, KeyFileError};
 use crate::identity::keys::unlock_key::UnlockKey;
-use crate::identity::pki::cert::CertError;
+use crate::identity::pki::cert::{CertError, Expiry};
 use crate::identity::pki::issue::NodeNames;
-use crate::identity::pki::private_key::{KeyError, PrivateKey};
-use crate::identity::pki::root_ca::{RootCa, RootCaError, RootCaParts};
+use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::identity::tls::connect::Address;
 use crate::identity::tls::{self, SecurityConfig, SecurityError};
 
@@ -66,8 +65,6 @@ pub enum StartError {
     Join { stage: JoinStage, source: JoinError },
     #[error("cannot create root CA: {0}")]
     Create(RootCaError),
-    #[error("cannot generate key: {0}")]
-    Key(#[from] KeyError),
     #[error(transparent)]
     KeyFile(KeyFileError),
     #[error(transparent)]
@@ -109,7 +106,7 @@ impl From<KeyFileError> for StartError {
 }
 
 /// Options for [`load_or_create`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct StartOptions {
     pub state_dir: PathBuf,
     /// Address of a manager to join. If unset, a node with no identity creates a cluster.
@@ -138,14 +135,7 @@ impl StartOptions {
     pub fn new(state_dir: &Path) -> StartOptions {
         StartOptions {
             state_dir: state_dir.to_owned(),
-            join_addr: None,
-            join_token: None,
-            availability: 0,
-            unlock_key: None,
-            autolock: false,
-            force_new_cluster: false,
-            ca_passphrases: Arc::default(),
-            clock: Clock::system(),
+            ..StartOptions::default()
         }
     }
 }
@@ -214,19 +204,15 @@ fn load_root(dir: &Path, clock: &Clock) -> Result<Option<RootCa>, StartError> {
     };
     let key_path = dir.join(ROOT_KEY_NAME);
     let key = files::read_if_present(&key_path)?.map(Zeroizing::new);
-    let parts = RootCaParts {
-        roots: &roots,
-        signing: key.as_ref().map(|key| (roots.as_slice(), key.as_slice())),
-        ..RootCaParts::default()
-    };
-    let root = match RootCa::new(parts, clock.now()) {
+    let root = match key.map(|key| RootCa::with_key(&roots, &key, clock.now())) {
+        None => RootCa::from_roots(&roots, clock.now()),
         // The root may have been rotated since the key was written. Only bootstrap needs the key.
-        Err(RootCaError::KeyMismatch) => {
+        Some(Err(RootCaError::KeyMismatch)) => {
             let path = key_path.display();
             tracing::warn!(%path, "ignoring CA key that does not match the root certificate");
             RootCa::from_roots(&roots, clock.now())
         }
-        root => root,
+        Some(root) => root,
     };
     root.map(Some)
         .map_err(|source| StartError::Root { path, source })
@@ -246,8 +232,8 @@ fn load(
         _ => root,
     };
     let clock = options.clock.clone();
-    let allow_expired = options.force_new_cluster;
-    let security = SecurityConfig::new(&dir, key_file, root, cert_and_key, clock, allow_expired)
+    let expiry = Expiry::ignore_if(options.force_new_cluster);
+    let security = SecurityConfig::new(key_file, root, cert_and_key, clock, expiry)
         .map_err(|source| StartError::Load { path, source })?;
     if security.current().cluster_id().starts_with(FIPS_PREFIX) {
         return Err(StartError::FipsRequired);
@@ -268,12 +254,7 @@ fn with_pending_ca_key(
     };
     let opened = dek::open(&sealed, Some(dek.as_bytes())).map_err(|error| error.to_string());
     let with_key = opened.and_then(|key| {
-        let parts = RootCaParts {
-            roots: root.roots_pem(),
-            signing: Some((root.roots_pem(), &key)),
-            ..RootCaParts::default()
-        };
-        RootCa::new(parts, clock.now()).map_err(|error| error.to_string())
+        RootCa::with_key(root.roots_pem(), &key, clock.now()).map_err(|error| error.to_string())
     });
     Ok(with_key.unwrap_or_else(|error| {
         tracing::warn!(path = %path.display(), error, "ignoring a sealed CA key");
@@ -285,20 +266,13 @@ fn with_pending_ca_key(
 fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, StartError> {
     let now = options.clock.now();
     let root = RootCa::generate(now).map_err(StartError::Create)?;
-    let key = PrivateKey::generate()?;
     let (node_id, cluster_id) = (new_id(), new_id());
     let names = NodeNames {
         node_id: &node_id,
         role: Role::Manager,
         organization: &cluster_id,
     };
-    let certificate_pem = root
-        .issue_for_key(&key.public_key_info()?, names, now)
-        .map_err(StartError::Create)?;
-    let cert_and_key = CertAndKey {
-        certificate_pem,
-        key,
-    };
+    let pair = CertAndKey::generate(&root, names, now).map_err(StartError::Create)?;
 
     // An unlock key alone does not enable autolock. With autolock but no key, the manager generates
     // one, and encrypts its key file once that key is committed.
@@ -313,17 +287,11 @@ fn create_cluster(options: &StartOptions, dir: &Path) -> Result<SecurityConfig, 
     save_pending_ca_key(dir, &root, &dek)?;
     tls::save_root(dir, root.roots_pem())?;
     key_file.set_initial_dek(dek);
-    key_file.write(&cert_and_key.certificate_pem, &cert_and_key.key, None)?;
+    key_file.write(&pair.certificate_pem, &pair.key, None)?;
     tracing::info!(%cluster_id, %node_id, "created a new cluster");
     let clock = options.clock.clone();
-    Ok(SecurityConfig::new(
-        dir,
-        key_file,
-        root,
-        &cert_and_key,
-        clock,
-        false,
-    )?)
+    let security = SecurityConfig::new(key_file, root, &pair, clock, Expiry::Enforce)?;
+    Ok(security)
 }
 
 fn save_pending_ca_key(dir: &Path, root: &RootCa, dek: &Dek) -> Result<(), StartError> {
@@ -333,11 +301,8 @@ fn save_pending_ca_key(dir: &Path, root: &RootCa, dek: &Dek) -> Result<(), Start
     let sealed = dek::seal(key, Some(dek.as_bytes()))
         .map_err(|_| StartError::Create(RootCaError::NoSigner))?;
     let path = dir.join(PENDING_ROOT_KEY_NAME);
-    Ok(files::write_atomic(
-        &path,
-        &sealed,
-        files::PRIVATE_FILE_MODE,
-    )?)
+    files::write_atomic(&path, &sealed, files::PRIVATE_FILE_MODE)?;
+    Ok(())
 }
 
 async fn join_cluster(
@@ -352,18 +317,15 @@ async fn join_cluster(
     // Reject a malformed token before contacting a manager.
     let token = options.join_token.as_deref().map(JoinToken::parse);
     let token = token.transpose()?;
+    let digest = token.as_ref().map(|token| &token.digest);
     // An earlier attempt may have left the root of another cluster.
-    let matches_token = |root: &RootCa| match &token {
-        Some(token) => token.digest == *root.digest(),
-        None => true,
-    };
+    let matches_token = |root: &RootCa| digest.is_none_or(|digest| digest == root.digest());
     let root = match root.filter(matches_token) {
         Some(root) => root,
         None => {
             if token.as_ref().is_some_and(|token| token.fips) {
                 return Err(StartError::FipsRequired);
             }
-            let digest = token.as_ref().map(|token| &token.digest);
             JoinStage::Ca.begin();
             let root = join::download_root(&managers, digest, &options.clock)
                 .await
@@ -380,14 +342,10 @@ async fn join_cluster(
     let issued = join::obtain_certificate(&managers, &root, &credential, &options.clock)
         .await
         .map_err(join_error(JoinStage::Certificate))?;
-    let cert_and_key = issued.cert_and_key;
-    key_file.write(
-        &cert_and_key.certificate_pem,
-        &cert_and_key.key,
-        Some(issued.kek),
-    )?;
+    let pair = issued.cert_and_key;
+    key_file.write(&pair.certificate_pem, &pair.key, Some(issued.kek))?;
     let clock = options.clock.clone();
-    let security = SecurityConfig::new(&dir, key_file, root, &cert_and_key, clock, false)?;
+    let security = SecurityConfig::new(key_file, root, &pair, clock, Expiry::Enforce)?;
     let credentials = security.current();
     tracing::info!(
         cluster_id = credentials.cluster_id(),

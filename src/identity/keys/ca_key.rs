@@ -150,10 +150,7 @@ impl Default for CaPassphrases {
 impl CaPassphrases {
     /// Creates fixed passphrases. An empty slice means unset.
     pub fn new(current: &[u8], previous: &[u8]) -> CaPassphrases {
-        let secret = |bytes: &[u8]| match bytes {
-            [] => None,
-            bytes => Some(Zeroizing::new(bytes.to_vec())),
-        };
+        let secret = |bytes: &[u8]| (!bytes.is_empty()).then(|| Zeroizing::new(bytes.to_vec()));
         let loaded = LoadedPassphrases {
             current: secret(current),
             previous: secret(previous),

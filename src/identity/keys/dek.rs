@@ -90,16 +90,12 @@ impl DekHeaders {
         headers: &[(String, String)],
         kek: Option<&[u8]>,
     ) -> Result<DekHeaders, DekError> {
-        let find = |header: &'static str| {
-            let found = headers.iter().find(|(name, _)| name == header);
-            found.map(|(_, value)| open_header(header, value, kek))
-        };
+        let find = |header| headers.iter().find(|(name, _)| name == header);
+        let key = |header| find(header).map(|(_, value)| open_header(header, value, kek));
         let deks = DekHeaders {
-            current: find(CURRENT_HEADER).transpose()?,
-            pending: find(PENDING_HEADER).transpose()?,
-            needs_rotation: headers
-                .iter()
-                .any(|(name, _)| name == NEEDS_ROTATION_HEADER),
+            current: key(CURRENT_HEADER).transpose()?,
+            pending: key(PENDING_HEADER).transpose()?,
+            needs_rotation: find(NEEDS_ROTATION_HEADER).is_some(),
         };
         if deks.pending.is_some() && deks.current.is_none() {
             return Err(DekError::PendingWithoutCurrent);
@@ -224,7 +220,9 @@ pub fn open(record: &[u8], key: Option<&[u8]>) -> Result<Zeroizing<Vec<u8>>, Rec
         (Algorithm::None, Some(_)) => Err(RecordError::NotEncrypted),
         (_, None) => Err(RecordError::Encrypted),
         (Algorithm::SecretboxSalsa20Poly1305, Some(key)) => open_secretbox(&record, key),
-        (Algorithm::FernetAes128Cbc, Some(key)) => open_fernet(&record.data, key),
+        (Algorithm::FernetAes128Cbc, Some(key)) => {
+            open_fernet(&record.data, key).ok_or(RecordError::WrongKeyOrCorrupt)
+        }
     }
 }
 
@@ -232,10 +230,7 @@ fn open_secretbox(
     record: &MaybeEncryptedRecord,
     key: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, RecordError> {
-    let nonce: [u8; NONCE_BYTES] = record
-        .nonce
-        .as_slice()
-        .try_into()
+    let nonce = <[u8; NONCE_BYTES]>::try_from(record.nonce.as_slice())
         .map_err(|_| RecordError::NonceSize(record.nonce.len()))?;
     secretbox(key)
         .decrypt(&Nonce::from(nonce), record.data.as_slice())
@@ -245,30 +240,23 @@ fn open_secretbox(
 
 /// Opens a Fernet token: version, time, IV, AES-128-CBC ciphertext, HMAC over all before it. The
 /// first half of the key signs, the second encrypts. The token's age is not checked.
-fn open_fernet(token: &[u8], key: &[u8]) -> Result<Zeroizing<Vec<u8>>, RecordError> {
+fn open_fernet(token: &[u8], key: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     const VERSION: u8 = 0x80;
     const HEADER_BYTES: usize = 1 + 8;
     const IV_BYTES: usize = 16;
     const MAC_BYTES: usize = 32;
-    let token = BASE64URL
-        .decode(token)
-        .map_err(|_| RecordError::WrongKeyOrCorrupt)?;
+    let token = BASE64URL.decode(token).ok()?;
     if token.len() < HEADER_BYTES + IV_BYTES + MAC_BYTES || token[0] != VERSION {
-        return Err(RecordError::WrongKeyOrCorrupt);
+        return None;
     }
     let key = padded(key);
     let (signed, mac) = token.split_at(token.len() - MAC_BYTES);
     let signing = hmac::Key::new(hmac::HMAC_SHA256, &key[..16]);
-    hmac::verify(&signing, signed, mac).map_err(|_| RecordError::WrongKeyOrCorrupt)?;
-    let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(
-        &key[16..],
-        &signed[HEADER_BYTES..HEADER_BYTES + IV_BYTES],
-    )
-    .map_err(|_| RecordError::WrongKeyOrCorrupt)?;
-    cipher
-        .decrypt_padded_vec_mut::<Pkcs7>(&signed[HEADER_BYTES + IV_BYTES..])
-        .map(Zeroizing::new)
-        .map_err(|_| RecordError::WrongKeyOrCorrupt)
+    hmac::verify(&signing, signed, mac).ok()?;
+    let (iv, ciphertext) = signed[HEADER_BYTES..].split_at(IV_BYTES);
+    let cipher = cbc::Decryptor::<aes::Aes128>::new_from_slices(&key[16..], iv).ok()?;
+    let plain = cipher.decrypt_padded_vec_mut::<Pkcs7>(ciphertext).ok()?;
+    Some(Zeroizing::new(plain))
 }
 
 fn secretbox(key: &[u8]) -> XSalsa20Poly1305 {

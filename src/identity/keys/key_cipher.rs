@@ -155,27 +155,22 @@ fn decrypt_legacy(
         .decode(iv.trim().as_bytes())
         .map_err(|_| KeyError::Malformed)?;
     match cipher.trim() {
-        "AES-256-CBC" => decrypt_cbc::<aes::Aes256>(der, password, &iv, 32),
-        "AES-192-CBC" => decrypt_cbc::<aes::Aes192>(der, password, &iv, 24),
-        "AES-128-CBC" => decrypt_cbc::<aes::Aes128>(der, password, &iv, 16),
-        "DES-EDE3-CBC" => decrypt_cbc::<des::TdesEde3>(der, password, &iv, 24),
+        "AES-256-CBC" => decrypt_cbc::<aes::Aes256>(der, password, &iv),
+        "AES-192-CBC" => decrypt_cbc::<aes::Aes192>(der, password, &iv),
+        "AES-128-CBC" => decrypt_cbc::<aes::Aes128>(der, password, &iv),
+        "DES-EDE3-CBC" => decrypt_cbc::<des::TdesEde3>(der, password, &iv),
         other => Err(KeyError::Unsupported(format!("cipher {other}"))),
     }
 }
 
-fn decrypt_cbc<C>(
-    der: &[u8],
-    password: &[u8],
-    iv: &[u8],
-    key_bytes: usize,
-) -> Result<Zeroizing<Vec<u8>>, KeyError>
+fn decrypt_cbc<C>(der: &[u8], password: &[u8], iv: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyError>
 where
     C: cbc::cipher::BlockCipher + cbc::cipher::BlockDecryptMut + cbc::cipher::KeyInit,
 {
     if iv.len() < LEGACY_SALT_BYTES {
         return Err(KeyError::Malformed);
     }
-    let key = legacy_key(password, iv, key_bytes);
+    let key = legacy_key(password, iv, C::key_size());
     let cipher = cbc::Decryptor::<C>::new_from_slices(&key, iv).map_err(|_| KeyError::Malformed)?;
     cipher
         .decrypt_padded_vec_mut::<Pkcs7>(der)
@@ -187,17 +182,10 @@ where
 fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>> {
     let salt = &iv[..LEGACY_SALT_BYTES.min(iv.len())];
     let mut key = Zeroizing::new(Vec::with_capacity(48));
-    let mut previous_digest: Option<[u8; 16]> = None;
     while key.len() < key_bytes {
-        let mut hash = Md5::new();
-        if let Some(previous_digest) = previous_digest {
-            hash.update(previous_digest);
-        }
-        hash.update(password);
-        hash.update(salt);
-        let digest: [u8; 16] = hash.finalize().into();
-        key.extend_from_slice(&digest);
-        previous_digest = Some(digest);
+        let previous_digest = &key[key.len().saturating_sub(Md5::output_size())..];
+        let hash = Md5::new_with_prefix(previous_digest).chain_update(password);
+        key.extend_from_slice(&hash.chain_update(salt).finalize());
     }
     key.truncate(key_bytes);
     key
@@ -207,7 +195,6 @@ fn legacy_key(password: &[u8], iv: &[u8], key_bytes: usize) -> Zeroizing<Vec<u8>
 #[cfg(test)]
 pub(crate) mod testutil {
     use super::*;
-    use crate::identity::pki::private_key::SEC1_LABEL;
 
     /// Returns whether legacy decryption with `password` yields valid padding.
     pub fn has_valid_legacy_padding(block: &Block, password: &[u8]) -> bool {
@@ -217,7 +204,7 @@ pub(crate) mod testutil {
 
     /// Returns the RFC 1423 derived key and ciphertext.
     pub fn legacy(plain: &[u8], password: &[u8], iv: &[u8; IV_BYTES]) -> (Vec<u8>, Vec<u8>) {
-        let block = encrypt_legacy(plain, SEC1_LABEL, password, iv).unwrap();
+        let block = encrypt_legacy(plain, KeyForm::Sec1.label(), password, iv).unwrap();
         (legacy_key(password, iv, 32).to_vec(), block.der.to_vec())
     }
 

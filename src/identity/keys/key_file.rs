@@ -14,6 +14,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
@@ -23,8 +24,10 @@ use super::key_cipher;
 use super::unlock_key::UnlockKey;
 use crate::identity::files::{self, FileError};
 use crate::identity::pki::cert::Certificate;
+use crate::identity::pki::issue::{IssueError, NodeNames};
 use crate::identity::pki::pem::{self, Block};
 use crate::identity::pki::private_key::{KeyError, PrivateKey};
+use crate::identity::pki::root_ca::{RootCa, RootCaError};
 use crate::storage::crypto::seal::{self, DekRing, SealError};
 use crate::storage::dek_rotation::{KeyHolder, RotationError};
 
@@ -119,6 +122,22 @@ pub struct CertAndKey {
     pub key: PrivateKey,
 }
 
+impl CertAndKey {
+    /// Generates a key and has `root` issue its certificate.
+    pub(crate) fn generate(
+        root: &RootCa,
+        names: NodeNames<'_>,
+        now: SystemTime,
+    ) -> Result<CertAndKey, RootCaError> {
+        let key = PrivateKey::generate().map_err(IssueError::from)?;
+        let public_key = key.public_key_info().map_err(IssueError::from)?;
+        Ok(CertAndKey {
+            certificate_pem: root.issue_for_key(&public_key, names, now)?,
+            key,
+        })
+    }
+}
+
 /// The owner of the node key and certificate files.
 pub struct KeyFile {
     dir: PathBuf,
@@ -154,6 +173,10 @@ impl KeyFile {
             state: Mutex::new(state),
             kek_listeners: Mutex::default(),
         }
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub fn key_path(&self) -> PathBuf {
@@ -192,11 +215,9 @@ impl KeyFile {
             return Ok(());
         };
         let certificate = files::read_if_present(&self.certificate_path())?;
-        let matches_certificate = match (PrivateKey::from_pem(&content), certificate) {
-            (Ok(key), Some(certificate)) => key_matches_certificate(&certificate, &key),
-            _ => false,
-        };
-        if matches_certificate {
+        if let (Ok(key), Some(certificate)) = (PrivateKey::from_pem(&content), certificate)
+            && key_matches_certificate(&certificate, &key)
+        {
             files::rename(&old, &self.key_path())?;
         } else {
             files::remove(&old)?;
@@ -210,20 +231,21 @@ impl KeyFile {
     pub fn read(&self) -> Result<CertAndKey, KeyFileError> {
         let mut state = self.state.lock();
         let (block, key) = self.read_key(&state.kek)?;
-        if !ParsedKeyFile::of(&block).is_locked() {
+        let file = ParsedKeyFile { block };
+        if !file.is_locked() {
             // An unneeded unlock key is ignored.
             state.kek = Kek::default();
         }
-        state.deks = self.read_deks(&block, &state.kek)?;
-        let version = block.header(KEK_VERSION_HEADER).map(str::parse);
-        if let Some(Ok(version)) = version {
-            state.kek.version = version;
-        }
+        state.deks = file.deks(&state.kek).map_err(|error| match error {
+            DekError::InvalidKek(_) => KeyFileError::InvalidKek(self.key_path()),
+            error => KeyFileError::Headers(error),
+        })?;
+        state.kek.version = file.kek_version().unwrap_or(state.kek.version);
         let certificate_pem = self.read_certificate(&key)?;
         files::remove_temp_files(&self.dir);
         if files::is_accessible_to_others(&self.key_path()) {
-            let path = self.key_path();
-            tracing::warn!(path = %path.display(), "node key is accessible to other users; chmod 600 it");
+            let path = self.key_path().display().to_string();
+            tracing::warn!(%path, "node key is accessible to other users; chmod 600 it");
         }
         Ok(CertAndKey {
             certificate_pem,
@@ -306,8 +328,11 @@ impl KeyFile {
         let kek_changed = kek.key() != state.kek.key();
         let mut deks = state.deks.clone();
         deks.needs_rotation |= state.kek.key().is_none() && kek_changed && deks.current.is_some();
-        let mut block = self.key_block(key, &kek)?;
-        block.headers.extend(dek_and_version_headers(&deks, &kek)?);
+        let block = match kek.key() {
+            Some(password) => key_cipher::encrypt(key, password),
+            None => Ok(key.to_block()),
+        };
+        let block = block.map_err(|error| self.key_error(error))?;
         let kek_listeners = if kek_changed {
             self.kek_listeners.lock().clone()
         } else {
@@ -317,12 +342,14 @@ impl KeyFile {
             kek_listener.wrap_for(&[&state.kek, &kek])?;
             fail::fail_point!("kek::before_key");
         }
-        self.write_key(&block)?;
+        self.write_key(block, &deks, &kek)?;
         fail::fail_point!("kek::after_key");
         (state.kek, state.deks) = (kek, deks);
         for kek_listener in &kek_listeners {
             if let Err(error) = kek_listener.wrap_for(&[&state.kek]) {
-                tracing::warn!(%error, "failed to revoke the previous unlock key; will retry at next start");
+                tracing::warn!(
+                    %error, "failed to revoke the previous unlock key; will retry at next start"
+                );
             }
         }
         Ok(())
@@ -337,19 +364,10 @@ impl KeyFile {
         let mut state = self.state.lock();
         let mut deks = state.deks.clone();
         let result = change(&mut deks)?;
-        self.write_headers(&deks, &state.kek)?;
+        let block = self.read_block()?;
+        self.write_key(block, &deks, &state.kek)?;
         state.deks = deks;
         Ok(result)
-    }
-
-    /// Rewrites only the headers. `kek` must be the KEK that encrypts the private key.
-    fn write_headers(&self, deks: &DekHeaders, kek: &Kek) -> Result<(), KeyFileError> {
-        let mut block = self.parse_block(&files::read(&self.key_path())?)?;
-        block
-            .headers
-            .retain(|(name, _)| key_cipher::is_encryption_header(name));
-        block.headers.extend(dek_and_version_headers(deks, kek)?);
-        self.write_key(&block)
     }
 
     /// Runs `f` while blocking writes, passing the DEKs and whether the file is encrypted. `f` may
@@ -387,13 +405,13 @@ impl KeyFile {
         self.state.lock().deks.current.get_or_insert(dek);
     }
 
-    fn parse_block(&self, content: &[u8]) -> Result<Block, KeyFileError> {
-        pem::first(content).ok_or_else(|| self.key_error(KeyError::NotPem))
+    fn read_block(&self) -> Result<Block, KeyFileError> {
+        let content = Zeroizing::new(files::read(&self.key_path())?);
+        pem::first(&content).ok_or_else(|| self.key_error(KeyError::NotPem))
     }
 
     fn read_key(&self, kek: &Kek) -> Result<(Block, PrivateKey), KeyFileError> {
-        let content = Zeroizing::new(files::read(&self.key_path())?);
-        let block = self.parse_block(&content)?;
+        let block = self.read_block()?;
         let key = key_cipher::decrypt(&block, kek.key()).map_err(|error| match error {
             KeyError::Encrypted | KeyError::WrongPassword => {
                 KeyFileError::InvalidKek(self.key_path())
@@ -401,13 +419,6 @@ impl KeyFile {
             error => self.key_error(error),
         })?;
         Ok((block, key))
-    }
-
-    fn read_deks(&self, block: &Block, kek: &Kek) -> Result<DekHeaders, KeyFileError> {
-        DekHeaders::from_headers(&block.headers, kek.key()).map_err(|error| match error {
-            DekError::InvalidKek(_) => KeyFileError::InvalidKek(self.key_path()),
-            error => KeyFileError::Headers(error),
-        })
     }
 
     fn read_certificate(&self, key: &PrivateKey) -> Result<Vec<u8>, KeyFileError> {
@@ -450,22 +461,19 @@ impl KeyFile {
         })
     }
 
-    fn key_block(&self, key: &PrivateKey, kek: &Kek) -> Result<Block, KeyFileError> {
-        match kek.key() {
-            Some(password) => {
-                key_cipher::encrypt(key, password).map_err(|error| self.key_error(error))
-            }
-            None => Ok(key.to_block()),
-        }
-    }
-
-    fn write_key(&self, block: &Block) -> Result<(), KeyFileError> {
-        let content = block.encode();
-        files::write_atomic(
-            &self.key_path(),
-            content.as_bytes(),
-            files::PRIVATE_FILE_MODE,
-        )?;
+    /// Writes the key file with new headers. `kek` must be the KEK that encrypts `block`.
+    fn write_key(
+        &self,
+        mut block: Block,
+        deks: &DekHeaders,
+        kek: &Kek,
+    ) -> Result<(), KeyFileError> {
+        let headers = &mut block.headers;
+        headers.retain(|(name, _)| key_cipher::is_encryption_header(name));
+        headers.extend(deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?);
+        headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
+        let pem = block.encode();
+        files::write_atomic(&self.key_path(), pem.as_bytes(), files::PRIVATE_FILE_MODE)?;
         Ok(())
     }
 
@@ -475,15 +483,6 @@ impl KeyFile {
             error,
         }
     }
-}
-
-fn dek_and_version_headers(
-    deks: &DekHeaders,
-    kek: &Kek,
-) -> Result<Vec<(String, String)>, KeyFileError> {
-    let mut headers = deks.to_headers(kek.key()).map_err(KeyFileError::Headers)?;
-    headers.push((KEK_VERSION_HEADER.to_owned(), kek.version.to_string()));
-    Ok(headers)
 }
 
 /// Returns whether the first certificate of a bundle matches `key`.
@@ -513,9 +512,8 @@ impl ParsedKeyFile {
         pem::first(content).map(|block| ParsedKeyFile { block })
     }
 
-    pub(crate) fn of(block: &Block) -> ParsedKeyFile {
-        let block = block.clone();
-        ParsedKeyFile { block }
+    fn kek_version(&self) -> Option<u64> {
+        self.block.header(KEK_VERSION_HEADER)?.parse().ok()
     }
 
     /// Returns whether the private key or the DEKs are encrypted.
@@ -526,8 +524,7 @@ impl ParsedKeyFile {
 
     /// Returns the first of `keys` that opens the file, or an empty KEK if it is not locked.
     pub fn find_kek(&self, keys: &[UnlockKey]) -> Result<Kek, NoMatchingKey> {
-        let version = self.block.header(KEK_VERSION_HEADER).map(str::parse);
-        let version = version.and_then(Result::ok).unwrap_or_default();
+        let version = self.kek_version().unwrap_or_default();
         if !self.is_locked() {
             return Ok(Kek::new(&[], version));
         }
@@ -780,8 +777,7 @@ mod tests {
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), old);
 
         // After the key is written, reading installs that certificate and removes temporary files.
-        let block = file.key_block(&new.key, &Kek::default()).unwrap();
-        file.write_key(&block).unwrap();
+        fs::write(file.key_path(), new.key.to_block().encode().as_bytes()).unwrap();
         fs::write(fixture.certificates().join(".tmp-swarm-node.keyX"), "half").unwrap();
         assert_eq!(fixture.file(Kek::default()).read().unwrap(), new);
         assert_eq!(fixture.file_names(), [CERT_NAME, KEY_NAME]);

@@ -20,7 +20,8 @@ const KEYS_MAX: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnlockKeyError {
     #[error(
-        "invalid key string: an unlock key begins with {PREFIX}, and `swarmctl unlock-key` prints it"
+        "invalid key string: an unlock key begins with {PREFIX}, and `swarmctl unlock-key` \
+         prints it"
     )]
     Malformed,
     #[error("no unlock key given")]

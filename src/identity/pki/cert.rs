@@ -241,20 +241,18 @@ impl Certificate {
         let now = unix_secs(now);
         let name = self.common_name.clone();
         if now < self.not_before {
-            let time = self.not_before;
             return Err(CertError::NotYetValid {
                 index,
                 name,
-                time,
+                time: self.not_before,
                 now,
             });
         }
         if now > self.not_after {
-            let time = self.not_after;
             return Err(CertError::Expired {
                 index,
                 name,
-                time,
+                time: self.not_after,
                 now,
             });
         }
@@ -334,6 +332,41 @@ fn check_ca_key(public_key_info: &[u8]) -> Result<(), CertError> {
     }
 }
 
+/// The treatment of expired certificates. One that is not yet valid is always rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    Enforce,
+    /// Verify an expired bundle as of the last time all of it was valid.
+    Ignore,
+}
+
+impl Expiry {
+    pub fn ignore_if(ignore: bool) -> Expiry {
+        if ignore { Self::Ignore } else { Self::Enforce }
+    }
+}
+
+/// Checks that each certificate is valid and signed by the next.
+pub(super) fn check_chain(
+    bundle: &[Certificate],
+    now: SystemTime,
+    expiry: Expiry,
+) -> Result<(), CertError> {
+    for (index, certificate) in bundle.iter().enumerate() {
+        match certificate.check_validity(index, now) {
+            Err(error) if error.is_expired() && expiry == Expiry::Ignore => {}
+            other => other?,
+        }
+        if let Some(next) = bundle.get(index + 1)
+            && !certificate.is_signed_by(next)
+        {
+            let name = certificate.common_name.clone();
+            return Err(CertError::NoChain { index, name });
+        }
+    }
+    Ok(())
+}
+
 /// A set of trusted root certificates, prepared for path building.
 #[derive(Clone, Debug)]
 pub struct Roots {
@@ -344,8 +377,8 @@ pub struct Roots {
 /// A verified certificate bundle and the issuer of its leaf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedChain {
-    /// The original bundle, leaf first.
-    pub bundle: Vec<Certificate>,
+    /// The original bundle, leaf first. Never empty.
+    pub(crate) bundle: Vec<Certificate>,
     /// Raw subject of the leaf's issuer in the verified path.
     pub issuer_subject: Vec<u8>,
     /// Raw SubjectPublicKeyInfo of that issuer.
@@ -353,8 +386,12 @@ pub struct VerifiedChain {
 }
 
 impl VerifiedChain {
-    pub fn leaf(&self) -> Option<&Certificate> {
-        self.bundle.first()
+    pub fn leaf(&self) -> &Certificate {
+        &self.bundle[0]
+    }
+
+    pub(crate) fn intermediates(&self) -> &[Certificate] {
+        &self.bundle[1..]
     }
 }
 
@@ -385,38 +422,22 @@ impl Roots {
     }
 
     /// Verifies that each certificate is valid and signed by the next, and that the leaf chains to
-    /// a root. With `allow_expired`, an expired bundle is verified as of the last time all of it
-    /// was valid. A bundle that is not yet valid always fails.
+    /// a root.
     pub(crate) fn verify_bundle(
         &self,
         bundle: Vec<Certificate>,
         now: SystemTime,
-        allow_expired: bool,
+        expiry: Expiry,
     ) -> Result<VerifiedChain, CertError> {
-        if bundle.is_empty() {
-            return Err(CertError::NoCertificates);
-        }
-        for (index, certificate) in bundle.iter().enumerate() {
-            match certificate.check_validity(index, now) {
-                Err(error) if error.is_expired() && allow_expired => {}
-                other => other?,
-            }
-            if let Some(next) = bundle.get(index + 1)
-                && !certificate.is_signed_by(next)
-            {
-                let name = certificate.common_name.clone();
-                return Err(CertError::NoChain { index, name });
-            }
-        }
-        let (issuer_subject, issuer_public_key) = if allow_expired {
-            self.verify_allowing_expired(&bundle, now)?
-        } else {
-            self.verify_path(&bundle, unix_secs(now))?
+        check_chain(&bundle, now, expiry)?;
+        let issuer = match expiry {
+            Expiry::Enforce => self.verify_path(&bundle, unix_secs(now))?,
+            Expiry::Ignore => self.verify_allowing_expired(&bundle, now)?,
         };
         Ok(VerifiedChain {
             bundle,
-            issuer_subject,
-            issuer_public_key,
+            issuer_subject: issuer.subject,
+            issuer_public_key: issuer.public_key_info,
         })
     }
 
@@ -426,7 +447,7 @@ impl Roots {
         &self,
         bundle: &[Certificate],
         now: SystemTime,
-    ) -> Result<(Vec<u8>, Vec<u8>), CertError> {
+    ) -> Result<Certificate, CertError> {
         let mut time = unix_secs(now);
         let mut expiries = bundle.iter().map(|certificate| certificate.not_after);
         loop {
@@ -441,13 +462,8 @@ impl Roots {
         }
     }
 
-    /// Builds a path from the first certificate to a root, through the others. Returns the subject
-    /// and public key of the first certificate's issuer.
-    fn verify_path(
-        &self,
-        bundle: &[Certificate],
-        at_secs: i64,
-    ) -> Result<(Vec<u8>, Vec<u8>), CertError> {
+    /// Builds a path from the first certificate to a root, through the others. Returns its issuer.
+    fn verify_path(&self, bundle: &[Certificate], at_secs: i64) -> Result<Certificate, CertError> {
         let ders: Vec<CertificateDer<'_>> = bundle.iter().map(Certificate::to_rustls).collect();
         let (leaf, intermediates) = ders.split_first().ok_or(CertError::NoCertificates)?;
         let end_entity = EndEntityCert::try_from(leaf).map_err(|_| CertError::Undecodable)?;
@@ -464,20 +480,13 @@ impl Roots {
             )
             .map_err(|error| from_webpki(error, bundle))?;
         if let Some(issuer) = path.intermediate_certificates().next() {
-            let issuer = Certificate::from_der(&issuer.der())?;
-            return Ok((issuer.subject, issuer.public_key_info));
+            return Certificate::from_der(&issuer.der());
         }
-        let anchor = path.anchor();
-        let root = self
-            .anchors
-            .iter()
-            .position(|candidate| {
-                candidate.subject == anchor.subject
-                    && candidate.subject_public_key_info == anchor.subject_public_key_info
-            })
-            .and_then(|index| self.certificates.get(index))
+        let mut roots = self.anchors.iter().zip(&self.certificates);
+        let (_, root) = roots
+            .find(|(anchor, _)| *anchor == path.anchor())
             .ok_or(CertError::UnknownAuthority)?;
-        Ok((root.subject.clone(), root.public_key_info.clone()))
+        Ok(root.clone())
     }
 
     /// Returns whether `ca` is a root or chains to one through `intermediates`. Ignores dates.
@@ -491,10 +500,8 @@ impl Roots {
         intermediates: &[Certificate],
         depth_left: usize,
     ) -> bool {
-        if self.certificates.iter().any(|root| root.der == ca.der) {
-            return true;
-        }
-        if self.certificates.iter().any(|root| ca.is_signed_by(root)) {
+        let certifies = |root: &Certificate| root.der == ca.der || ca.is_signed_by(root);
+        if self.certificates.iter().any(certifies) {
             return true;
         }
         depth_left > 0

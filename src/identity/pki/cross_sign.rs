@@ -8,14 +8,14 @@
 //! for self-signed. To prevent that, it names the old root's key identifier, if there is one.
 
 use const_oid::{AssociatedOid, ObjectIdentifier};
-use der::asn1::{OctetString, SetOfVec};
+use der::asn1::SetOfVec;
 use der::{Any, AnyRef, Decode, Encode};
-use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{AuthorityKeyIdentifier, BasicConstraints};
 
 use super::cert::Certificate;
 use super::issue::{
-    Attribute, CSR_LABEL, IssueError, RequestInfo, Signed, TbsCertificate, extension, reparse, sign,
+    Attribute, CSR_LABEL, IssueError, RequestInfo, Signed, TbsCertificate, authority_key_id,
+    reparse, sign,
 };
 use super::pem::Block;
 use super::private_key::SigningKey;
@@ -29,17 +29,11 @@ pub fn cross_signed(
     old_root: &Certificate,
     old_key: &SigningKey,
 ) -> Result<Certificate, IssueError> {
-    let raw = tbs_certificate(new_root)?;
-    let mut content = TbsCertificate::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
+    let mut content = subject_content(new_root)?;
     content.issuer = AnyRef::from_der(&old_root.subject)?;
     content.signature = old_key.algorithm_identifier();
-    content.extensions.retain(describes_subject);
     if let Some(id) = &old_root.subject_key_id {
-        let authority = AuthorityKeyIdentifier {
-            key_identifier: Some(OctetString::new(id.as_slice())?),
-            ..Default::default()
-        };
-        content.extensions.push(extension(&authority, false)?);
+        content.extensions.push(authority_key_id(id)?);
     }
     reparse(&sign(old_key, &content.to_der()?)?)
 }
@@ -56,30 +50,22 @@ pub struct CrossSignRequest {
 
 /// Builds a CSR with the subject, key and extensions of `root`.
 pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest, IssueError> {
-    let raw = tbs_certificate(root)?;
-    let content = TbsCertificate::from_der(&raw).map_err(|_| IssueError::UnreadableCa)?;
-    let extensions: Vec<Extension> = content
-        .extensions
-        .into_iter()
-        .filter(describes_subject)
-        .collect();
+    let content = subject_content(root)?;
+    let extensions = content.extensions;
     let constraints = extensions
         .iter()
         .find(|extension| extension.extn_id == BasicConstraints::OID)
         .ok_or(IssueError::NotCa)?;
-    let mut values = SetOfVec::new();
-    values.insert(Any::from_der(&extensions.to_der()?)?)?;
+    let values = SetOfVec::try_from([Any::from_der(&extensions.to_der()?)?])?;
     let extension_request = Attribute {
         kind: EXTENSION_REQUEST,
         value: Any::from_der(&values.to_der()?)?,
     };
-    let mut attributes = SetOfVec::new();
-    attributes.insert(Any::from_der(&extension_request.to_der()?)?)?;
     let info = RequestInfo {
         version: 0,
         subject: content.subject,
         public_key: content.public_key,
-        attributes,
+        attributes: SetOfVec::try_from([Any::from_der(&extension_request.to_der()?)?])?,
     };
     let der = sign(key, &info.to_der()?)?;
     Ok(CrossSignRequest {
@@ -89,18 +75,17 @@ pub fn request(root: &Certificate, key: &SigningKey) -> Result<CrossSignRequest,
     })
 }
 
-/// Returns the to-be-signed part of a certificate as DER. Fails if it is not a CA certificate.
-fn tbs_certificate(root: &Certificate) -> Result<Vec<u8>, IssueError> {
+/// Returns the to-be-signed part of a CA certificate, without the extension that names its issuer.
+fn subject_content(root: &Certificate) -> Result<TbsCertificate<'_>, IssueError> {
     if !root.is_ca {
         return Err(IssueError::NotCa);
     }
-    let signed = Signed::from_der(&root.der).map_err(|_| IssueError::UnreadableCa)?;
-    Ok(signed.content.to_der()?)
-}
-
-/// Returns whether an extension describes the subject rather than the issuer.
-fn describes_subject(extension: &Extension) -> bool {
-    extension.extn_id != AuthorityKeyIdentifier::OID
+    let mut content: TbsCertificate<'_> = Signed::from_der(&root.der)
+        .and_then(|signed| signed.content.decode_as())
+        .map_err(|_| IssueError::UnreadableCa)?;
+    let extensions = &mut content.extensions;
+    extensions.retain(|extension| extension.extn_id != AuthorityKeyIdentifier::OID);
+    Ok(content)
 }
 
 #[cfg(test)]
@@ -197,7 +182,7 @@ mod tests {
                     }
                 }
                 for verifier in [old, new] {
-                    verifier.verify(&issued, SystemTime::now(), false).unwrap();
+                    verifier.verify(&issued, SystemTime::now()).unwrap();
                 }
                 // The old root alone must not suffice. `.1` is whether `openssl` succeeded.
                 let without_intermediate =

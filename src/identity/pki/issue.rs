@@ -4,8 +4,11 @@
 //! may sign with the same root. Issuer names and keys are copied as raw bytes. Only the public key
 //! of a CSR is used, after its signature has been verified.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
+use const_oid::db::rfc4519::{CN, O, OU};
+use const_oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use const_oid::{AssociatedOid, ObjectIdentifier};
 use der::asn1::{
     BitStringRef, GeneralizedTime, Ia5String, OctetString, PrintableStringRef, SetOfVec, UintRef,
@@ -46,12 +49,6 @@ const ROOT_BACKDATE: Duration = Duration::from_secs(5 * 60);
 const LEAF_BACKDATE: Duration = Duration::from_secs(60 * 60);
 
 const SERIAL_BYTES: usize = 20;
-
-const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
-const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
-const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
-const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
-const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
 /// An error building a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -120,7 +117,7 @@ pub(crate) fn self_signed_root(
 ) -> Result<Certificate, IssueError> {
     let signer = key.signer()?;
     let public_key = key.public_key_info()?;
-    let name = encode_name(&[(COMMON_NAME, CA_NAME)])?;
+    let name = encode_name(&[(CN, CA_NAME)])?;
     let not_before = floor_to_minute(now) - ROOT_BACKDATE.as_secs() as i64;
     let usage: FlagSet<KeyUsages> = KeyUsages::KeyCertSign | KeyUsages::CRLSign;
     let constraints = BasicConstraints {
@@ -132,14 +129,8 @@ pub(crate) fn self_signed_root(
         extension(&constraints, true)?,
         extension(&key_id(&public_key)?, false)?,
     ];
-    sign_certificate(
-        &signer,
-        &name,
-        &name,
-        &public_key,
-        (not_before, not_before + ROOT_LIFETIME.as_secs() as i64),
-        extensions,
-    )
+    let validity = not_before..not_before + ROOT_LIFETIME.as_secs() as i64;
+    sign_certificate(&signer, &name, &name, &public_key, validity, extensions)
 }
 
 /// The subject of a node certificate.
@@ -149,6 +140,17 @@ pub struct NodeNames<'a> {
     pub role: Role,
     /// The cluster ID.
     pub organization: &'a str,
+}
+
+impl NodeNames<'_> {
+    /// Returns the subject alternative names of the certificate.
+    pub(crate) fn dns_names(&self) -> Vec<&str> {
+        let mut names = vec![self.role.organizational_unit(), self.node_id];
+        if self.role == Role::Manager {
+            names.push(CA_NAME);
+        }
+        names
+    }
 }
 
 /// Issues a node certificate for `public_key` (DER SubjectPublicKeyInfo).
@@ -161,9 +163,9 @@ pub(crate) fn node_certificate(
     now: SystemTime,
 ) -> Result<Certificate, IssueError> {
     let subject = encode_name(&[
-        (ORGANIZATION, names.organization),
-        (ORGANIZATIONAL_UNIT, names.role.organizational_unit()),
-        (COMMON_NAME, names.node_id),
+        (O, names.organization),
+        (OU, names.role.organizational_unit()),
+        (CN, names.node_id),
     ])?;
     let start = floor_to_minute(now);
     let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX / 4);
@@ -172,26 +174,20 @@ pub(crate) fn node_certificate(
         ca: false,
         path_len_constraint: None,
     };
+    let purposes = ExtendedKeyUsage(vec![ID_KP_SERVER_AUTH, ID_KP_CLIENT_AUTH]);
     let mut extensions = vec![
         extension(&KeyUsage(usage), true)?,
-        extension(&ExtendedKeyUsage(vec![SERVER_AUTH, CLIENT_AUTH]), false)?,
+        extension(&purposes, false)?,
         extension(&constraints, true)?,
         extension(&key_id(public_key)?, false)?,
     ];
     if let Some(id) = &ca.subject_key_id
         && ca.subject != subject
     {
-        let authority = AuthorityKeyIdentifier {
-            key_identifier: Some(OctetString::new(id.as_slice())?),
-            ..Default::default()
-        };
-        extensions.push(extension(&authority, false)?);
+        extensions.push(authority_key_id(id)?);
     }
-    let mut dns_names = vec![names.role.organizational_unit(), names.node_id];
-    if names.role == Role::Manager {
-        dns_names.push(CA_NAME);
-    }
-    let dns_names = dns_names
+    let dns_names = names
+        .dns_names()
         .into_iter()
         .map(|name| Ia5String::new(name).map(GeneralName::DnsName))
         .collect::<Result<Vec<_>, _>>()?;
@@ -201,7 +197,7 @@ pub(crate) fn node_certificate(
         &ca.subject,
         &subject,
         public_key,
-        (start - LEAF_BACKDATE.as_secs() as i64, start + lifetime),
+        start - LEAF_BACKDATE.as_secs() as i64..start + lifetime,
         extensions,
     )
 }
@@ -248,7 +244,7 @@ fn sign_certificate(
     issuer: &[u8],
     subject: &[u8],
     public_key: &[u8],
-    (not_before, not_after): (i64, i64),
+    validity_secs: Range<i64>,
     extensions: Vec<Extension>,
 ) -> Result<Certificate, IssueError> {
     let serial = random_serial()?;
@@ -258,8 +254,8 @@ fn sign_certificate(
         signature: signer.algorithm_identifier(),
         issuer: AnyRef::from_der(issuer)?,
         validity: Validity {
-            not_before: encode_time(not_before)?,
-            not_after: encode_time(not_after)?,
+            not_before: encode_time(validity_secs.start)?,
+            not_after: encode_time(validity_secs.end)?,
         },
         subject: AnyRef::from_der(subject)?,
         public_key: AnyRef::from_der(public_key)?,
@@ -301,9 +297,7 @@ fn encode_name(attributes: &[(ObjectIdentifier, &str)]) -> Result<Vec<u8>, Issue
             Ok(printable) => Any::from(AnyRef::from(printable)),
             Err(_) => Any::from(AnyRef::from(Utf8StringRef::new(text)?)),
         };
-        let mut rdn = SetOfVec::new();
-        rdn.insert(Attribute { kind: *kind, value })?;
-        rdns.push(rdn);
+        rdns.push(SetOfVec::try_from([Attribute { kind: *kind, value }])?);
     }
     Ok(rdns.to_der()?)
 }
@@ -311,14 +305,20 @@ fn encode_name(attributes: &[(ObjectIdentifier, &str)]) -> Result<Vec<u8>, Issue
 fn encode_time(secs: i64) -> Result<Time, IssueError> {
     let since_epoch = Duration::from_secs(u64::try_from(secs).unwrap_or(0));
     match UtcTime::from_unix_duration(since_epoch) {
-        Ok(time) => Ok(Time::UtcTime(time)),
-        Err(_) => Ok(Time::GeneralTime(GeneralizedTime::from_unix_duration(
-            since_epoch,
-        )?)),
+        Ok(time) => Ok(time.into()),
+        Err(_) => Ok(GeneralizedTime::from_unix_duration(since_epoch)?.into()),
     }
 }
 
-pub(super) fn extension<T: Encode + AssociatedOid>(
+pub(super) fn authority_key_id(id: &[u8]) -> Result<Extension, IssueError> {
+    let authority = AuthorityKeyIdentifier {
+        key_identifier: Some(OctetString::new(id)?),
+        ..Default::default()
+    };
+    extension(&authority, false)
+}
+
+fn extension<T: Encode + AssociatedOid>(
     value: &T,
     critical: bool,
 ) -> Result<Extension, IssueError> {

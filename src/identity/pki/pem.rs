@@ -83,12 +83,9 @@ pub fn first(text: &[u8]) -> Option<Block> {
 /// formatting. Input without blocks yields an empty result.
 pub fn normalize_bundle(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
-    for block in blocks(text) {
-        let bare = Block {
-            headers: Vec::new(),
-            ..block
-        };
-        out.extend_from_slice(bare.encode().as_bytes());
+    for mut block in blocks(text) {
+        block.headers.clear();
+        out.extend_from_slice(block.encode().as_bytes());
     }
     out
 }
@@ -144,9 +141,6 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
         let Some(colon) = line.iter().position(|byte| *byte == b':') else {
             break;
         };
-        if rest.is_empty() {
-            return None;
-        }
         let name = std::str::from_utf8(&line[..colon]).ok()?.trim();
         let value = std::str::from_utf8(&line[colon + 1..]).ok()?.trim();
         headers.push((name.to_owned(), value.to_owned()));
@@ -159,12 +153,8 @@ fn read_block(text: &[u8]) -> Option<(Block, &[u8])> {
     if end_label.strip_suffix(DASHES)? != label {
         return None;
     }
-    let mut body = Zeroizing::new(Vec::with_capacity(end));
-    body.extend(
-        rest[..end]
-            .iter()
-            .filter(|byte| !byte.is_ascii_whitespace()),
-    );
+    let mut body = Zeroizing::new(rest[..end].to_vec());
+    body.retain(|byte| !byte.is_ascii_whitespace());
     let der = Zeroizing::new(BASE64.decode(&body).ok()?);
     let block = Block {
         label: label.to_owned(),

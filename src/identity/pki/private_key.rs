@@ -11,17 +11,13 @@ use der::asn1::{BitStringRef, OctetStringRef};
 use der::{Decode, Encode, Sequence};
 use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfo, SubjectPublicKeyInfoRef};
 use ring::rand::SystemRandom;
-use ring::signature::{self, EcdsaKeyPair, KeyPair, RsaKeyPair};
+use ring::signature::{
+    self, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RSA_PKCS1_SHA384, RSA_PKCS1_SHA512, RsaKeyPair,
+};
 use zeroize::Zeroizing;
 
 use super::pem::{self, Block};
 
-/// PEM label of a plain PKCS#8 key.
-pub(crate) const PKCS8_LABEL: &str = "PRIVATE KEY";
-/// PEM label of a SEC1 key.
-pub(crate) const SEC1_LABEL: &str = "EC PRIVATE KEY";
-/// PEM label of a PKCS#1 key.
-pub(crate) const PKCS1_LABEL: &str = "RSA PRIVATE KEY";
 /// Label of a redundant block that some tools write before a SEC1 key.
 pub(crate) const EC_PARAMETERS_LABEL: &str = "EC PARAMETERS";
 
@@ -56,9 +52,9 @@ impl KeyForm {
     /// Returns the PEM label.
     pub fn label(self) -> &'static str {
         match self {
-            KeyForm::Pkcs8 => PKCS8_LABEL,
-            KeyForm::Sec1 => SEC1_LABEL,
-            KeyForm::Pkcs1 => PKCS1_LABEL,
+            KeyForm::Pkcs8 => "PRIVATE KEY",
+            KeyForm::Sec1 => "EC PRIVATE KEY",
+            KeyForm::Pkcs1 => "RSA PRIVATE KEY",
         }
     }
 }
@@ -326,21 +322,10 @@ impl SigningKey {
         let pair = RsaKeyPair::from_der(pkcs1)
             .map_err(|error| KeyError::Unsupported(error.to_string()))?;
         let bits = pair.public().modulus_len() * 8;
-        let (padding, algorithm): (&'static dyn signature::RsaEncoding, _) = if bits >= 4096 {
-            (
-                &signature::RSA_PKCS1_SHA512,
-                rfc5912::SHA_512_WITH_RSA_ENCRYPTION,
-            )
-        } else if bits >= 3072 {
-            (
-                &signature::RSA_PKCS1_SHA384,
-                rfc5912::SHA_384_WITH_RSA_ENCRYPTION,
-            )
-        } else {
-            (
-                &signature::RSA_PKCS1_SHA256,
-                rfc5912::SHA_256_WITH_RSA_ENCRYPTION,
-            )
+        let (padding, algorithm): (&'static dyn signature::RsaEncoding, _) = match bits {
+            4096.. => (&RSA_PKCS1_SHA512, rfc5912::SHA_512_WITH_RSA_ENCRYPTION),
+            3072.. => (&RSA_PKCS1_SHA384, rfc5912::SHA_384_WITH_RSA_ENCRYPTION),
+            _ => (&RSA_PKCS1_SHA256, rfc5912::SHA_256_WITH_RSA_ENCRYPTION),
         };
         Ok(SigningKey {
             pair: SigningPair::Rsa(pair, padding),
@@ -491,7 +476,7 @@ mod tests {
             let block = key_cipher::encrypt(&key, KEK.as_bytes()).unwrap();
             let label = match key.form() {
                 KeyForm::Pkcs8 => ENCRYPTED_LABEL,
-                _ => SEC1_LABEL,
+                _ => "EC PRIVATE KEY",
             };
             assert_eq!(block.label, label);
             assert!(key_cipher::is_encrypted(&block));

@@ -10,8 +10,9 @@ use std::time::{Duration, SystemTime};
 use data_encoding::HEXLOWER;
 use zeroize::Zeroizing;
 
-use super::cert::{CertError, Certificate, Roots, VerifiedChain};
-use super::cert::{Digest, sha256};
+use super::cert::{
+    CertError, Certificate, Digest, Expiry, Roots, VerifiedChain, check_chain, sha256,
+};
 use super::cross_sign::{self, CrossSignRequest};
 use super::issue::{self, IssueError, NodeNames};
 use super::pem;
@@ -108,10 +109,18 @@ impl RootCa {
         let certificate = issue::self_signed_root(&key, now)?;
         let roots = pem::encode_certificates([certificate.der.as_slice()]);
         let key = key.to_traditional().map_err(IssueError::from)?;
-        let key_pem = key.to_block().encode();
+        RootCa::with_key(&roots, key.to_block().encode().as_bytes(), now)
+    }
+
+    /// Creates a CA that signs with the key of its first root. Both inputs are PEM.
+    pub(crate) fn with_key(
+        roots: &[u8],
+        key: &[u8],
+        now: SystemTime,
+    ) -> Result<RootCa, RootCaError> {
         let parts = RootCaParts {
-            roots: &roots,
-            signing: Some((&roots, key_pem.as_bytes())),
+            roots,
+            signing: Some((roots, key)),
             ..RootCaParts::default()
         };
         RootCa::new(parts, now)
@@ -129,7 +138,8 @@ impl RootCa {
     /// Validates `parts` and builds the CA.
     pub fn new(parts: RootCaParts<'_>, now: SystemTime) -> Result<RootCa, RootCaError> {
         let roots = check_roots(parts.roots, now)?;
-        let intermediates = check_intermediates(&roots, parts.intermediates, now)?;
+        let intermediates = check_intermediates(&roots, parts.intermediates, now)
+            .map_err(RootCaError::Intermediates)?;
         let check =
             |(certificate, key)| check_signer(&roots, &intermediates, certificate, key, now);
         let signer = parts.signing.map(check).transpose()?;
@@ -234,14 +244,19 @@ impl RootCa {
     }
 
     /// Verifies a node's PEM bundle; see [`Roots::verify_bundle`].
-    pub fn verify(
+    pub fn verify(&self, bundle_pem: &[u8], now: SystemTime) -> Result<VerifiedChain, CertError> {
+        self.verify_with(bundle_pem, now, Expiry::Enforce)
+    }
+
+    /// Like [`RootCa::verify`], but can accept an expired bundle.
+    pub fn verify_with(
         &self,
         bundle_pem: &[u8],
         now: SystemTime,
-        allow_expired: bool,
+        expiry: Expiry,
     ) -> Result<VerifiedChain, CertError> {
         let bundle = Certificate::parse_bundle(bundle_pem)?;
-        self.roots.verify_bundle(bundle, now, allow_expired)
+        self.roots.verify_bundle(bundle, now, expiry)
     }
 }
 
@@ -265,30 +280,13 @@ fn check_intermediates(
     roots: &Roots,
     intermediates_pem: &[u8],
     now: SystemTime,
-) -> Result<Vec<Certificate>, RootCaError> {
-    if intermediates_pem.is_empty() {
-        return Ok(Vec::new());
-    }
-    let intermediates =
-        Certificate::parse_bundle(intermediates_pem).map_err(RootCaError::Intermediates)?;
-    for (index, certificate) in intermediates.iter().enumerate() {
-        certificate
-            .check_validity(index, now)
-            .map_err(RootCaError::Intermediates)?;
-        if let Some(next) = intermediates.get(index + 1)
-            && !certificate.is_signed_by(next)
-        {
-            let name = certificate.common_name.clone();
-            return Err(RootCaError::Intermediates(CertError::NoChain {
-                index,
-                name,
-            }));
-        }
-    }
+) -> Result<Vec<Certificate>, CertError> {
+    let intermediates = Certificate::parse_bundle(intermediates_pem)?;
+    check_chain(&intermediates, now, Expiry::Enforce)?;
     if let Some((first, rest)) = intermediates.split_first()
         && !roots.trusts_ca(first, rest)
     {
-        return Err(RootCaError::Intermediates(CertError::UnknownAuthority));
+        return Err(CertError::UnknownAuthority);
     }
     Ok(intermediates)
 }
@@ -515,7 +513,7 @@ mod tests {
                 assert!(text.contains(expected), "{expected} in {text}");
             }
             assert!(!text.contains("docker.com"), "{text}");
-            let verified = root.verify(&issued, now(), false).unwrap();
+            let verified = root.verify(&issued, now()).unwrap();
             let signer = &root.roots().certificates()[0];
             assert_eq!(verified.issuer_subject, signer.subject);
             assert_eq!(verified.issuer_public_key, signer.public_key_info);
@@ -635,7 +633,7 @@ mod tests {
             let issued = root.issue(&csr, names(Role::Manager), now()).unwrap();
             let issued_leaf = leaf(&issued);
             assert_eq!(issued_leaf.issuer, root.roots().certificates()[0].subject);
-            root.verify(&issued, now(), false).unwrap();
+            root.verify(&issued, now()).unwrap();
             fs::write(dir.path().join("leaf"), &issued).unwrap();
             openssl_ok(dir.path(), &["verify", "-CAfile", "ca.crt", "leaf"]);
         }
@@ -734,28 +732,24 @@ mod tests {
         let issue_at = |time| root.issue_for_key(&key, names(Role::Worker), time).unwrap();
         let expired = issue_at(now() - Duration::from_secs(5 * 3600));
         let future = issue_at(now() + Duration::from_secs(5 * 3600));
-        let error = root.verify(&expired, now(), false).unwrap_err();
+        let error = root.verify(&expired, now()).unwrap_err();
         assert!(
             error.is_expired() && error.to_string().contains("not valid after"),
             "{error}"
         );
-        // The last argument is `allow_expired`.
-        assert!(root.verify(&expired, now(), true).is_ok());
-        for allow_expired in [false, true] {
-            let error = root.verify(&future, now(), allow_expired).unwrap_err();
+        assert!(root.verify_with(&expired, now(), Expiry::Ignore).is_ok());
+        for expiry in [Expiry::Enforce, Expiry::Ignore] {
+            let error = root.verify_with(&future, now(), expiry).unwrap_err();
             assert!(error.to_string().contains("not valid before"), "{error}");
             let other_ca = RootCa::generate(now()).unwrap();
             let fresh = issue_at(now());
-            let error = other_ca.verify(&fresh, now(), allow_expired).unwrap_err();
+            let error = other_ca.verify_with(&fresh, now(), expiry).unwrap_err();
             assert_eq!(error, CertError::UnknownAuthority);
             let two_leaves = [fresh.as_slice(), expired.as_slice()].concat();
-            let error = root.verify(&two_leaves, now() - Duration::from_secs(1), allow_expired);
+            let error = root.verify_with(&two_leaves, now() - Duration::from_secs(1), expiry);
             let error = error.unwrap_err().to_string();
             assert!(error.contains("do not form a chain"), "{error}");
         }
-        assert_eq!(
-            root.verify(b"", now(), false),
-            Err(CertError::NoCertificates)
-        );
+        assert_eq!(root.verify(b"", now()), Err(CertError::NoCertificates));
     }
 }

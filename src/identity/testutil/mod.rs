@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use super::clock::Clock;
 use super::enroll::start::certificates_dir;
 use super::keys::key_file::{CertAndKey, Kek, KeyFile};
+use super::pki::cert::Expiry;
 use super::pki::issue::NodeNames;
-use super::pki::private_key::PrivateKey;
 use super::pki::root_ca::RootCa;
 use super::tls::{self, SecurityConfig};
 use crate::api::ids::new_id;
@@ -56,19 +56,12 @@ impl TestCluster {
         role: Role,
         organization: &str,
     ) -> CertAndKey {
-        let key = PrivateKey::generate().unwrap();
         let names = NodeNames {
             node_id,
             role,
             organization,
         };
-        let public = key.public_key_info().unwrap();
-        let now = Clock::system().now();
-        let certificate_pem = self.root.issue_for_key(&public, names, now).unwrap();
-        CertAndKey {
-            certificate_pem,
-            key,
-        }
+        CertAndKey::generate(&self.root, names, Clock::system().now()).unwrap()
     }
 
     /// Creates a node of this cluster.
@@ -86,8 +79,7 @@ impl TestCluster {
             .write(&issued.certificate_pem, &issued.key, None)
             .unwrap();
         let root = self.root.clone();
-        let security =
-            SecurityConfig::new(&certificates, key_file, root, issued, clock, true).unwrap();
+        let security = SecurityConfig::new(key_file, root, issued, clock, Expiry::Ignore).unwrap();
         TestNode {
             security: Arc::new(security),
             dir,

@@ -124,7 +124,9 @@ impl ConnectError {
                 None => root_cause(error),
             },
             untrusted: matches!(tls_failure, Some(rustls::Error::InvalidCertificate(_))),
-            refused: is_refused(error),
+            refused: causes(error)
+                .filter_map(|cause| cause.downcast_ref::<io::Error>())
+                .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused),
         }
     }
 
@@ -293,12 +295,6 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 /// Returns the innermost cause, since transport errors are uninformative on their own.
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
-}
-
-fn is_refused(error: &(dyn Error + 'static)) -> bool {
-    causes(error)
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Describes a TLS error, with readable timestamps for validity errors.

@@ -35,8 +35,8 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::files::{self, FileError};
 use super::keys::ca_key::CaPassphrases;
-use super::keys::key_file::{CertAndKey, KeyFile, KeyFileError};
-use super::pki::cert::{CertError, Certificate, Roots, Subject, VerifiedChain};
+use super::keys::key_file::{CertAndKey, Kek, KeyFile, KeyFileError};
+use super::pki::cert::{CertError, Certificate, Expiry, Roots, Subject, VerifiedChain};
 use super::pki::pem;
 use super::pki::private_key::{KeyForm, PrivateKey};
 use super::pki::root_ca::RootCa;
@@ -90,62 +90,13 @@ macro_rules! signature_verification {
     };
 }
 
-/// The certified key and verifiers for one set of credentials.
-#[derive(Clone, Debug)]
-pub struct HandshakeConfig {
-    key: Arc<CertifiedKey>,
-    client_verifier: Arc<dyn ClientCertVerifier>,
-    server_verifier: Arc<WebPkiServerVerifier>,
-}
-
-impl HandshakeConfig {
-    /// Trusts the roots and any intermediate in `node_chain` that they certify.
-    ///
-    /// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
-    /// that missed the end of the rotation, and so has only the old root, verify peers that no
-    /// longer send the intermediate.
-    fn new(
-        root: &RootCa,
-        node_chain: &VerifiedChain,
-        key: Arc<CertifiedKey>,
-    ) -> Result<HandshakeConfig, TlsError> {
-        let authorities = node_chain.bundle.get(1..).unwrap_or_default();
-        let cross_signed = authorities
-            .iter()
-            .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
-        let trusted = root.roots().certificates().iter().chain(cross_signed);
-        let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
-        let store = Arc::new(trusted.to_store());
-        let client_verifier =
-            WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
-                .allow_unauthenticated()
-                .clear_root_hint_subjects()
-                .build()
-                .map_err(config_error)?;
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone())
-            .build()
-            .map_err(config_error)?;
-        Ok(HandshakeConfig {
-            key,
-            client_verifier,
-            server_verifier,
-        })
-    }
-}
-
 /// A rustls resolver and verifier that delegates to the current credentials.
 #[derive(Clone, Debug)]
 struct CurrentCredentials(Arc<ArcSwap<Credentials>>);
 
-impl CurrentCredentials {
-    fn key(&self) -> Arc<CertifiedKey> {
-        self.0.load().handshake.key.clone()
-    }
-}
-
 impl ResolvesServerCert for CurrentCredentials {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.key())
+        Some(self.0.load().key.clone())
     }
 }
 
@@ -155,7 +106,7 @@ impl ResolvesClientCert for CurrentCredentials {
         _root_hint_subjects: &[&[u8]],
         _schemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        Some(self.key())
+        Some(self.0.load().key.clone())
     }
 
     fn has_certs(&self) -> bool {
@@ -178,7 +129,7 @@ impl ClientCertVerifier for CurrentCredentials {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let client_verifier = self.0.load().handshake.client_verifier.clone();
+        let client_verifier = self.0.load().client_verifier.clone();
         client_verifier.verify_client_cert(end_entity, intermediates, now)
     }
 
@@ -194,7 +145,7 @@ impl ServerCertVerifier for CurrentCredentials {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let server_verifier = self.0.load().handshake.server_verifier.clone();
+        let server_verifier = self.0.load().server_verifier.clone();
         server_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp, now)
     }
 
@@ -324,7 +275,9 @@ pub struct Credentials {
     /// The node certificate and its intermediates, verified against `root`.
     node_chain: VerifiedChain,
     subject: Subject,
-    pub(super) handshake: HandshakeConfig,
+    key: Arc<CertifiedKey>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl Credentials {
@@ -333,33 +286,47 @@ impl Credentials {
         root: Arc<RootCa>,
         pair: &CertAndKey,
         clock: &Clock,
-        allow_expired: bool,
+        expiry: Expiry,
     ) -> Result<Credentials, SecurityError> {
         let node_chain = root
-            .verify(&pair.certificate_pem, clock.now(), allow_expired)
+            .verify_with(&pair.certificate_pem, clock.now(), expiry)
             .map_err(SecurityError::Certificate)?;
         let bundle = node_chain.bundle.iter();
         let chain = bundle.map(|certificate| certificate.der.clone().into());
         let key = CertifiedKey::from_der(chain.collect(), to_rustls_key(&pair.key), &PROVIDER)
             .map_err(config_error)?;
-        let handshake = HandshakeConfig::new(&root, &node_chain, Arc::new(key))?;
-        Credentials::assemble(root, node_chain, handshake)
+        Credentials::from_verified(root, node_chain, Arc::new(key))
     }
 
-    fn assemble(
+    /// Trusts the roots and any intermediate in `node_chain` that they certify.
+    ///
+    /// Such an intermediate is the cross-signed new root during a rotation. Trusting it lets a node
+    /// that missed the end of the rotation, and so has only the old root, verify peers that no
+    /// longer send the intermediate.
+    fn from_verified(
         root: Arc<RootCa>,
         node_chain: VerifiedChain,
-        handshake: HandshakeConfig,
+        key: Arc<CertifiedKey>,
     ) -> Result<Credentials, SecurityError> {
-        let leaf = node_chain.leaf().ok_or(CertError::NoCertificates);
-        let subject = leaf
-            .and_then(|leaf| leaf.node_subject())
-            .map_err(SecurityError::Subject)?;
+        let authorities = node_chain.intermediates();
+        let cross_signed = authorities
+            .iter()
+            .filter(|authority| authority.is_ca && root.roots().trusts_ca(authority, authorities));
+        let trusted = root.roots().certificates().iter().chain(cross_signed);
+        let trusted = Roots::new(trusted.cloned().collect()).map_err(config_error)?;
+        let store = Arc::new(trusted.to_store());
+        let client = WebPkiClientVerifier::builder_with_provider(store.clone(), PROVIDER.clone())
+            .allow_unauthenticated()
+            .clear_root_hint_subjects();
+        let server = WebPkiServerVerifier::builder_with_provider(store, PROVIDER.clone());
+        let subject = node_chain.leaf().node_subject();
         Ok(Credentials {
             root,
             node_chain,
-            subject,
-            handshake,
+            subject: subject.map_err(SecurityError::Subject)?,
+            key,
+            client_verifier: client.build().map_err(config_error)?,
+            server_verifier: server.build().map_err(config_error)?,
         })
     }
 
@@ -398,19 +365,17 @@ impl Credentials {
             && let Some(issuer) = self.node_chain.bundle.get(1)
             && leaf.is_signed_by(issuer)
         {
-            let intermediates = self.node_chain.bundle.iter().skip(1);
-            bundle.extend(pem::encode_certificates(
-                intermediates.map(|certificate| certificate.der.as_slice()),
-            ));
+            let intermediates = self.node_chain.intermediates().iter();
+            let ders = intermediates.map(|certificate| certificate.der.as_slice());
+            bundle.extend(pem::encode_certificates(ders));
         }
         bundle
     }
 
     /// Returns `(not_before, not_after)` of the node certificate, in Unix seconds.
     pub fn validity(&self) -> (i64, i64) {
-        self.node_chain
-            .leaf()
-            .map_or((0, 0), |leaf| (leaf.not_before, leaf.not_after))
+        let leaf = self.node_chain.leaf();
+        (leaf.not_before, leaf.not_after)
     }
 
     /// Returns the trust root and issuer that the node reports in its description.
@@ -439,7 +404,6 @@ pub struct SecurityConfig {
     replace_lock: Mutex<()>,
     changes: watch::Sender<Arc<Credentials>>,
     key_file: Arc<KeyFile>,
-    dir: PathBuf,
     clock: Clock,
     ca_passphrases: Arc<CaPassphrases>,
     server: Arc<rustls::ServerConfig>,
@@ -455,17 +419,15 @@ impl std::fmt::Debug for SecurityConfig {
 }
 
 impl SecurityConfig {
-    /// Verifies `pair`, which must match the content of `key_file`, against `root`. `dir` is the
-    /// state directory's `certificates/`.
+    /// Verifies `pair`, which must match the content of `key_file`, against `root`.
     pub fn new(
-        dir: &Path,
         key_file: Arc<KeyFile>,
         root: RootCa,
         pair: &CertAndKey,
         clock: Clock,
-        allow_expired: bool,
+        expiry: Expiry,
     ) -> Result<SecurityConfig, SecurityError> {
-        let initial = Credentials::new(Arc::new(root), pair, &clock, allow_expired)?;
+        let initial = Credentials::new(Arc::new(root), pair, &clock, expiry)?;
         let initial = Arc::new(initial);
         let current = Arc::new(ArcSwap::new(initial.clone()));
         Ok(SecurityConfig {
@@ -475,10 +437,15 @@ impl SecurityConfig {
             replace_lock: Mutex::new(()),
             changes: watch::Sender::new(initial),
             key_file,
-            dir: dir.to_owned(),
             clock,
             ca_passphrases: Arc::default(),
         })
+    }
+
+    /// Creates credentials without files, which therefore must not be replaced.
+    pub(crate) fn in_memory(root: RootCa, pair: &CertAndKey) -> Result<Self, SecurityError> {
+        let key_file = Arc::new(KeyFile::new(Path::new(""), Kek::default()));
+        SecurityConfig::new(key_file, root, pair, Clock::system(), Expiry::Enforce)
     }
 
     /// Sets the passphrases for the CA key in the cluster object.
@@ -539,13 +506,13 @@ impl SecurityConfig {
     pub(crate) fn replace_root(&self, root: RootCa) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let current = self.current();
+        let bundle = current.node_chain.bundle.clone();
         let node_chain = root
             .roots()
-            .verify_bundle(current.node_chain.bundle.clone(), self.clock.now(), false)
+            .verify_bundle(bundle, self.clock.now(), Expiry::Enforce)
             .map_err(SecurityError::RootMismatch)?;
-        let handshake = HandshakeConfig::new(&root, &node_chain, current.handshake.key.clone())?;
-        save_root(&self.dir, root.roots_pem())?;
-        let next = Credentials::assemble(Arc::new(root), node_chain, handshake)?;
+        let next = Credentials::from_verified(Arc::new(root), node_chain, current.key.clone())?;
+        save_root(self.key_file.dir(), next.root.roots_pem())?;
         self.publish(next);
         Ok(())
     }
@@ -554,7 +521,7 @@ impl SecurityConfig {
     pub(crate) fn replace_certificate(&self, pair: &CertAndKey) -> Result<(), SecurityError> {
         let _guard = self.replace_lock.lock();
         let root = self.current().root.clone();
-        let next = Credentials::new(root, pair, &self.clock, false)?;
+        let next = Credentials::new(root, pair, &self.clock, Expiry::Enforce)?;
         self.publish(next);
         Ok(())
     }

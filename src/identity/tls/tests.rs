@@ -58,7 +58,7 @@ fn certificate_without_common_name_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), crate::identity::Kek::default()));
     let root = cluster.root.clone();
-    let result = SecurityConfig::new(dir.path(), key_file, root, &issued, Clock::system(), false);
+    let result = SecurityConfig::new(key_file, root, &issued, Clock::system(), Expiry::Enforce);
     let error = result.unwrap_err().to_string();
     assert_eq!(error, "no valid subject names found for TLS configuration");
 }

@@ -52,11 +52,8 @@ impl Launch {
                 pool.parse()
                     .map_err(|_| Error::internal(format!("invalid base pool {pool:?}")))
             };
-            network.default_address_pool = cluster
-                .address_pools
-                .iter()
-                .map(parse)
-                .collect::<Result<_>>()?;
+            let pools = cluster.address_pools.iter().map(parse);
+            network.default_address_pool = pools.collect::<Result<_>>()?;
         }
         // The Docker CLI always sends a size; its default must not override the daemon's flag.
         if !cluster.address_pools.is_empty()
@@ -74,8 +71,8 @@ impl Launch {
     }
 
     /// Applies the options of `docker swarm init --force-new-cluster`.
-    pub fn force_new_cluster(self, node: NodeOptions, dir: &StateDir) -> Result<Launch> {
-        let mut launch = self.without_one_shot_options();
+    pub fn force_new_cluster(&self, node: NodeOptions, dir: &StateDir) -> Result<Launch> {
+        let mut launch = self.clone().without_one_shot_options();
         launch.set_node_options(node)?;
         launch.check_advertise_addr()?;
         launch.settings.join_addr = None;

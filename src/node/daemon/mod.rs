@@ -28,17 +28,18 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Node;
-use super::NodeConfig;
 use super::error::{LeaveError, NodeError};
-use super::leave::{self, NodeSocket};
+use super::leave;
+use super::local_server::ephemeral_credentials;
 use super::locked::{self, LockedServer};
+use super::{Node, NodeConfig};
 use crate::api::roles::Role;
 use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
 use crate::identity::UnlockKey;
+use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::recovery::OPEN_BYTES_MIN;
 use crate::storage::safety::{FlagState, OneShotFlag};
@@ -193,8 +194,8 @@ impl Daemon {
         unlock_keys: impl FnOnce() -> anyhow::Result<Vec<UnlockKey>>,
     ) -> anyhow::Result<()> {
         locked::resolve_key(&mut self.config, &self.state_dir, unlock_keys)?;
-        let security = locked::ephemeral_credentials(&self.state_dir)?;
-        let socket = NodeSocket::start(&self.state_dir, &security, self.lifecycle.clone());
+        let security = ephemeral_credentials().map_err(NodeError::EphemeralCredentials)?;
+        let socket = leave::serve(&self.state_dir, security, self.lifecycle.clone());
         let result = self.run_phases().await;
         if let Some(socket) = socket {
             socket.stop().await;
@@ -347,23 +348,8 @@ impl Daemon {
         launch.settings.apply(&mut launch.config, &self.state_dir);
         let cancel = CancellationToken::new();
         let started = {
-            let start_node = async {
-                self.check_free_space()?;
-                let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
-                // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
-                // schedule containers on this `swarmd` node.
-                if is_new_node
-                    && let Some(pairing) = &self.pairing
-                    && pairing.is_manager().await
-                {
-                    launch.settings.initial_availability = Some(config.availability.into());
-                    config.availability = Availability::Drain;
-                }
-                launch.settings.save(&dir)?;
-                anyhow::Ok(Node::start_in(config, dir, cancel.clone()).await?)
-            };
             let mut starting = pin!(async {
-                let started = start_node.await;
+                let started = self.start_node(&mut launch, &cancel).await;
                 if started.is_err() && launch.config.force_new_cluster {
                     disarm_force_new_cluster(&self.state_dir);
                 }
@@ -395,6 +381,37 @@ impl Daemon {
             Err(error) => error,
         };
         cancel.cancel();
+        self.after_failed_start(launch, reply, on_failure, error)
+    }
+
+    async fn start_node(
+        &self,
+        launch: &mut Launch,
+        cancel: &CancellationToken,
+    ) -> anyhow::Result<Node> {
+        self.check_free_space()?;
+        let (mut config, dir) = (launch.config.clone(), self.state_dir.clone());
+        // During a migration a Docker Engine may lead. It knows nothing of pairs, and would
+        // schedule containers on this `swarmd` node.
+        if !locked::has_node(&dir)
+            && let Some(pairing) = &self.pairing
+            && pairing.is_manager().await
+        {
+            launch.settings.initial_availability = Some(config.availability.into());
+            config.availability = Availability::Drain;
+        }
+        launch.settings.save(&dir)?;
+        Ok(Node::start_in(config, dir, cancel.clone()).await?)
+    }
+
+    /// Reports a failed start and returns the next phase, or the error if the process must exit.
+    fn after_failed_start(
+        &self,
+        launch: Launch,
+        reply: Option<Reply>,
+        on_failure: OnFailure,
+        error: anyhow::Error,
+    ) -> anyhow::Result<Phase> {
         let message = error.to_string();
         let is_force_refused = launch.config.force_new_cluster
             && OneShotFlag::ForceNewCluster.state(&self.state_dir)? != FlagState::Used;
@@ -421,7 +438,7 @@ impl Daemon {
                 Phase::Failed(launch.into(), message.clone())
             }
             OnFailure::Erase => {
-                leave::erase_state(&self.state_dir)?;
+                quarantine::erase_node(&self.state_dir)?;
                 self.status.send_replace(LocalNode::default());
                 Phase::Inactive
             }
@@ -473,7 +490,7 @@ impl Daemon {
                     return self.leave_while_stopped(reply).await;
                 }
                 Some((Command::ForceNewCluster(options), reply)) => {
-                    match launch.clone().force_new_cluster(options, &self.state_dir) {
+                    match launch.force_new_cluster(options, &self.state_dir) {
                         Ok(forced) => {
                             let resume = OnFailure::Resume(launch.into());
                             return Ok(Phase::start(forced, Some(reply), resume));
@@ -531,10 +548,8 @@ impl Daemon {
             StopReason::Failure(error) => {
                 tracing::error!(%error, "stopping after a failure");
                 let relaunch = self.plan_restart(&node, &launch);
-                match (
-                    tokio::time::timeout(STOP_TIMEOUT, node.stop()).await,
-                    relaunch,
-                ) {
+                let stopped = tokio::time::timeout(STOP_TIMEOUT, node.stop()).await;
+                match (stopped, relaunch) {
                     // Exiting would also disconnect the clients of the paired Engine.
                     (Ok(_), Ok(launch)) if self.wait_for_init => {
                         Ok(Phase::Failed(launch.into(), error.to_string()))
@@ -562,12 +577,8 @@ impl Daemon {
                 },
                 Command::ForceNewCluster(options) if is_manager => {
                     let launches = self.plan_restart(node, launch).and_then(|current| {
-                        Ok((
-                            current
-                                .clone()
-                                .force_new_cluster(options, &self.state_dir)?,
-                            current,
-                        ))
+                        let forced = current.force_new_cluster(options, &self.state_dir)?;
+                        Ok((forced, current))
                     });
                     match launches {
                         Ok((forced, current)) => {
@@ -615,7 +626,7 @@ impl Daemon {
         }
         self.make_engine_leave().await;
         let dir = self.state_dir.clone();
-        let erased = tokio::task::spawn_blocking(move || locked::erase_or_quarantine(&dir)).await?;
+        let erased = blocking(move || locked::erase_or_quarantine(&dir)).await;
         self.finish_leave(reply, erased.map(|_| 0).map_err(Into::into))
     }
 
@@ -692,7 +703,8 @@ fn listen(socket: ApiSocket, engine: Option<&Engine>) -> anyhow::Result<Listener
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
-    matches!((a.metadata(), b.metadata()), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
+    let inode = |path: &Path| path.metadata().map(|file| (file.dev(), file.ino()));
+    matches!((inode(a), inode(b)), (Ok(a), Ok(b)) if a == b)
 }
 
 async fn stop(node: Node) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,9 +13,8 @@ use crate::api::roles::Role;
 use crate::api::types::Peer;
 use crate::docker_api::lifecycle::{Outcome, PAIRING_FAILED, Reply};
 use crate::docker_api::{Error, LocalNode, NodeState};
-use crate::node::Node;
-use crate::node::NodeConfig;
 use crate::node::addresses::parse_socket_addr;
+use crate::node::{Node, NodeConfig};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between pairing checks, which detect an Engine that was made to leave through its
@@ -54,22 +54,19 @@ impl Monitor<'_> {
         let advertise = advertise.and_then(|addr| parse_socket_addr("address", addr).ok());
         loop {
             let role = credentials.borrow_and_update().role();
-            let (state, addr) = match (manager.borrow_and_update().as_ref(), role) {
+            let (state, addr, reader) = match (manager.borrow_and_update().as_ref(), role) {
                 (Some(running), _) => (
                     NodeState::Manager(running.channel.clone()),
                     Some(running.advertise()),
+                    running.reader.clone(),
                 ),
-                (None, Role::Manager) => (NodeState::Pending, advertise),
-                (None, Role::Worker) => (NodeState::Worker, advertise),
+                (None, Role::Manager) => (NodeState::Pending, advertise, Weak::new()),
+                (None, Role::Worker) => (NodeState::Worker, advertise, Weak::new()),
             };
-            let reader = manager
-                .borrow()
-                .as_ref()
-                .map(|running| running.reader.clone());
             let peers = remotes.borrow_and_update().clone().into_iter();
             self.status.send_if_modified(|status| {
                 status.addr = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
-                status.reader = reader.unwrap_or_default();
+                status.reader = reader;
                 status.managers = peers
                     .map(|r| Peer {
                         node_id: r.node_id,
@@ -105,11 +102,8 @@ impl Monitor<'_> {
         let (mut manager, mut failures) = (self.node.watch_manager(), 0);
         loop {
             manager.mark_unchanged();
-            let error = self
-                .pair(pairing)
-                .await
-                .err()
-                .map(|error| format!("{error:#}"));
+            let paired = self.pair(pairing).await;
+            let error = paired.err().map(|error| format!("{error:#}"));
             self.status.send_if_modified(|status| {
                 status.pairing_error.clone_from(&error);
                 false

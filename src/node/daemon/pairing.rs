@@ -29,15 +29,13 @@ use crate::api::pair::{self, JOIN_ADDR_UNKNOWN, METADATA_ENGINE_TOKEN};
 use crate::api::types::control_client::ControlClient;
 use crate::api::types::node_ca_client::NodeCaClient;
 use crate::api::types::node_spec::Availability;
-use crate::api::types::{
-    GetNodeRequest, IssueNodeCertificateRequest, ListClustersRequest, Node, UpdateNodeRequest,
-};
+use crate::api::types::{IssueNodeCertificateRequest, ListClustersRequest};
 use crate::docker_api::proxy::Engine;
-use crate::identity::SecurityConfig;
-use crate::identity::UnlockKey;
 use crate::identity::enroll::join::request_kek;
 use crate::identity::tls::connect::connect_manager;
+use crate::identity::{SecurityConfig, UnlockKey};
 use crate::node::NodeConfig;
+use crate::node::control::{get_node, update_node};
 use crate::services::server::bind_remote;
 use crate::storage::state_dir::StateDir;
 
@@ -425,7 +423,7 @@ async fn redirect_tasks(
 ) -> Result<(), Status> {
     let mut engine = get_node(&manager, engine_id).await?;
     let mut swarmd = get_node(&manager, swarmd_id).await?;
-    let changed = if settings.engine_joining {
+    if settings.engine_joining {
         let previous = match &settings.engine_id {
             Some(id) => match get_node(&manager, id).await {
                 Err(status) if status.code() == Code::NotFound => None,
@@ -435,30 +433,13 @@ async fn redirect_tasks(
         };
         let availability = settings.initial_availability.unwrap_or_default();
         pair::inherit_placement(&mut engine, previous.as_ref(), &swarmd, availability);
-        engine
+        update_node(&manager, engine).await?;
     } else if swarmd.spec().availability() != Availability::Drain {
-        swarmd
-            .spec
-            .get_or_insert_default()
-            .set_availability(Availability::Drain);
-        swarmd
-    } else {
-        return Ok(());
-    };
-    let request = UpdateNodeRequest {
-        node_id: changed.id,
-        node_version: changed.meta.and_then(|meta| meta.version),
-        spec: changed.spec,
-    };
-    ControlClient::new(manager).update_node(request).await?;
+        let spec = swarmd.spec.get_or_insert_default();
+        spec.set_availability(Availability::Drain);
+        update_node(&manager, swarmd).await?;
+    }
     Ok(())
-}
-
-async fn get_node(manager: &Channel, id: &str) -> Result<Node, Status> {
-    let response = ControlClient::new(manager.clone())
-        .get_node(GetNodeRequest { node_id: id.into() })
-        .await?;
-    Ok(response.into_inner().node.unwrap_or_default())
 }
 
 async fn worker_token(manager: Channel) -> anyhow::Result<String> {

@@ -1,12 +1,12 @@
 //! Node settings that were given through the Docker API, kept in `node.json` until the node leaves.
 
-use std::io;
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use crate::node::NodeConfig;
+use crate::storage::files;
 use crate::storage::state_dir::{FILE_MODE, StateDir, write_atomic};
 
 /// The contents of `node.json`.
@@ -30,12 +30,11 @@ pub struct Settings {
 impl Settings {
     pub fn load(dir: &StateDir) -> anyhow::Result<Settings> {
         let path = dir.node_json();
-        let settings = match std::fs::read(&path) {
-            Ok(content) => serde_json::from_slice(&content).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Settings::default()),
-            Err(error) => Err(error),
-        };
-        settings.with_context(|| format!("cannot read {}", path.display()))
+        let context = || format!("cannot read {}", path.display());
+        match files::if_exists(std::fs::read(&path)).with_context(context)? {
+            Some(content) => serde_json::from_slice(&content).with_context(context),
+            None => Ok(Settings::default()),
+        }
     }
 
     /// Replaces the file atomically, unless it already holds these settings.
@@ -43,11 +42,8 @@ impl Settings {
         if Settings::load(dir).is_ok_and(|saved| saved == *self) {
             return Ok(());
         }
-        Ok(write_atomic(
-            &dir.node_json(),
-            &serde_json::to_vec_pretty(self)?,
-            FILE_MODE,
-        )?)
+        let content = serde_json::to_vec_pretty(self)?;
+        Ok(write_atomic(&dir.node_json(), &content, FILE_MODE)?)
     }
 
     /// Overrides the listen and advertise addresses. The saved join address is only a fallback.

@@ -173,9 +173,9 @@ impl Signer {
         names: NodeNames<'_>,
         now: SystemTime,
     ) -> Result<(), String> {
-        let verified = self.root.verify(bundle, now, /* allow_expired */ false);
+        let verified = self.root.verify(bundle, now);
         let verified = verified.map_err(|error| error.to_string())?;
-        let leaf = verified.leaf().ok_or("empty bundle")?;
+        let leaf = verified.leaf();
         if !leaf.matches_key(public_key) {
             return Err("public key mismatch".to_owned());
         }

@@ -227,12 +227,11 @@ mod tests {
             let passphrases = CaPassphrases::new(current.as_bytes(), previous.as_bytes());
             let pair = self.node.security.key_file().read().unwrap();
             let security = SecurityConfig::new(
-                self.node.dir.path(),
                 self.node.security.key_file().clone(),
                 self.cluster.root.clone(),
                 &pair,
                 Default::default(),
-                false,
+                crate::identity::pki::cert::Expiry::Enforce,
             );
             let security = security.unwrap().with_ca_passphrases(Arc::new(passphrases));
             RootKeyService::new(self.store.store(), Arc::new(security))

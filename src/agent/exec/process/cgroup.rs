@@ -9,6 +9,8 @@ use std::{fs, io};
 
 use rustix::process::{Pid, Signal};
 
+use crate::storage::files;
+
 const ROOT: &str = "/sys/fs/cgroup";
 /// The parent cgroup of all tasks.
 const PARENT: &str = "swarmd";
@@ -19,6 +21,12 @@ const CPU_QUOTA_MIN_US: i64 = 1_000;
 /// Maximum rounds of killing processes one by one, where the kernel lacks `cgroup.kill`. Each round
 /// catches the processes forked during the previous one.
 const KILL_ROUNDS: usize = 100;
+
+#[derive(Clone, Copy)]
+enum Version {
+    V1,
+    V2,
+}
 
 /// The resource limits of a task. 0 means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,35 +41,28 @@ impl Limits {
         *self != Limits::default()
     }
 
-    /// Returns the cgroup v2 settings as (controller, file, value).
-    fn v2_settings(&self) -> Vec<(&'static str, &'static str, String)> {
+    /// Returns the control files to write and their values. Each name starts with its controller.
+    fn settings(&self, version: Version) -> Vec<(&'static str, String)> {
         let mut settings = Vec::new();
         if self.memory_bytes > 0 {
-            settings.push(("memory", "memory.max", self.memory_bytes.to_string()));
+            let file = match version {
+                Version::V1 => "memory.limit_in_bytes",
+                Version::V2 => "memory.max",
+            };
+            settings.push((file, self.memory_bytes.to_string()));
         }
         if self.nano_cpus > 0 {
-            let value = format!("{} {CPU_PERIOD_US}", self.cpu_quota_us());
-            settings.push(("cpu", "cpu.max", value));
+            let quota = self.cpu_quota_us();
+            match version {
+                Version::V1 => {
+                    settings.push(("cpu.cfs_period_us", CPU_PERIOD_US.to_string()));
+                    settings.push(("cpu.cfs_quota_us", quota.to_string()));
+                }
+                Version::V2 => settings.push(("cpu.max", format!("{quota} {CPU_PERIOD_US}"))),
+            }
         }
         if self.pids > 0 {
-            settings.push(("pids", "pids.max", self.pids.to_string()));
-        }
-        settings
-    }
-
-    /// Returns the cgroup v1 settings as (controller, file, value).
-    fn v1_settings(&self) -> Vec<(&'static str, &'static str, String)> {
-        let mut settings = Vec::new();
-        if self.memory_bytes > 0 {
-            let value = self.memory_bytes.to_string();
-            settings.push(("memory", "memory.limit_in_bytes", value));
-        }
-        if self.nano_cpus > 0 {
-            settings.push(("cpu", "cpu.cfs_period_us", CPU_PERIOD_US.to_string()));
-            settings.push(("cpu", "cpu.cfs_quota_us", self.cpu_quota_us().to_string()));
-        }
-        if self.pids > 0 {
-            settings.push(("pids", "pids.max", self.pids.to_string()));
+            settings.push(("pids.max", self.pids.to_string()));
         }
         settings
     }
@@ -80,67 +81,45 @@ pub(crate) fn create(task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>>
 }
 
 fn create_in(root: &Path, task_id: &str, limits: &Limits) -> io::Result<Vec<PathBuf>> {
+    let is_v2 = root.join("cgroup.controllers").exists();
+    let version = if is_v2 { Version::V2 } else { Version::V1 };
     let mut created = Vec::new();
-    let result = if root.join("cgroup.controllers").exists() {
-        create_v2(root, task_id, limits, &mut created)
-    } else {
-        create_v1(root, task_id, limits, &mut created)
-    };
-    match result {
-        Ok(()) => Ok(created),
-        Err(error) => {
-            created.iter().for_each(|dir| remove(dir));
-            Err(error)
-        }
-    }
-}
-
-fn create_v2(
-    root: &Path,
-    task_id: &str,
-    limits: &Limits,
-    created: &mut Vec<PathBuf>,
-) -> io::Result<()> {
-    let parent = root.join(PARENT);
-    create_dir(&parent)?;
-    let settings = limits.v2_settings();
-    for (controller, ..) in &settings {
-        let enable = format!("+{controller}");
-        write(&root.join("cgroup.subtree_control"), &enable)?;
-        write(&parent.join("cgroup.subtree_control"), &enable)?;
-    }
-    let dir = parent.join(task_id);
-    create_dir(&dir)?;
-    created.push(dir.clone());
-    settings
-        .iter()
-        .try_for_each(|(_, file, value)| write(&dir.join(file), value))
-}
-
-fn create_v1(
-    root: &Path,
-    task_id: &str,
-    limits: &Limits,
-    created: &mut Vec<PathBuf>,
-) -> io::Result<()> {
-    for (controller, file, value) in limits.v1_settings() {
-        let hierarchy = root.join(controller);
-        if !hierarchy.join("cgroup.procs").exists() {
-            return Err(io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("no {controller} controller in {}", root.display()),
-            ));
-        }
-        let parent = hierarchy.join(PARENT);
-        create_dir(&parent)?;
-        let dir = parent.join(task_id);
-        create_dir(&dir)?;
+    let settings = limits.settings(version);
+    let result = settings.iter().try_for_each(|(file, value)| {
+        let controller = file.split('.').next().unwrap_or_default();
+        let dir = create_parent(root, version, controller)?.join(task_id);
         if !created.contains(&dir) {
+            create_dir(&dir)?;
             created.push(dir.clone());
         }
-        write(&dir.join(file), &value)?;
+        write(&dir.join(file), value)
+    });
+    result.inspect_err(|_| created.iter().for_each(|dir| remove(dir)))?;
+    Ok(created)
+}
+
+/// Creates and returns the parent of the task cgroups that use `controller`.
+fn create_parent(root: &Path, version: Version, controller: &str) -> io::Result<PathBuf> {
+    match version {
+        Version::V1 => {
+            let hierarchy = root.join(controller);
+            if !hierarchy.join("cgroup.procs").exists() {
+                let text = format!("no {controller} controller in {}", root.display());
+                return Err(io::Error::new(io::ErrorKind::NotFound, text));
+            }
+            let parent = hierarchy.join(PARENT);
+            create_dir(&parent)?;
+            Ok(parent)
+        }
+        Version::V2 => {
+            let parent = root.join(PARENT);
+            create_dir(&parent)?;
+            let enable = format!("+{controller}");
+            write(&root.join("cgroup.subtree_control"), &enable)?;
+            write(&parent.join("cgroup.subtree_control"), &enable)?;
+            Ok(parent)
+        }
     }
-    Ok(())
 }
 
 /// Returns the existing cgroups of a task.
@@ -166,11 +145,7 @@ pub(crate) fn kill_all(dir: &Path) {
         return;
     }
     for _ in 0..KILL_ROUNDS {
-        let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        let pids: Vec<Pid> = procs
-            .split_whitespace()
-            .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
-            .collect();
+        let pids = read_pids(&dir.join("cgroup.procs"));
         if pids.is_empty() {
             return;
         }
@@ -181,11 +156,17 @@ pub(crate) fn kill_all(dir: &Path) {
     }
 }
 
+/// Reads a kernel file that lists PIDs. An unreadable file counts as empty.
+pub(crate) fn read_pids(path: &Path) -> Vec<Pid> {
+    let list = fs::read_to_string(path).unwrap_or_default();
+    list.split_whitespace()
+        .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+        .collect()
+}
+
 /// Removes an empty cgroup.
 pub(crate) fn remove(dir: &Path) {
-    if let Err(error) = fs::remove_dir(dir)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    if let Err(error) = files::if_exists(fs::remove_dir(dir)) {
         tracing::debug!(dir = %dir.display(), %error, "failed to remove cgroup");
     }
 }

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -13,14 +13,15 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
+use super::error::{fatal, io_error, temporary};
 use super::health::{HealthCheck, HealthState, HealthTracker};
 use super::launch::resolve_user;
 use super::payload::{self, Kind, Payload};
-use super::plan::Plan;
+use super::plan::{Plan, Strictness};
 use super::record::{BoundPort, ExitRecord, FailedStep};
 use super::shim::LaunchResponse;
 use super::spawn::{Spawn, UserIds};
-use super::workspace::{Exit, Phase, Workspace, classify_io_error};
+use super::workspace::{Exit, Phase, Workspace};
 use super::{ExecutorState, cgroup, check, launch};
 use crate::agent::exec::{Controller, TaskError};
 use crate::api::types::port_config::PublishMode;
@@ -40,8 +41,8 @@ pub(crate) struct ProcessController {
     /// The in-flight preparation, which yields warnings.
     preparation: Mutex<Option<InFlight<Vec<String>>>>,
     launch: Mutex<Option<InFlight<LaunchResponse>>>,
-    started_at: Mutex<Option<Instant>>,
-    warnings: Mutex<Vec<String>>,
+    started_at: OnceLock<Instant>,
+    preparation_warnings: Mutex<Vec<String>>,
     /// Set when the process was stopped for failing its health check.
     unhealthy_reason: Mutex<Option<String>>,
     closed: AtomicBool,
@@ -54,9 +55,6 @@ impl ProcessController {
         workspace: Workspace,
         plan: Result<Plan, TaskError>,
     ) -> ProcessController {
-        let warnings = plan
-            .as_ref()
-            .map_or(Vec::new(), |plan| plan.warnings.clone());
         ProcessController {
             executor,
             task,
@@ -64,8 +62,8 @@ impl ProcessController {
             plan,
             preparation: Mutex::new(None),
             launch: Mutex::new(None),
-            started_at: Mutex::new(None),
-            warnings: Mutex::new(warnings),
+            started_at: OnceLock::new(),
+            preparation_warnings: Mutex::default(),
             unhealthy_reason: Mutex::new(None),
             closed: AtomicBool::new(false),
         }
@@ -82,8 +80,8 @@ impl ProcessController {
         Ok(())
     }
 
-    /// Starts the process through a shim. Returns false if another shim had already started it.
-    async fn launch(&self) -> Result<bool, TaskError> {
+    /// Starts the process through a shim. Fails with `AlreadyStarted` if another shim has done so.
+    async fn launch(&self) -> Result<(), TaskError> {
         let launch = {
             let mut launch = self.launch.lock();
             match &*launch {
@@ -94,23 +92,15 @@ impl ProcessController {
         let response = launch.await;
         *self.launch.lock() = None;
         match response? {
-            LaunchResponse::Started => Ok(true),
-            // For example, a shim spawned before the agent restarted is still starting the task.
-            LaunchResponse::AlreadyClaimed
-                if matches!(self.workspace.phase()?, Phase::NotStarted) =>
-            {
-                Err(TaskError::temporary(
-                    "process executor: another shim is starting the task",
-                ))
-            }
-            LaunchResponse::AlreadyClaimed => Ok(false),
-            LaunchResponse::Cancelled => Err(TaskError::fatal(
-                "process executor: the task was stopped before it was started",
-            )),
+            LaunchResponse::Started => Ok(()),
+            LaunchResponse::AlreadyClaimed => match self.workspace.phase()? {
+                // For example, a shim spawned before the agent restarted.
+                Phase::NotStarted => Err(temporary("another shim is starting the task")),
+                _ => Err(TaskError::AlreadyStarted),
+            },
+            LaunchResponse::Cancelled => Err(fatal("the task was stopped before it was started")),
             LaunchResponse::Failed(step, errno) => Err(self.start_error(step, errno)),
-            LaunchResponse::SetupFailed(reason) => Err(TaskError::Temporary(format!(
-                "process executor: shim failed: {reason}"
-            ))),
+            LaunchResponse::SetupFailed(reason) => Err(temporary(format!("shim failed: {reason}"))),
         }
     }
 
@@ -148,12 +138,10 @@ impl ProcessController {
                     .signal
                     .map(|signal| format!("killed by signal {signal}")),
             }),
-            Exit::Lost => Err(TaskError::fatal(
-                "process executor: the task's shim was killed, which also killed the task",
+            Exit::Lost => Err(fatal(
+                "the task's shim was killed, which also killed the task",
             )),
-            Exit::NeverStarted => Err(TaskError::fatal(
-                "process executor: no record of the task's process",
-            )),
+            Exit::NeverStarted => Err(fatal("no record of the task's process")),
         }
     }
 
@@ -167,39 +155,24 @@ impl ProcessController {
                 format!("run {:?}", program.map_or("", String::as_str))
             }
         };
-        TaskError::Fatal(format!("process executor: cannot {action}: {error}"))
+        fatal(format!("cannot {action}: {error}"))
     }
 
-    /// Runs health checks until the task is healthy. Fails if it becomes unhealthy.
-    async fn wait_until_healthy(&self, health: &HealthCheck) -> Result<(), TaskError> {
-        let mut tracker = HealthTracker::new(health);
-        self.run_health_checks(health, &mut tracker, Some(HealthState::Healthy))
-            .await
-    }
-
-    /// Runs health checks until the task becomes unhealthy, then stops it and fails.
-    async fn monitor_health(&self, health: &HealthCheck) -> Result<(), TaskError> {
-        let mut tracker = HealthTracker::new(health);
-        // `start` has already waited for a successful check.
-        tracker.observe(true, Duration::ZERO);
-        self.run_health_checks(health, &mut tracker, None).await
-    }
-
-    /// Runs health checks until the task reaches `goal`. Stops the task and fails if it becomes
-    /// unhealthy.
+    /// Runs health checks until the task's health is no longer `initial`. Stops the task and fails
+    /// if it becomes unhealthy.
     async fn run_health_checks(
         &self,
         health: &HealthCheck,
-        tracker: &mut HealthTracker,
-        goal: Option<HealthState>,
+        initial: HealthState,
     ) -> Result<(), TaskError> {
+        let mut tracker = HealthTracker::new(health);
+        if initial == HealthState::Healthy {
+            tracker.observe(true, Duration::ZERO);
+        }
+        let started_at = self.started_at.get();
+        let uptime = || started_at.map_or(Duration::MAX, Instant::elapsed);
         loop {
-            let uptime = || {
-                self.started_at
-                    .lock()
-                    .map_or(Duration::MAX, |at| at.elapsed())
-            };
-            tokio::time::sleep(tracker.next_delay(health, uptime())).await;
+            tokio::time::sleep(tracker.next_delay(uptime())).await;
             let uptime_at_check = uptime();
             let success = match check::run(self.health_check_command(health)?, health.timeout).await
             {
@@ -210,17 +183,15 @@ impl ProcessController {
                 }
             };
             let state = tracker.observe(success, uptime_at_check);
-            if Some(state) == goal {
-                return Ok(());
-            }
             if state == HealthState::Unhealthy {
-                let reason = format!(
-                    "unhealthy: {} health checks failed in a row",
-                    tracker.failures()
-                );
+                let failures = tracker.failures();
+                let reason = format!("unhealthy: {failures} health checks failed in a row");
                 *self.unhealthy_reason.lock() = Some(reason.clone());
                 self.workspace.stop(Signal::TERM).await?;
                 return Err(TaskError::Fatal(reason));
+            }
+            if state != initial {
+                return Ok(());
             }
         }
     }
@@ -231,28 +202,17 @@ impl ProcessController {
         let (program, args) = health
             .test
             .split_first()
-            .ok_or_else(|| TaskError::fatal("process executor: empty health check"))?;
-        let env = launch::environment(
-            &self.executor,
-            &self.workspace,
-            &self.task,
-            plan,
-            &self.ports(),
-        );
-        let user_ids = resolve_user(plan)?;
+            .ok_or_else(|| fatal("empty health check"))?;
+        let ports = self.ports();
+        let env = launch::environment(&self.executor, &self.workspace, &self.task, plan, &ports);
         Ok(Spawn {
-            args: args.iter().map(Into::into).collect(),
-            env: env
-                .into_iter()
-                .map(|(name, value)| (name.into(), value.into()))
-                .collect(),
             dir: Some(launch::working_dir(&self.workspace, plan)),
-            ids: user_ids,
+            ids: resolve_user(plan)?,
             cgroups: cgroup::task_cgroups(&self.workspace.id)
                 .iter()
                 .filter_map(|group| cgroup::open_procs(group).ok())
                 .collect(),
-            ..Spawn::new(program)
+            ..Spawn::with_args_and_env(program, args, &env)
         })
     }
 
@@ -269,32 +229,26 @@ fn prepare_workspace(
     workspace: &Workspace,
     plan: &Plan,
     payloads: &[Payload],
-    strict_limits: bool,
+    strictness: Strictness,
 ) -> Result<Vec<String>, TaskError> {
     let user_ids = resolve_user(plan)?;
-    let context = |action: &'static str| move |error: io::Error| classify_io_error(action, &error);
     workspace
         .control
         .create()
-        .map_err(context("create the task's control directory"))?;
-    make_task_dir(&workspace.dir, user_ids.as_ref())
-        .map_err(context("create the task's directory"))?;
+        .map_err(io_error("create the task's control directory"))?;
+    make_task_dir(workspace, user_ids.as_ref()).map_err(io_error("create the task's directory"))?;
     for payload in payloads {
-        write_payload(workspace, payload).map_err(|error| {
-            classify_io_error(
-                &format!("write {} {}", payload.kind.name(), payload.file.id),
-                &error,
-            )
-        })?;
+        let action = format!("write {} {}", payload.kind.name(), payload.file.id);
+        write_payload(workspace, payload).map_err(io_error(&action))?;
     }
     if !plan.cgroup_limits.any_set() {
         return Ok(Vec::new());
     }
     match cgroup::create(&workspace.id, &plan.cgroup_limits) {
         Ok(_) => Ok(Vec::new()),
-        Err(error) if strict_limits => Err(TaskError::Fatal(format!(
-            "process executor: cannot enforce limits: {error}"
-        ))),
+        Err(error) if strictness.strict_limits => {
+            Err(fatal(format!("cannot enforce limits: {error}")))
+        }
         Err(error) => Ok(vec![format!("limits are not enforced: {error}")]),
     }
 }
@@ -311,15 +265,15 @@ fn files_dir(workspace: &Workspace, kind: Kind) -> PathBuf {
 }
 
 /// Creates the task directory, accessible only to the task's user.
-fn make_task_dir(dir: &std::path::Path, user_ids: Option<&UserIds>) -> io::Result<()> {
-    files::create_directory(dir, 0o700)?;
+fn make_task_dir(workspace: &Workspace, user_ids: Option<&UserIds>) -> io::Result<()> {
+    files::create_directory(&workspace.dir, 0o700)?;
     for kind in [Kind::Secret, Kind::Config] {
-        let files = dir.join(format!("{}s", kind.name()));
+        let files = files_dir(workspace, kind);
         files::create_directory(&files, 0o755)?;
         fs::set_permissions(&files, fs::Permissions::from_mode(0o755))?;
     }
     if let Some(user_ids) = user_ids {
-        std::os::unix::fs::chown(dir, Some(user_ids.uid), Some(user_ids.gid))?;
+        std::os::unix::fs::chown(&workspace.dir, Some(user_ids.uid), Some(user_ids.gid))?;
     }
     Ok(())
 }
@@ -378,48 +332,45 @@ impl Controller for ProcessController {
         let dependencies = self.executor.dependencies.for_task(self.task.clone());
         let payloads = payload::payloads(&plan, &dependencies)?;
         if payloads.iter().any(|payload| payload.sensitive) && !self.executor.roots.on_tmpfs {
-            return Err(TaskError::fatal(
-                "process executor: secrets require a tmpfs for task files (--task-tmpfs)",
+            return Err(fatal(
+                "secrets require a tmpfs for task files (--task-tmpfs)",
             ));
         }
         let workspace = self.workspace.clone();
-        let strict = self.executor.config.strictness.strict_limits;
+        let strictness = self.executor.config.strictness;
         let preparation =
-            spawn_in_flight(move || prepare_workspace(&workspace, &plan, &payloads, strict));
+            spawn_in_flight(move || prepare_workspace(&workspace, &plan, &payloads, strictness));
         *self.preparation.lock() = Some(preparation.clone());
         let warnings = preparation.await?;
-        let mut all_warnings = self.plan()?.warnings.clone();
-        all_warnings.extend(warnings);
-        *self.warnings.lock() = all_warnings;
+        *self.preparation_warnings.lock() = warnings;
         Ok(())
     }
 
     async fn start(&self) -> Result<(), TaskError> {
         self.check_not_closed()?;
-        let started_here = match self.workspace.phase()? {
+        let launched = match self.workspace.phase()? {
             Phase::NotStarted => {
                 wait_for_in_flight(&self.preparation).await;
                 if !is_prepared(&self.workspace, self.plan()?) {
                     self.prepare().await?;
                 }
-                self.launch().await?
+                self.launch().await
             }
-            Phase::Running(..) => false,
+            Phase::Running(..) => Err(TaskError::AlreadyStarted),
             Phase::Exited(_) | Phase::Lost(_) => return Err(TaskError::AlreadyStarted),
         };
-        self.started_at.lock().get_or_insert_with(Instant::now);
+        if !matches!(launched, Ok(()) | Err(TaskError::AlreadyStarted)) {
+            return launched;
+        }
+        self.started_at.get_or_init(Instant::now);
         if let Some(health) = self.plan()?.health.clone() {
             tokio::select! {
                 biased;
                 exit_state = self.workspace.exited() => return self.exit_result(exit_state?),
-                result = self.wait_until_healthy(&health) => result?,
+                result = self.run_health_checks(&health, HealthState::Starting) => result?,
             }
         }
-        if started_here {
-            Ok(())
-        } else {
-            Err(TaskError::AlreadyStarted)
-        }
+        launched
     }
 
     async fn wait(&self) -> Result<(), TaskError> {
@@ -430,7 +381,8 @@ impl Controller for ProcessController {
             Some(health) => tokio::select! {
                 biased;
                 exit_state = self.workspace.exited() => exit_state?,
-                result = self.monitor_health(&health) => return result,
+                // `start` has already waited for a successful check.
+                result = self.run_health_checks(&health, HealthState::Healthy) => return result,
             },
         };
         self.exit_result(exit_state)
@@ -468,23 +420,20 @@ impl Controller for ProcessController {
     }
 
     async fn port_status(&self) -> Option<PortStatus> {
-        let ports = self.ports();
-        (!ports.is_empty()).then(|| PortStatus {
-            ports: ports
-                .iter()
-                .map(|port| PortConfig {
-                    name: String::new(),
-                    protocol: port.protocol,
-                    target_port: port.target,
-                    published_port: port.published,
-                    publish_mode: PublishMode::Host as i32,
-                })
-                .collect(),
-        })
+        let configs = self.ports().into_iter().map(|port| PortConfig {
+            name: String::new(),
+            protocol: port.protocol,
+            target_port: port.target,
+            published_port: port.published,
+            publish_mode: PublishMode::Host as i32,
+        });
+        let ports: Vec<PortConfig> = configs.collect();
+        (!ports.is_empty()).then_some(PortStatus { ports })
     }
 
     fn warning(&self) -> Option<String> {
-        let warnings = self.warnings.lock();
+        let mut warnings = self.plan().ok()?.warnings.clone();
+        warnings.extend_from_slice(&self.preparation_warnings.lock());
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 }

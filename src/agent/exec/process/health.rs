@@ -43,7 +43,8 @@ impl HealthCheck {
             }
             _ => {
                 return Err(format!(
-                    "health check {:?} is not of the form NONE, CMD with a program, or CMD-SHELL with one script",
+                    "health check {:?} is not of the form NONE, CMD with a program, or CMD-SHELL \
+                     with one script",
                     config.test
                 ));
             }
@@ -78,18 +79,16 @@ pub(crate) enum HealthState {
 
 /// The health state machine of a task.
 #[derive(Debug)]
-pub(crate) struct HealthTracker {
-    retries: u32,
-    start_period: Duration,
+pub(crate) struct HealthTracker<'a> {
+    check: &'a HealthCheck,
     failures: u32,
     state: HealthState,
 }
 
-impl HealthTracker {
-    pub(crate) fn new(health: &HealthCheck) -> HealthTracker {
+impl<'a> HealthTracker<'a> {
+    pub(crate) fn new(check: &'a HealthCheck) -> Self {
         HealthTracker {
-            retries: health.retries,
-            start_period: health.start_period,
+            check,
             failures: 0,
             state: HealthState::Starting,
         }
@@ -100,9 +99,9 @@ impl HealthTracker {
         if success {
             self.failures = 0;
             self.state = HealthState::Healthy;
-        } else if self.state != HealthState::Starting || age >= self.start_period {
+        } else if self.state != HealthState::Starting || age >= self.check.start_period {
             self.failures += 1;
-            if self.failures >= self.retries {
+            if self.failures >= self.check.retries {
                 self.state = HealthState::Unhealthy;
             }
         }
@@ -115,11 +114,11 @@ impl HealthTracker {
     }
 
     /// Returns the delay before the next check of a task that started `age` ago.
-    pub(crate) fn next_delay(&self, health: &HealthCheck, age: Duration) -> Duration {
-        if self.state == HealthState::Starting && age < self.start_period {
-            health.start_interval
+    pub(crate) fn next_delay(&self, age: Duration) -> Duration {
+        if self.state == HealthState::Starting && age < self.check.start_period {
+            self.check.start_interval
         } else {
-            health.interval
+            self.check.interval
         }
     }
 }
@@ -179,10 +178,10 @@ mod tests {
         let mut tracker = HealthTracker::new(&health);
         for n in 0..5 {
             assert_eq!(tracker.observe(false, secs(n)), HealthState::Starting);
-            assert_eq!(tracker.next_delay(&health, secs(n)), secs(1));
+            assert_eq!(tracker.next_delay(secs(n)), secs(1));
         }
         assert_eq!(tracker.observe(true, secs(6)), HealthState::Healthy);
-        assert_eq!(tracker.next_delay(&health, secs(6)), secs(10));
+        assert_eq!(tracker.next_delay(secs(6)), secs(10));
         assert_eq!(
             tracker.observe(false, secs(7)),
             HealthState::Healthy,

@@ -8,15 +8,17 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use super::plan::{Plan, PortPlan};
+use super::error::{fatal, io_error, temporary};
+use super::plan::Plan;
 use super::record::{BoundPort, ProcessHandle};
 use super::shim::{LaunchRequest, LaunchResponse, encode_request};
 use super::spawn::{DetachMode, Spawn, UserIds};
 use super::users::Users;
-use super::workspace::{Workspace, classify_io_error};
+use super::workspace::Workspace;
 use super::{ExecutorState, cgroup};
 use crate::agent::exec::TaskError;
 use crate::api::types::Task;
+use crate::api::types::port_config::Protocol;
 
 /// Timeout for the shim's response. The shim syncs its records to disk before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,11 +32,8 @@ pub(crate) fn launch(
     task: &Task,
     plan: &Plan,
 ) -> Result<LaunchResponse, TaskError> {
-    let ports = choose_ports(&plan.ports)?;
-    let key = executor
-        .key
-        .log_key(&workspace.id)
-        .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
+    let ports = choose_ports(plan.ports.clone()).map_err(io_error("find a free port"))?;
+    let key = executor.key.log_key(&workspace.id).map_err(fatal)?;
     let request = LaunchRequest {
         task_id: workspace.id.clone(),
         control: workspace.control.0.clone(),
@@ -51,14 +50,13 @@ pub(crate) fn launch(
         log_file_bytes_max: executor.config.log_file_bytes_max,
         log_files_max: executor.config.log_files_max,
     };
-    let request = encode_request(&request)
-        .map_err(|error| TaskError::Fatal(format!("process executor: {error}")))?;
+    let request = encode_request(&request).map_err(fatal)?;
     spawn_shim(executor, &request).map_err(|error| match error.kind() {
         // The shim may have started the task anyway. The retry will find out.
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => TaskError::Temporary(format!(
-            "process executor: no response from the shim: {error}"
-        )),
-        _ => TaskError::Temporary(format!("process executor: cannot start the shim: {error}")),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
+            temporary(format!("no response from the shim: {error}"))
+        }
+        _ => temporary(format!("cannot start the shim: {error}")),
     })
 }
 
@@ -133,39 +131,21 @@ pub(crate) fn working_dir(workspace: &Workspace, plan: &Plan) -> PathBuf {
 }
 
 /// Chooses a free host port wherever the spec sets none. The task binds its ports itself.
-fn choose_ports(plans: &[PortPlan]) -> Result<Vec<BoundPort>, TaskError> {
-    let mut sockets: Vec<Box<dyn std::any::Any>> = Vec::new();
-    let mut ports = Vec::with_capacity(plans.len());
-    for plan in plans {
-        let published = match plan.published {
-            0 => reserve_free_port(plan.is_udp(), &mut sockets)
-                .map_err(|error| classify_io_error("find a free port", &error))?,
-            published => published,
+fn choose_ports(mut ports: Vec<BoundPort>) -> io::Result<Vec<BoundPort>> {
+    // The sockets stay open until the end, so that no port is chosen twice.
+    let mut sockets: Vec<OwnedFd> = Vec::new();
+    for port in ports.iter_mut().filter(|port| port.published == 0) {
+        let (addr, socket) = if port.protocol == Protocol::Udp as i32 {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            (socket.local_addr()?, socket.into())
+        } else {
+            let listener = TcpListener::bind("0.0.0.0:0")?;
+            (listener.local_addr()?, listener.into())
         };
-        ports.push(BoundPort {
-            target: plan.target,
-            published,
-            protocol: plan.protocol,
-        });
+        port.published = addr.port().into();
+        sockets.push(socket);
     }
     Ok(ports)
-}
-
-/// Finds a free port. Its socket is kept in `sockets`, so that no port is chosen twice.
-fn reserve_free_port(udp: bool, sockets: &mut Vec<Box<dyn std::any::Any>>) -> io::Result<u32> {
-    let any_port = ("0.0.0.0", 0);
-    let port = if udp {
-        let socket = UdpSocket::bind(any_port)?;
-        let port = socket.local_addr()?.port();
-        sockets.push(Box::new(socket));
-        port
-    } else {
-        let listener = TcpListener::bind(any_port)?;
-        let port = listener.local_addr()?.port();
-        sockets.push(Box::new(listener));
-        port
-    };
-    Ok(u32::from(port))
 }
 
 /// Resolves the task's user and groups. Returns `None` to keep the agent's.
@@ -173,15 +153,13 @@ pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
     if plan.user.is_empty() && plan.groups.is_empty() {
         return Ok(None);
     }
-    let reject = |reason: String| TaskError::Fatal(format!("process executor: {reason}"));
     let agent_uid = rustix::process::geteuid().as_raw();
     let user = match plan.user.as_str() {
         "" => agent_uid.to_string(),
         user => user.to_owned(),
     };
-    let users =
-        Users::read().map_err(|error| classify_io_error("read the user database", &error))?;
-    let ids = users.ids(&user, &plan.groups).map_err(reject)?;
+    let users = Users::read().map_err(io_error("read the user database"))?;
+    let ids = users.ids(&user, &plan.groups).map_err(fatal)?;
     if agent_uid != 0 {
         let gid = rustix::process::getegid().as_raw();
         // Without root, a task may name only the agent's own user and, as `user:group`, its group.
@@ -189,7 +167,7 @@ pub(crate) fn resolve_user(plan: &Plan) -> Result<Option<UserIds>, TaskError> {
         {
             return Ok(None);
         }
-        return Err(reject(format!(
+        return Err(fatal(format!(
             "only root can run a task as user {user:?} with other groups"
         )));
     }

@@ -19,6 +19,8 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use bytes::{Buf as _, BufMut as _};
+
 use crate::agent::exec::{LogCursor, LogEntry};
 use crate::api::time;
 use crate::api::types::LogStream;
@@ -29,8 +31,6 @@ use crate::storage::files;
 const ENTRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum sealed frame size: well above one pipe read plus its entry headers.
 const FRAME_BYTES_MAX: u32 = 4 << 20;
-/// Time, stream, partial flag, length.
-const ENTRY_HEADER_BYTES: usize = 8 + 1 + 1 + 4;
 /// A cursor ends a batch once it has read this many bytes.
 const BATCH_BYTES: u64 = 64 << 10;
 
@@ -183,12 +183,11 @@ impl Frame {
 
     fn push(&mut self, text: &[u8], partial: bool) {
         self.entries += 1;
-        self.bytes.extend_from_slice(&self.time_ns.to_le_bytes());
+        self.bytes.put_i64_le(self.time_ns);
         self.bytes.push(self.stream as i32 as u8);
         self.bytes.push(u8::from(partial));
         // The length is at most ENTRY_BYTES_MAX, so the cast is lossless.
-        self.bytes
-            .extend_from_slice(&(text.len() as u32).to_le_bytes());
+        self.bytes.put_u32_le(text.len() as u32);
         self.bytes.extend_from_slice(text);
     }
 }
@@ -222,12 +221,12 @@ impl FileCursor {
         while self.offset < end
             && let Some(sealed) = next_frame(&mut file)?
         {
-            let opened = self.sealer.open(
-                &[&frame_aad(self.file_number, self.frame_index)],
-                0,
-                &sealed,
-            );
-            entries.extend(parse_entries(&opened.map_err(io::Error::other)?.body)?);
+            let aad = frame_aad(self.file_number, self.frame_index);
+            let opened = self.sealer.open(&[&aad], 0, &sealed);
+            let mut body = &opened.map_err(io::Error::other)?.body[..];
+            while !body.is_empty() {
+                entries.push(take_entry(&mut body).ok_or_else(|| corrupt("truncated entry"))?);
+            }
             self.frame_index += 1;
             self.offset += 4 + sealed.len() as u64;
         }
@@ -280,26 +279,18 @@ fn read_frame(file: &mut File) -> io::Result<Vec<u8>> {
     Ok(sealed)
 }
 
-fn parse_entries(mut body: &[u8]) -> io::Result<Vec<LogEntry>> {
-    let mut entries = Vec::new();
-    while !body.is_empty() {
-        let truncated = || corrupt("truncated entry");
-        let (header, rest) = body
-            .split_at_checked(ENTRY_HEADER_BYTES)
-            .ok_or_else(truncated)?;
-        let (time, header) = header.split_first_chunk().ok_or_else(truncated)?;
-        let (length, _) = header[2..].split_first_chunk().ok_or_else(truncated)?;
-        let length = u32::from_le_bytes(*length) as usize;
-        let (text, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
-        entries.push(LogEntry {
-            time_ns: i64::from_le_bytes(*time),
-            stream: LogStream::try_from(i32::from(header[0])).unwrap_or(LogStream::Unknown),
-            partial: header[1] != 0,
-            text: text.to_vec(),
-        });
-        body = rest;
-    }
-    Ok(entries)
+/// Parses the first entry of `body` and advances past it. Returns `None` if it is truncated.
+fn take_entry(body: &mut &[u8]) -> Option<LogEntry> {
+    let time_ns = body.try_get_i64_le().ok()?;
+    let stream = i32::from(body.try_get_u8().ok()?);
+    let partial = body.try_get_u8().ok()? != 0;
+    let length = body.try_get_u32_le().ok()? as usize;
+    Some(LogEntry {
+        time_ns,
+        stream: LogStream::try_from(stream).unwrap_or(LogStream::Unknown),
+        partial,
+        text: body.split_off(..length)?.to_vec(),
+    })
 }
 
 fn corrupt(reason: &str) -> io::Error {

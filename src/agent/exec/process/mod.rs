@@ -17,6 +17,7 @@
 mod cgroup;
 mod check;
 mod controller;
+mod error;
 mod health;
 mod launch;
 mod log;
@@ -46,10 +47,9 @@ use crate::api::types::{
 use crate::runtime::blocking;
 use crate::storage::files;
 use controller::ProcessController;
+use error::fatal;
 use workspace::RootDirs;
 
-#[cfg(test)]
-pub(crate) use plan::HOST_IMAGE;
 pub(crate) use plan::Strictness;
 pub use shim::{SHIM_ARGUMENT, shim_main};
 
@@ -184,11 +184,7 @@ fn create_root_dirs(config: &ProcessConfig) -> io::Result<RootDirs> {
         return Ok(roots);
     }
     let run = Path::new(RUN_DIR);
-    let parent_is_tmpfs = |dir: &Path| {
-        dir.parent()
-            .is_some_and(|parent| is_tmpfs(parent).unwrap_or(false))
-    };
-    if rustix::process::geteuid().is_root() && parent_is_tmpfs(run) {
+    if rustix::process::geteuid().is_root() && is_tmpfs(files::parent_of(run)).unwrap_or(false) {
         return create_on_tmpfs(run);
     }
     let tasks = config.worker_dir.join("files");
@@ -247,9 +243,11 @@ impl Executor for ProcessExecutor {
     }
 
     async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {
-        let workspace = self.shared.roots.workspace(&task.id).ok_or_else(|| {
-            TaskError::Fatal(format!("process executor: invalid task ID {:?}", task.id))
-        })?;
+        let workspace = self
+            .shared
+            .roots
+            .workspace(&task.id)
+            .ok_or_else(|| fatal(format!("invalid task ID {:?}", task.id)))?;
         let node = describe(&self.shared.config)
             .map_err(|error| TaskError::Temporary(error.to_string()))?;
         let plan = plan::plan(&task, &node, self.shared.config.strictness);
@@ -283,14 +281,15 @@ impl Executor for ProcessExecutor {
 }
 
 async fn remove_unassigned(workspace: workspace::Workspace) {
+    let task = workspace.id.clone();
     let removed = match workspace.stop(rustix::process::Signal::TERM).await {
-        Ok(_) => {
-            let owned = workspace.clone();
-            blocking(move || owned.delete()).await
-        }
+        Ok(_) => blocking(move || workspace.delete()).await,
         Err(error) => Err(error),
     };
     if let Err(error) = removed {
-        tracing::warn!(task = %workspace.id, %error, "failed to remove unassigned task; will retry on the next complete assignment set");
+        tracing::warn!(
+            %task, %error,
+            "failed to remove unassigned task; will retry on the next complete assignment set"
+        );
     }
 }

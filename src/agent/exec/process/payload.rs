@@ -99,13 +99,11 @@ fn unexpanded(
 ) -> Result<(Vec<u8>, Option<Driver>), TaskError> {
     Ok(match kind {
         Kind::Secret => {
-            let secret = dependencies.secret(id)?;
-            let spec = secret.spec.clone().unwrap_or_default();
+            let spec = dependencies.secret(id)?.spec().clone();
             (spec.data, spec.templating)
         }
         Kind::Config => {
-            let config = dependencies.config(id)?;
-            let spec = config.spec.clone().unwrap_or_default();
+            let spec = dependencies.config(id)?.spec().clone();
             (spec.data, spec.templating)
         }
     })
@@ -159,7 +157,8 @@ impl FailedCall {
         let line = before.matches('\n').count() + 1;
         let column = offset - before.rfind('\n').map_or(0, |end| end + 1);
         format!(
-            "template: expansion:{line}:{column}: executing \"expansion\" at <{call}>: error calling {}: {}",
+            "template: expansion:{line}:{column}: executing \"expansion\" at <{call}>: error \
+             calling {}: {}",
             self.function, self.reason
         )
     }
@@ -176,13 +175,8 @@ struct PayloadFunctions<'a> {
 impl PayloadFunctions<'_> {
     /// Returns the unexpanded data of the task's secret or config with this target name.
     fn target_data(&self, kind: Kind, target: &str) -> Result<String, String> {
-        let files = match kind {
-            Kind::Secret => &self.plan.secrets,
-            Kind::Config => &self.plan.configs,
-        };
-        let file = files
-            .iter()
-            .find(|file| file.target == target)
+        let (_, file) = files(self.plan)
+            .find(|(file_kind, file)| *file_kind == kind && file.target == target)
             .ok_or_else(|| format!("{} target {target} not found", kind.name()))?;
         let (data, _) =
             unexpanded(kind, &file.id, self.dependencies).map_err(|error| error.to_string())?;

@@ -7,11 +7,14 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use super::cgroup::Limits;
+use super::error::fatal;
 use super::health::HealthCheck;
+use super::record::BoundPort;
 use super::spawn::ResourceLimit;
 use crate::agent::exec::TaskError;
 use crate::api::template::{self, Context, Expander};
-use crate::api::types::port_config::{Protocol, PublishMode};
+use crate::api::types::container_spec::Ulimit;
+use crate::api::types::port_config::PublishMode;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{
     ConfigReference, ContainerSpec, NodeDescription, SecretReference, Task, config_reference,
@@ -47,15 +50,6 @@ pub(crate) struct FilePlan {
     pub(crate) mode: u32,
 }
 
-/// A requested host port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PortPlan {
-    pub(crate) target: u32,
-    /// 0 selects a free port.
-    pub(crate) published: u32,
-    pub(crate) protocol: i32,
-}
-
 /// The validated launch parameters of a task.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Plan {
@@ -76,13 +70,9 @@ pub(crate) struct Plan {
     pub(crate) health: Option<HealthCheck>,
     pub(crate) secrets: Vec<FilePlan>,
     pub(crate) configs: Vec<FilePlan>,
-    pub(crate) ports: Vec<PortPlan>,
+    pub(crate) ports: Vec<BoundPort>,
     pub(crate) warnings: Vec<String>,
     pub(crate) context: Context,
-}
-
-fn rejected(reason: impl std::fmt::Display) -> TaskError {
-    TaskError::Fatal(format!("process executor: {reason}"))
 }
 
 /// Builds the plan for a task, or explains why it cannot run here.
@@ -92,10 +82,10 @@ pub(crate) fn plan(
     strictness: Strictness,
 ) -> Result<Plan, TaskError> {
     let Some(Runtime::Container(container)) = task.spec().runtime.as_ref() else {
-        return Err(rejected("only container specs can run on this node"));
+        return Err(fatal("only container specs can run on this node"));
     };
     if !naming::is_host_image(&container.image) {
-        return Err(rejected(format!(
+        return Err(fatal(format!(
             "image {:?} needs a container engine; this node runs only host processes (image \
              \"{HOST_IMAGE}\")",
             container.image
@@ -108,18 +98,10 @@ pub(crate) fn plan(
     if argv.is_empty() {
         return Err(TaskError::fatal("process: no command"));
     }
-    let mut warnings = Vec::new();
     reject_unsupported(task, &container)?;
-    check_mounts(&container, strictness, &mut warnings)?;
-    let resources = task.spec().resources.as_ref();
-    let limits = resources.and_then(|resources| resources.limits.as_ref());
-    if resources.is_some_and(|r| r.swap_bytes.is_some() || r.memory_swappiness.is_some()) {
-        let reason = "swap limits are not enforced";
-        if strictness.strict_limits {
-            return Err(rejected(reason));
-        }
-        warnings.push(reason.to_owned());
-    }
+    let warnings = check_ignored_options(task, &container, strictness)?;
+    let limits = task.spec().resources().limits();
+    let ulimits = container.ulimits.iter().map(resource_limit);
     Ok(Plan {
         argv,
         env: environment(&container),
@@ -127,20 +109,18 @@ pub(crate) fn plan(
         dir: working_dir(&container)?,
         user: container.user.clone(),
         groups: container.groups.clone(),
-        ulimits: ulimits(&container)?,
+        ulimits: ulimits.collect::<Result<_, _>>()?,
         cgroup_limits: Limits {
-            memory_bytes: limits.map_or(0, |limits| limits.memory_bytes.max(0)),
-            nano_cpus: limits.map_or(0, |limits| limits.nano_cpus.max(0)),
+            memory_bytes: limits.memory_bytes.max(0),
+            nano_cpus: limits.nano_cpus.max(0),
             pids: container.pids_limit.max(0),
         },
         stop_signal: stop_signal(&container.stop_signal)?,
-        grace: container
-            .stop_grace_period
-            .as_ref()
-            .map_or(DEFAULT_STOP_GRACE, |grace| {
-                time::to_std_or_zero(Some(grace))
-            }),
-        health: HealthCheck::of(container.healthcheck.as_ref()).map_err(rejected)?,
+        grace: match &container.stop_grace_period {
+            None => DEFAULT_STOP_GRACE,
+            grace => time::to_std_or_zero(grace.as_ref()),
+        },
+        health: HealthCheck::of(container.healthcheck.as_ref()).map_err(fatal)?,
         secrets: secret_files(&container.secrets)?,
         configs: config_files(&container.configs)?,
         ports: ports(task)?,
@@ -177,10 +157,8 @@ fn expand_templates(
     let mut expander = Expander::new(context);
     template::map_fields(&mut container, |_, text| match expander.expand(text) {
         Ok(Some(text)) => Ok(text),
-        Ok(None) => Err(rejected(format!(
-            "template {text:?} uses unsupported syntax"
-        ))),
-        Err(error) => Err(rejected(error)),
+        Ok(None) => Err(fatal(format!("template {text:?} uses unsupported syntax"))),
+        Err(error) => Err(fatal(error)),
     })?;
     Ok(container)
 }
@@ -208,29 +186,39 @@ fn reject_unsupported(task: &Task, container: &ContainerSpec) -> Result<(), Task
         ("cluster volumes", !task.volumes.is_empty()),
     ];
     if let Some((field, _)) = unsupported.iter().find(|(_, requested)| *requested) {
-        return Err(rejected(format!("host processes do not support {field}")));
+        return Err(fatal(format!("host processes do not support {field}")));
     }
     let mut networks = task.networks.iter().map(|attachment| attachment.network());
     if networks.any(|network| network.spec().annotations().name != "host") {
-        return Err(rejected("networks other than \"host\" are not supported"));
+        return Err(fatal("networks other than \"host\" are not supported"));
     }
     Ok(())
 }
 
-fn check_mounts(
+/// Returns warnings for the options that are ignored, or rejects them, as `strictness` demands.
+fn check_ignored_options(
+    task: &Task,
     container: &ContainerSpec,
     strictness: Strictness,
-    warnings: &mut Vec<String>,
-) -> Result<(), TaskError> {
+) -> Result<Vec<String>, TaskError> {
     use crate::api::types::mount::Type;
+    let mut warnings = Vec::new();
     for mount in &container.mounts {
         let tmpfs = mount.r#type == Type::Tmpfs as i32;
         if !(tmpfs && strictness.lenient_mounts) {
-            return Err(rejected("mounts are not supported"));
+            return Err(fatal("mounts are not supported"));
         }
         warnings.push("a tmpfs mount is ignored".to_owned());
     }
-    Ok(())
+    let resources = task.spec().resources();
+    if resources.swap_bytes.is_some() || resources.memory_swappiness.is_some() {
+        let reason = "swap limits are not enforced";
+        if strictness.strict_limits {
+            return Err(fatal(reason));
+        }
+        warnings.push(reason.to_owned());
+    }
+    Ok(warnings)
 }
 
 /// Parses the spec's environment. Skips entries without `=`, by which Docker unsets a variable.
@@ -248,28 +236,22 @@ fn working_dir(container: &ContainerSpec) -> Result<Option<PathBuf>, TaskError> 
     match container.dir.as_str() {
         "" => Ok(None),
         dir if dir.starts_with('/') => Ok(Some(PathBuf::from(dir))),
-        dir => Err(rejected(format!(
+        dir => Err(fatal(format!(
             "the working directory {dir:?} is not an absolute path"
         ))),
     }
 }
 
-fn ulimits(container: &ContainerSpec) -> Result<Vec<ResourceLimit>, TaskError> {
-    let limit_or_unlimited = |value: i64| u64::try_from(value).ok();
-    container
-        .ulimits
-        .iter()
-        .map(|ulimit| {
-            if !ResourceLimit::is_supported(&ulimit.name) {
-                return Err(rejected(format!("unknown ulimit {:?}", ulimit.name)));
-            }
-            Ok(ResourceLimit {
-                resource: ulimit.name.clone(),
-                soft: limit_or_unlimited(ulimit.soft),
-                hard: limit_or_unlimited(ulimit.hard),
-            })
-        })
-        .collect()
+/// Converts a ulimit, in which a negative value means unlimited.
+fn resource_limit(ulimit: &Ulimit) -> Result<ResourceLimit, TaskError> {
+    if !ResourceLimit::is_supported(&ulimit.name) {
+        return Err(fatal(format!("unknown ulimit {:?}", ulimit.name)));
+    }
+    Ok(ResourceLimit {
+        resource: ulimit.name.clone(),
+        soft: u64::try_from(ulimit.soft).ok(),
+        hard: u64::try_from(ulimit.hard).ok(),
+    })
 }
 
 /// The accepted stop signals.
@@ -301,7 +283,7 @@ fn stop_signal(text: &str) -> Result<i32, TaskError> {
         .iter()
         .find(|(candidate, number)| *candidate == name || number.to_string() == text)
         .map(|(_, number)| *number)
-        .ok_or_else(|| rejected(format!("unknown stop signal {text:?}")))
+        .ok_or_else(|| fatal(format!("unknown stop signal {text:?}")))
 }
 
 fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskError> {
@@ -309,9 +291,8 @@ fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskErr
         .iter()
         .filter_map(|reference| {
             let secret_reference::Target::File(target) = reference.target.as_ref()?;
-            Some((&reference.secret_id, target))
+            Some(file_plan(&reference.secret_id, target))
         })
-        .map(|(id, target)| file_plan(id, target))
         .collect()
 }
 
@@ -319,11 +300,10 @@ fn secret_files(references: &[SecretReference]) -> Result<Vec<FilePlan>, TaskErr
 fn config_files(references: &[ConfigReference]) -> Result<Vec<FilePlan>, TaskError> {
     references
         .iter()
-        .filter_map(|reference| match &reference.target {
-            Some(config_reference::Target::File(target)) => Some((&reference.config_id, target)),
+        .filter_map(|reference| match reference.target.as_ref()? {
+            config_reference::Target::File(target) => Some(file_plan(&reference.config_id, target)),
             _ => None,
         })
-        .map(|(id, target)| file_plan(id, target))
         .collect()
 }
 
@@ -331,7 +311,7 @@ fn file_plan(id: &str, target: &crate::api::types::FileTarget) -> Result<FilePla
     let number = |field: &str, text: &str| match text {
         "" => Ok(None),
         text => text.parse::<u32>().map(Some).map_err(|_| {
-            rejected(format!(
+            fatal(format!(
                 "{field} {text:?} of file {:?} is not a number",
                 target.name
             ))
@@ -355,19 +335,17 @@ fn relative_path(target: &str) -> Result<PathBuf, TaskError> {
             Component::Normal(name) => path.push(name),
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(rejected(format!(
-                    "file name {target:?} escapes its directory"
-                )));
+                return Err(fatal(format!("file name {target:?} escapes its directory")));
             }
         }
     }
     if path.as_os_str().is_empty() {
-        return Err(rejected(format!("{target:?} is not a file name")));
+        return Err(fatal(format!("{target:?} is not a file name")));
     }
     Ok(path)
 }
 
-fn ports(task: &Task) -> Result<Vec<PortPlan>, TaskError> {
+fn ports(task: &Task) -> Result<Vec<BoundPort>, TaskError> {
     let ports = match task.endpoint().ports.as_slice() {
         [] => task.endpoint().spec().ports.as_slice(),
         allocated => allocated,
@@ -376,11 +354,11 @@ fn ports(task: &Task) -> Result<Vec<PortPlan>, TaskError> {
         .iter()
         .map(|port| {
             if port.publish_mode != PublishMode::Host as i32 {
-                return Err(rejected(
+                return Err(fatal(
                     "ports published in ingress mode are not supported; use mode=host",
                 ));
             }
-            Ok(PortPlan {
+            Ok(BoundPort {
                 target: port.target_port,
                 published: port.published_port,
                 protocol: port.protocol,
@@ -389,17 +367,11 @@ fn ports(task: &Task) -> Result<Vec<PortPlan>, TaskError> {
         .collect()
 }
 
-impl PortPlan {
-    pub(crate) fn is_udp(&self) -> bool {
-        self.protocol == Protocol::Udp as i32
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::types::container_spec::Ulimit;
     use crate::api::types::mount::Type as MountType;
+    use crate::api::types::port_config::Protocol;
     use crate::api::types::{
         Annotations, Endpoint, FileTarget, Mount, Network, NetworkAttachment,
         NetworkAttachmentSpec, NetworkSpec, Platform, PortConfig, TaskSpec,
@@ -619,7 +591,7 @@ mod tests {
             });
             plan(&task, &node(), Strictness::default())
         };
-        let port = PortPlan {
+        let port = BoundPort {
             target: 80,
             published: 8080,
             protocol: Protocol::Tcp as i32,

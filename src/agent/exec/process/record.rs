@@ -12,7 +12,7 @@
 //! None contains user data. `exit.json` is preallocated as `exit.json.new` before the start, then
 //! overwritten and renamed, so a full disk cannot lose an exit code.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -75,10 +75,8 @@ impl ProcessId {
 
 /// Returns whether an error is due to a lack of file descriptors or memory.
 pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
-    let errnos = [libc::EMFILE, libc::ENFILE, libc::ENOMEM];
-    error
-        .raw_os_error()
-        .is_some_and(|errno| errnos.contains(&errno))
+    let errno = error.raw_os_error();
+    matches!(errno, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
 /// A pidfd. It becomes readable when the process exits.
@@ -91,9 +89,12 @@ impl ProcessHandle {
         Ok(ProcessHandle(pidfd))
     }
 
+    /// Sends a signal, unless the process has exited.
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
-        rustix::process::pidfd_send_signal(&self.0, signal)?;
-        Ok(())
+        match rustix::process::pidfd_send_signal(&self.0, signal) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Waits for the process to exit.
@@ -144,10 +145,11 @@ fn boot_id() -> io::Result<String> {
     Ok(id.trim().to_owned())
 }
 
-/// A host port chosen for a task. The task's process binds it, not the agent.
+/// A host port of a task. The task's process binds it, not the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BoundPort {
     pub(crate) target: u32,
+    /// In a plan, 0 selects a free port.
     pub(crate) published: u32,
     /// The protobuf enum value.
     pub(crate) protocol: i32,
@@ -220,15 +222,11 @@ impl ControlDir {
 
     /// Takes the task's lock. Returns `None` if another process holds it.
     pub(crate) fn lock(&self) -> io::Result<Option<File>> {
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(self.0.join("lock"))?;
-        match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+        let file = open_or_create(&self.0.join("lock"))?;
+        match file.try_lock() {
             Ok(()) => Ok(Some(file)),
-            Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
         }
     }
 
@@ -237,11 +235,8 @@ impl ControlDir {
     }
 
     pub(crate) fn write_shim(&self, record: &ShimRecord) -> io::Result<()> {
-        files::replace(
-            &self.0.join("shim.json"),
-            &serde_json::to_vec(record)?,
-            0o600,
-        )
+        let text = serde_json::to_vec(record)?;
+        files::replace(&self.0.join("shim.json"), &text, 0o600)
     }
 
     pub(crate) fn read_exit(&self) -> io::Result<Option<ExitRecord>> {
@@ -257,11 +252,7 @@ impl ControlDir {
     pub(crate) fn write_exit(&self, record: &ExitRecord) -> io::Result<()> {
         let mut text = serde_json::to_vec(record)?;
         text.resize(text.len().max(EXIT_BYTES), b' ');
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(self.preallocated_exit_path())?;
+        let mut file = open_or_create(&self.preallocated_exit_path())?;
         file.write_all(&text)?;
         file.sync_all()?;
         std::fs::rename(self.preallocated_exit_path(), self.0.join("exit.json"))?;
@@ -286,6 +277,12 @@ impl ControlDir {
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.0.join("log")
     }
+}
+
+/// Opens a file for writing and keeps its content.
+fn open_or_create(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).write(true).open(path)
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {

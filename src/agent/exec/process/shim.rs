@@ -215,11 +215,10 @@ impl Shim {
         if control.is_cancelled() {
             return Err(LaunchResponse::Cancelled);
         }
-        if control
+        let earlier_record = control
             .read_shim()
-            .map_err(setup_error("read the shim record"))?
-            .is_some()
-        {
+            .map_err(setup_error("read the shim record"))?;
+        if earlier_record.is_some() {
             return Err(LaunchResponse::AlreadyClaimed);
         }
         let mut record = ShimRecord {
@@ -243,19 +242,17 @@ impl Shim {
                 return Err(LaunchResponse::Failed(step, errno));
             }
         };
-        let pid = child.id() as i32;
-        record.program = ProcessId::of(pid).ok();
+        record.program = ProcessId::of(child.id() as i32).ok();
         // If this write fails, the agent merely does not learn the program's PID.
         let _ = control.write_shim(&record);
-        let program = Pid::from_child(&child);
         Ok(Shim {
             control,
             _lock: lock,
+            program: Pid::from_child(&child),
             child,
-            program,
             output_done,
             cgroups: request.cgroups,
-            stop_signal: stop_signal(request.stop_signal),
+            stop_signal: Signal::from_named_raw(request.stop_signal).unwrap_or(Signal::TERM),
             grace: request.grace,
             signals,
         })
@@ -286,12 +283,8 @@ impl Shim {
         self.signal(Signal::KILL);
         let status = self.child.wait()?;
         self.kill_descendants();
-        let drain_deadline = std::time::Instant::now() + DRAIN_TIMEOUT;
-        for _ in [LogStream::Stdout, LogStream::Stderr] {
-            let remaining = drain_deadline.saturating_duration_since(std::time::Instant::now());
-            // On timeout, give up on the output: the exit record matters more.
-            let _ = self.output_done.recv_timeout(remaining);
-        }
+        // On timeout, give up on the output: the exit record matters more.
+        let _ = self.output_done.recv_timeout(DRAIN_TIMEOUT);
         record_exit(&self.control, &ExitRecord::of(status));
         Ok(())
     }
@@ -331,10 +324,6 @@ impl Shim {
     }
 }
 
-fn stop_signal(number: i32) -> Signal {
-    Signal::from_named_raw(number).unwrap_or(Signal::TERM)
-}
-
 /// Lists the shim's child processes.
 fn children() -> Vec<Pid> {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
@@ -342,16 +331,11 @@ fn children() -> Vec<Pid> {
     };
     threads
         .flatten()
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok())
-        .flat_map(|list| {
-            list.split_whitespace()
-                .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
-                .collect::<Vec<Pid>>()
-        })
+        .flat_map(|thread| cgroup::read_pids(&thread.path().join("children")))
         .collect()
 }
 
-/// A process, and a channel with one message for each output stream that has been fully logged.
+/// A process, and a channel that disconnects once all of its output has been logged.
 type Started = (Child, mpsc::Receiver<()>);
 
 fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Error)> {
@@ -371,12 +355,6 @@ fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Er
         .split_first()
         .ok_or_else(|| program_error(io::Error::from_raw_os_error(libc::ENOENT)))?;
     let mut child = Spawn {
-        args: args.iter().map(Into::into).collect(),
-        env: request
-            .env
-            .iter()
-            .map(|(name, value)| (name.into(), value.into()))
-            .collect(),
         dir: Some(request.dir.clone()),
         stdout: Stdio::piped(),
         stderr: Stdio::piped(),
@@ -385,7 +363,7 @@ fn start_program(request: &LaunchRequest) -> Result<Started, (FailedStep, io::Er
         limits: request.limits.clone(),
         cgroups,
         die_with_parent: true,
-        ..Spawn::new(name)
+        ..Spawn::with_args_and_env(name, args, &request.env)
     }
     .start()
     .map_err(program_error)?;
@@ -428,17 +406,13 @@ fn copy_to_log(
             }
         }
         log.lock().close_stream(stream);
-        // The shim may have stopped waiting.
-        let _ = done.send(());
+        drop(done);
     });
 }
 
 /// Writes the exit record, retrying until it succeeds or the task is removed.
 fn record_exit(control: &ControlDir, record: &ExitRecord) {
-    while control.write_exit(record).is_err() {
-        if !control.0.exists() {
-            return;
-        }
+    while control.write_exit(record).is_err() && control.0.exists() {
         std::thread::sleep(EXIT_RECORD_RETRY_DELAY);
     }
 }

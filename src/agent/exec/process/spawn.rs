@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-use rustix::process::{Resource, Rlimit};
+use rustix::process::{Gid, Resource, Rlimit, Uid};
 
 /// The original `RLIMIT_NOFILE`, if it has been raised.
 static ORIGINAL_NOFILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
@@ -144,6 +144,19 @@ impl Spawn {
         }
     }
 
+    pub(crate) fn with_args_and_env(
+        program: &str,
+        args: &[String],
+        env: &[(String, String)],
+    ) -> Spawn {
+        let env = env.iter().map(|(name, value)| (name.into(), value.into()));
+        Spawn {
+            args: args.iter().map(Into::into).collect(),
+            env: env.collect(),
+            ..Spawn::new(program)
+        }
+    }
+
     /// Starts the program. An error means that it was never executed.
     pub fn start(self) -> io::Result<Child> {
         let mut command = Command::new(&self.program);
@@ -157,15 +170,17 @@ impl Spawn {
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
         }
-        let open_files = ORIGINAL_NOFILE_LIMIT.get();
-        let limits = open_files.map(|limit| Ok((Resource::Nofile, Rlimit { ..*limit })));
-        let limits = limits
-            .into_iter()
-            .chain(self.limits.iter().map(ResourceLimit::to_rlimit));
+        let mut limits = Vec::new();
+        if let Some(original) = ORIGINAL_NOFILE_LIMIT.get() {
+            limits.push((Resource::Nofile, *original));
+        }
+        for limit in &self.limits {
+            limits.push(limit.to_rlimit()?);
+        }
         let setup = ChildSetup {
             detach: self.detach,
             ids: self.ids.map(RawUserIds::from),
-            limits: limits.collect::<io::Result<_>>()?,
+            limits,
             cgroups: self.cgroups,
             parent: self.die_with_parent.then(rustix::process::getpid),
         };
@@ -181,21 +196,17 @@ impl Spawn {
 
 /// [`UserIds`] converted before the fork, because the child must not allocate.
 struct RawUserIds {
-    uid: rustix::process::Uid,
-    gid: rustix::process::Gid,
-    groups: Vec<rustix::process::Gid>,
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
 }
 
 impl From<UserIds> for RawUserIds {
     fn from(ids: UserIds) -> RawUserIds {
         RawUserIds {
-            uid: rustix::process::Uid::from_raw(ids.uid),
-            gid: rustix::process::Gid::from_raw(ids.gid),
-            groups: ids
-                .groups
-                .into_iter()
-                .map(rustix::process::Gid::from_raw)
-                .collect(),
+            uid: Uid::from_raw(ids.uid),
+            gid: Gid::from_raw(ids.gid),
+            groups: ids.groups.into_iter().map(Gid::from_raw).collect(),
         }
     }
 }
@@ -248,29 +259,16 @@ impl ChildSetup {
 }
 
 fn close_on_exec_above_stdio() -> io::Result<()> {
+    let flags = libc::CLOSE_RANGE_CLOEXEC as libc::c_int;
     // SAFETY: the call takes no pointers; it only sets flags of descriptors.
-    let result = unsafe {
-        libc::close_range(
-            3,
-            libc::c_uint::MAX,
-            libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
-        )
-    };
-    if result == 0 {
+    if unsafe { libc::close_range(3, libc::c_uint::MAX, flags) } == 0 {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    match error.raw_os_error() {
-        // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
-        Some(libc::ENOSYS | libc::EINVAL) => {
-            close_on_exec_fallback();
-            Ok(())
-        }
-        _ => Err(error),
+    if !matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EINVAL)) {
+        return Err(error);
     }
-}
-
-fn close_on_exec_fallback() {
+    // Kernels before 5.11 lack `CLOSE_RANGE_CLOEXEC`.
     let limit = rustix::process::getrlimit(Resource::Nofile).current;
     let fd_limit = libc::c_int::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(1 << 20);
     for descriptor in 3..fd_limit {
@@ -279,6 +277,7 @@ fn close_on_exec_fallback() {
             libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]

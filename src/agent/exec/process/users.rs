@@ -28,10 +28,7 @@ impl Users {
             Some((user, group)) => (user, Some(group)),
             None => (user, None),
         };
-        let entry = self
-            .passwd
-            .lines()
-            .map(|line| line.split(':').collect::<Vec<&str>>())
+        let entry = entries(&self.passwd)
             .find(|fields| fields.len() >= 4 && (fields[0] == user || fields[2] == user));
         let number = |text: &str| text.parse::<u32>().ok();
         let (uid, primary_gid, name) = match &entry {
@@ -46,7 +43,7 @@ impl Users {
         };
         let mut gids = vec![gid];
         // An explicit group replaces the user's group memberships.
-        if group.is_none() {
+        if group.is_none() && !name.is_empty() {
             gids.extend(self.groups_of(name));
         }
         for group in groups {
@@ -66,9 +63,7 @@ impl Users {
     }
 
     fn gid(&self, group: &str) -> Result<u32, String> {
-        self.group
-            .lines()
-            .map(|line| line.split(':').collect::<Vec<&str>>())
+        entries(&self.group)
             .find(|fields| fields.len() >= 3 && fields[0] == group)
             .and_then(|fields| fields[2].parse().ok())
             .or_else(|| group.parse().ok())
@@ -76,17 +71,16 @@ impl Users {
     }
 
     fn groups_of(&self, user: &str) -> Vec<u32> {
-        self.group
-            .lines()
-            .map(|line| line.split(':').collect::<Vec<&str>>())
-            .filter(|fields| {
-                fields.len() >= 4
-                    && !user.is_empty()
-                    && fields[3].split(',').any(|member| member == user)
-            })
+        entries(&self.group)
+            .filter(|fields| fields.len() >= 4 && fields[3].split(',').any(|member| member == user))
             .filter_map(|fields| fields[2].parse().ok())
             .collect()
     }
+}
+
+/// Splits each line of a file into its fields.
+fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
+    text.lines().map(|line| line.split(':').collect())
 }
 
 fn read(path: &str) -> io::Result<String> {

@@ -10,7 +10,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::cgroup;
-use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord, is_resource_exhaustion};
+use super::error::{io_error, temporary};
+use super::record::{ControlDir, ExitRecord, ProcessHandle, ShimRecord};
 use crate::agent::exec::TaskError;
 use crate::runtime::blocking;
 use crate::storage::files;
@@ -90,26 +91,6 @@ impl RootDirs {
     }
 }
 
-fn io_error(action: &'static str) -> impl Fn(io::Error) -> TaskError {
-    move |error| classify_io_error(action, &error)
-}
-
-/// Classifies an I/O error. Resource exhaustion and interruptions are temporary.
-pub(crate) fn classify_io_error(action: &str, error: &io::Error) -> TaskError {
-    let text = format!("process executor: cannot {action}: {error}");
-    match error.kind() {
-        _ if is_resource_exhaustion(error) => TaskError::Temporary(text),
-        io::ErrorKind::StorageFull
-        | io::ErrorKind::QuotaExceeded
-        | io::ErrorKind::OutOfMemory
-        | io::ErrorKind::ResourceBusy
-        | io::ErrorKind::Interrupted
-        | io::ErrorKind::WouldBlock
-        | io::ErrorKind::TimedOut => TaskError::Temporary(text),
-        _ => TaskError::Fatal(text),
-    }
-}
-
 impl Workspace {
     /// Reads the current state of the process.
     pub(crate) fn phase(&self) -> Result<Phase, TaskError> {
@@ -161,21 +142,13 @@ impl Workspace {
                     tokio::time::sleep(SHIM_START_POLL_INTERVAL).await;
                 }
                 Phase::Running(_, handle) => {
-                    handle
-                        .signal(signal)
-                        .or_else(|error| match error.raw_os_error() {
-                            Some(libc::ESRCH) => Ok(()),
-                            _ => Err(error),
-                        })
-                        .map_err(io_error("signal the shim"))?;
+                    handle.signal(signal).map_err(io_error("signal the shim"))?;
                     return self.exited().await;
                 }
                 Phase::Exited(_) | Phase::Lost(_) => return self.exited().await,
             }
         }
-        Err(TaskError::temporary(
-            "process executor: timed out waiting for the task to start",
-        ))
+        Err(temporary("timed out waiting for the task to start"))
     }
 
     /// Prevents any future start. Returns false if a shim is already starting the task.
@@ -260,15 +233,9 @@ mod tests {
     #[test]
     fn full_disk_is_temporary_and_permission_error_fatal() {
         let full = io::Error::from_raw_os_error(libc::ENOSPC);
-        assert!(matches!(
-            classify_io_error("x", &full),
-            TaskError::Temporary(_)
-        ));
+        assert!(matches!(io_error("x")(full), TaskError::Temporary(_)));
         let denied = io::Error::from_raw_os_error(libc::EACCES);
-        assert!(matches!(
-            classify_io_error("x", &denied),
-            TaskError::Fatal(_)
-        ));
+        assert!(matches!(io_error("x")(denied), TaskError::Fatal(_)));
     }
 
     #[tokio::test]

@@ -1,8 +1,7 @@
 //! The controller of a simulated task.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::container_id;
@@ -14,7 +13,7 @@ pub(crate) struct SimController {
     task_id: String,
     timeline: Timeline,
     /// The time of the first `wait`. Not persisted, so an agent restart resets the run time.
-    started: Mutex<Option<Instant>>,
+    started: OnceLock<Instant>,
 }
 
 impl SimController {
@@ -22,7 +21,7 @@ impl SimController {
         SimController {
             task_id: task_id.to_owned(),
             timeline: plan.timeline(task_id),
-            started: Mutex::new(None),
+            started: OnceLock::new(),
         }
     }
 }
@@ -60,7 +59,7 @@ impl Controller for SimController {
     }
 
     async fn wait(&self) -> Result<(), TaskError> {
-        let started = *self.started.lock().get_or_insert_with(Instant::now);
+        let started = *self.started.get_or_init(Instant::now);
         match self.timeline.run {
             Some(run) => tokio::time::sleep_until(started + run).await,
             None => std::future::pending().await,

@@ -75,35 +75,6 @@ impl SimExecutor {
     pub(crate) fn change_description(&self) {
         self.reconnects.fetch_add(1, Ordering::Relaxed);
     }
-
-    fn description(&self) -> NodeDescription {
-        let reconnects = self.reconnects.load(Ordering::Relaxed);
-        let plugins = PLUGINS.iter().map(|(kind, name)| PluginDescription {
-            r#type: (*kind).to_owned(),
-            name: (*name).to_owned(),
-        });
-        NodeDescription {
-            hostname: "sim".to_owned(),
-            platform: Some(Platform {
-                architecture: std::env::consts::ARCH.to_owned(),
-                os: "linux".to_owned(),
-            }),
-            resources: Some(Resources {
-                nano_cpus: i64::from(self.capacity.cpus) * 1_000_000_000,
-                memory_bytes: self.capacity.memory_bytes,
-                generic: Vec::new(),
-            }),
-            engine: Some(EngineDescription {
-                engine_version: host::engine_version(),
-                labels: (reconnects > 0)
-                    .then(|| (RECONNECTS_LABEL.to_owned(), reconnects.to_string()))
-                    .into_iter()
-                    .collect(),
-                plugins: plugins.collect(),
-            }),
-            ..Default::default()
-        }
-    }
 }
 
 /// Applies a task's `sim.*` labels to the node's plan.
@@ -124,7 +95,32 @@ pub(crate) fn container_id(task_id: &str) -> String {
 #[tonic::async_trait]
 impl Executor for SimExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecutorError> {
-        Ok(self.description())
+        let reconnects = self.reconnects.load(Ordering::Relaxed);
+        let plugins = PLUGINS.iter().map(|(kind, name)| PluginDescription {
+            r#type: (*kind).to_owned(),
+            name: (*name).to_owned(),
+        });
+        Ok(NodeDescription {
+            hostname: "sim".to_owned(),
+            platform: Some(Platform {
+                architecture: std::env::consts::ARCH.to_owned(),
+                os: "linux".to_owned(),
+            }),
+            resources: Some(Resources {
+                nano_cpus: i64::from(self.capacity.cpus) * 1_000_000_000,
+                memory_bytes: self.capacity.memory_bytes,
+                generic: Vec::new(),
+            }),
+            engine: Some(EngineDescription {
+                engine_version: host::engine_version(),
+                labels: (reconnects > 0)
+                    .then(|| (RECONNECTS_LABEL.to_owned(), reconnects.to_string()))
+                    .into_iter()
+                    .collect(),
+                plugins: plugins.collect(),
+            }),
+            ..Default::default()
+        })
     }
 
     async fn controller(&self, task: Arc<Task>) -> Result<Arc<dyn Controller>, TaskError> {

@@ -38,6 +38,12 @@ pub enum DurationDistribution {
     Exponential(Duration),
 }
 
+impl Default for DurationDistribution {
+    fn default() -> DurationDistribution {
+        DurationDistribution::Fixed(Duration::ZERO)
+    }
+}
+
 impl FromStr for DurationDistribution {
     type Err = ();
 
@@ -78,7 +84,7 @@ impl DurationDistribution {
 }
 
 /// The behavior of simulated tasks. By default they start instantly and run until stopped.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     pub prepare: DurationDistribution,
     pub start: DurationDistribution,
@@ -95,23 +101,6 @@ pub struct Plan {
     pub fail_run: f64,
     /// Seed that is combined with the task ID.
     pub seed: u64,
-}
-
-impl Default for Plan {
-    fn default() -> Plan {
-        let instant = DurationDistribution::Fixed(Duration::ZERO);
-        Plan {
-            prepare: instant,
-            start: instant,
-            run: None,
-            stop: instant,
-            exit: 0,
-            fail_prepare: 0.0,
-            fail_start: 0.0,
-            fail_run: 0.0,
-            seed: 0,
-        }
-    }
 }
 
 impl Plan {

@@ -206,11 +206,7 @@ fn open_source(arguments: &Arguments) -> anyhow::Result<Source> {
 }
 
 fn check_certificate(roots: &[u8], certificate: &[u8]) -> anyhow::Result<()> {
-    RootCa::from_roots(roots, time::system_now())?.verify(
-        certificate,
-        time::system_now(),
-        false,
-    )?;
+    RootCa::from_roots(roots, time::system_now())?.verify(certificate, time::system_now())?;
     Ok(())
 }
 

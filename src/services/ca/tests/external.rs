@@ -151,7 +151,7 @@ async fn root_rotates_to_external_ca() {
     let (node_id, _) = fixture.join(WORKER_TOKEN).await;
     assert_eq!(external.requests().len(), 1);
     let chain = fixture.node(&node_id).certificate.clone().unwrap();
-    new_root.verify(&chain.certificate, now, false).unwrap();
+    new_root.verify(&chain.certificate, now).unwrap();
     assert_eq!(X509::parse_bundle(&chain.certificate).unwrap().len(), 2);
 }
 

@@ -282,15 +282,13 @@ struct FailsSecondDial {
 }
 
 impl join::Managers for FailsSecondDial {
-    fn pick(&self, _remote_only: bool) -> Option<Address> {
+    fn pick(&self, _scope: join::Scope) -> Option<Address> {
         if self.dials.fetch_add(1, Ordering::Relaxed) != 1 {
             return Some(self.address.clone());
         }
         self.failed.notify_one();
         Some(Address::Unix("/nobody/listens/here".into()))
     }
-
-    fn observe(&self, _address: &Address, _success: bool) {}
 }
 
 #[tokio::test]

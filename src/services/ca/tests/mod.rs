@@ -189,12 +189,8 @@ impl CaFixture {
         let record = response.certificate.unwrap();
         assert_eq!(record.csr, csr);
         let now = Clock::system().now();
-        let verified = self
-            .cluster
-            .root
-            .verify(&record.certificate, now, false)
-            .unwrap();
-        verified.leaf().unwrap().clone()
+        let verified = self.cluster.root.verify(&record.certificate, now).unwrap();
+        verified.leaf().clone()
     }
 
     fn node(&self, node_id: &str) -> Arc<Node> {

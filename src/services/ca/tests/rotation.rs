@@ -344,7 +344,7 @@ impl JoinedNode {
         let now = SystemTime::now();
         for root in roots {
             let root = RootCa::from_roots(root, now).unwrap();
-            root.verify(&self.chain(), now, false).unwrap();
+            root.verify(&self.chain(), now).unwrap();
         }
     }
 
@@ -468,7 +468,7 @@ async fn nodes_that_miss_end_of_rotation_keep_access() {
     manager.renew(&remote).await.unwrap();
     let old_root = RootCa::from_roots(&old.ca_cert, SystemTime::now()).unwrap();
     old_root
-        .verify(&manager.chain(), SystemTime::now(), false)
+        .verify(&manager.chain(), SystemTime::now())
         .unwrap();
     stop.cancel();
 

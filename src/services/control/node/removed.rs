@@ -334,7 +334,7 @@ fn check_certificate(node: &Node, cluster: &Cluster, clock: &Clock) -> ControlRe
         return Ok(());
     }
     let pem = node.certificate().certificate.as_slice();
-    let verified = load_root_ca(cluster)?.verify(pem, clock.now(), false);
+    let verified = load_root_ca(cluster)?.verify(pem, clock.now());
     verified.map(drop).map_err(|error| {
         ControlError::FailedPrecondition(format!(
             "cannot restore node {}: its certificate is invalid ({error}); join it again \

@@ -6,7 +6,7 @@ use super::clusters::{get, update};
 use super::*;
 use crate::api::roles::Role;
 use crate::identity::keys::ca_key::Protection;
-use crate::identity::pki::cert::Certificate as X509;
+use crate::identity::pki::cert::{Certificate as X509, Expiry};
 use crate::identity::pki::pem::normalize_bundle;
 use crate::identity::pki::root_ca::RootCa as LoadedRootCa;
 use crate::identity::testutil::authority::{Behavior, TestAuthority};
@@ -293,7 +293,7 @@ async fn rotation_encrypts_the_new_key_with_the_passphrase() {
     let dir = tempfile::tempdir().unwrap();
     let key_file = Arc::new(KeyFile::new(dir.path(), Kek::default()));
     let (root, clock) = (env.authority.root.clone(), Clock::system());
-    let security = SecurityConfig::new(dir.path(), key_file, root, &issued, clock, false);
+    let security = SecurityConfig::new(key_file, root, &issued, clock, Expiry::Enforce);
     let security = Arc::new(security.unwrap().with_ca_passphrases(passphrases.clone()));
     let options = ControlOptions::default();
     env.control = ControlService::new(env.store.store(), security, env.group.clone(), options);

@@ -111,7 +111,7 @@ async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 
 fn shell(script: &str) -> ContainerSpec {
     ContainerSpec {
-        image: HOST_IMAGE.to_owned(),
+        image: super::plan::HOST_IMAGE.to_owned(),
         command: ["/bin/sh", "-c", script].map(str::to_owned).to_vec(),
         ..Default::default()
     }
