@@ -24,7 +24,7 @@ use crate::services::admin::diagnostics::Diagnostics;
 use crate::services::admin::{AdminParts, AdminService};
 use crate::services::allocator::Allocator;
 use crate::services::ca::CaService;
-use crate::services::ca::rotation::RootRotation;
+use crate::services::ca::rotation::root_rotation;
 use crate::services::control::{
     self, ControlOptions, ControlService, MembershipView, NodeGc, OrphanSweep, ReadFrom,
 };
@@ -36,16 +36,17 @@ use crate::services::keys::dek_rotation::DekRotator;
 use crate::services::keys::network::KeyManager;
 use crate::services::keys::root_key::RootKeyService;
 use crate::services::leader::LeaderService;
-use crate::services::leader::role_manager::{GroupControl, RoleManager};
+use crate::services::leader::reconcile::control_loop;
+use crate::services::leader::role_manager::{GroupControl, role_manager};
 use crate::services::logbroker::LogServices;
 use crate::services::migration::MigrationService;
 use crate::services::monitor::{Collector, FactSources};
-use crate::services::orchestrator::enforcer::ConstraintEnforcer;
+use crate::services::orchestrator::enforcer::Enforcer;
 use crate::services::orchestrator::global::GlobalOrchestrator;
 use crate::services::orchestrator::jobs::JobOrchestrator;
-use crate::services::orchestrator::reaper::TaskReaper;
+use crate::services::orchestrator::reaper::Reaper;
 use crate::services::orchestrator::replicated::ReplicatedOrchestrator;
-use crate::services::scheduler::Scheduler;
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::server::MESSAGE_BYTES_MAX;
 use crate::services::server::health::{HealthService, Liveness};
 use crate::services::server::proxy::{Group, LeaderLookup};
@@ -69,10 +70,9 @@ pub struct Services {
     migration: MigrationService,
     node_id: String,
     member: Handle,
-    role_manager: Arc<RoleManager>,
-    root_rotation: Arc<RootRotation>,
+    root_rotation: Arc<dyn LeaderService>,
     root_key: RootKeyService,
-    scheduler: Scheduler,
+    scheduler: SchedulerView,
     explainer: Explainer,
 }
 
@@ -99,7 +99,7 @@ impl Services {
         let credentials = config.security.current();
         let members = Arc::new(RaftMembers(member.clone()));
         let root_key = RootKeyService::new(store.clone(), config.security.clone());
-        let scheduler = Scheduler::default();
+        let scheduler = SchedulerView::default();
         let allocator = Allocator::default();
         let peers = RaftPeers {
             member: member.clone(),
@@ -165,10 +165,9 @@ impl Services {
             .with_node_check(node_exists(store)),
             node_id: credentials.node_id().to_owned(),
             member: member.clone(),
-            role_manager: Arc::new(RoleManager::new(Arc::new(RaftMembers(member.clone())))),
-            root_rotation: Arc::new(RootRotation(config.security.clone())),
+            root_rotation: root_rotation(config.security.clock().clone()),
             root_key,
-            explainer: Explainer::new(store.clone(), scheduler.shared_view()),
+            explainer: Explainer::new(store.clone(), scheduler.clone()),
             scheduler,
         }
     }
@@ -176,21 +175,22 @@ impl Services {
     /// Returns the leader services in start order. They stop in reverse. The dispatcher is last,
     /// because it must not serve before the others have restored their state.
     pub fn leader_services(&self) -> Vec<Arc<dyn LeaderService>> {
+        let scheduler = self.scheduler.clone();
         vec![
             Arc::new(self.migration.clone()),
             Arc::new(KeyManager),
             Arc::new(self.ca.clone()),
             self.root_rotation.clone(),
-            Arc::new(self.allocator.clone()),
-            Arc::new(self.scheduler.clone()),
+            self.allocator.leader_service(),
+            control_loop(move |_| SchedulerLoop::with_view(scheduler.clone())),
             Arc::new(OrphanSweep),
             Arc::new(NodeGc(Arc::new(RaftMembers(self.member.clone())))),
-            Arc::new(ConstraintEnforcer::default()),
-            Arc::new(TaskReaper::default()),
-            Arc::new(ReplicatedOrchestrator::default()),
-            Arc::new(JobOrchestrator::default()),
-            Arc::new(GlobalOrchestrator::default()),
-            self.role_manager.clone(),
+            control_loop(|term| Enforcer::new(&term.node_id)),
+            control_loop(|_| Reaper::default()),
+            control_loop(|_| ReplicatedOrchestrator::default()),
+            control_loop(|_| JobOrchestrator::default()),
+            control_loop(|_| GlobalOrchestrator::default()),
+            role_manager(Arc::new(RaftMembers(self.member.clone()))),
             Arc::new(self.consistency.clone()),
             Arc::new(self.logs.clone()),
             Arc::new(self.dispatcher.clone()),

@@ -11,7 +11,7 @@ use crate::api::types::{
 use crate::services::explain::Explainer;
 use crate::services::leader::reconcile::{Now, Reconciler as _};
 use crate::services::orchestrator::task::{IdSource, TaskFactory};
-use crate::services::scheduler::{Scheduler, SchedulerLoop};
+use crate::services::scheduler::{SchedulerLoop, SchedulerView};
 use crate::services::testutil::objects;
 use crate::storage::testutil::TestStore;
 use prost::Message as _;
@@ -85,12 +85,12 @@ impl Fixture {
                 .try_for_each(|task| tx.create(task).map(drop))
         });
         created.await.unwrap();
-        let scheduler = Scheduler::default();
-        let mut scheduling = SchedulerLoop::with_view(scheduler.shared_view());
+        let scheduler = SchedulerView::default();
+        let mut scheduling = SchedulerLoop::with_view(scheduler.clone());
         let loaded = store.view(|view| scheduling.load(view, Now::system()));
         loaded.unwrap();
         Fixture {
-            explainer: Explainer::new(store.store(), scheduler.shared_view()),
+            explainer: Explainer::new(store.store(), scheduler.clone()),
             store,
             _scheduling: scheduling,
         }

@@ -88,12 +88,8 @@ impl Comparison {
                 MemberState::Unknown(_) => {}
             }
         }
-        if counts.len() + usize::from(corrupt) < 2 {
-            return if corrupt {
-                Comparison::NoMajority
-            } else {
-                Comparison::Same
-            };
+        if counts.len() < 2 && !corrupt {
+            return Comparison::Same;
         }
         let most_common = counts.into_iter().max_by_key(|(_, count)| *count);
         match most_common {
@@ -138,11 +134,11 @@ impl ConsistencyCheck {
         self.report.borrow().clone()
     }
 
-    /// Runs one check. Returns whether this manager keeps leadership, not whether the states agree.
-    async fn compare(&self, store: &Store) -> Result<bool, String> {
+    /// Runs one check. Returns the delay until the next one.
+    async fn compare(&self, store: &Store) -> Result<Duration, String> {
         let members = self.peers.members().unwrap_or_default();
         if members.len() < 2 {
-            return Ok(true);
+            return Ok(INTERVAL);
         }
         let before = store.applied();
         store
@@ -170,32 +166,24 @@ impl ConsistencyCheck {
             member.raft_id == self.peers.raft_id() && comparison.contradicts(state)
         });
         if !has_diverged {
-            return Ok(true);
+            return Ok(INTERVAL);
         }
         tracing::error!("leader state differs from the majority; transferring leadership");
         match self.peers.transfer_leadership().await {
-            Ok(()) => Ok(false),
+            Ok(()) => Ok(INITIAL_DELAY),
             Err(error) => Err(format!("cannot transfer leadership: {error}")),
         }
     }
 
-    async fn run_periodically(self, term: Term) {
+    async fn run_periodically(&self, store: &Store) {
         let mut delay = INITIAL_DELAY;
-        let cancel = term.cancel.clone();
-        let checks = async {
-            loop {
-                tokio::time::sleep(delay).await;
-                delay = match self.compare(&term.store).await {
-                    Ok(true) => INTERVAL,
-                    Ok(false) => INITIAL_DELAY,
-                    Err(error) => {
-                        tracing::warn!(error, "consistency check failed");
-                        INITIAL_DELAY
-                    }
-                };
-            }
-        };
-        cancel.run_until_cancelled(checks).await;
+        loop {
+            tokio::time::sleep(delay).await;
+            delay = self.compare(store).await.unwrap_or_else(|error| {
+                tracing::warn!(error, "consistency check failed");
+                INITIAL_DELAY
+            });
+        }
     }
 }
 
@@ -208,7 +196,8 @@ impl LeaderService for ConsistencyCheck {
         let check = self.clone();
         Box::pin(async move {
             ready.loaded();
-            check.run_periodically(term).await;
+            let checks = check.run_periodically(&term.store);
+            term.cancel.run_until_cancelled(checks).await;
             Ok(())
         })
     }
@@ -446,7 +435,9 @@ mod tests {
                 Arc::new(FakePeers(self.clone())),
                 self.replicas[0].local_hashes.clone(),
             );
-            let still_leader = check.compare(&self.replicas[0].store).await.unwrap();
+            let delay = check.compare(&self.replicas[0].store).await.unwrap();
+            // Only a leadership transfer shortens the delay.
+            let still_leader = delay == INTERVAL;
             (still_leader, check.report().unwrap())
         }
 

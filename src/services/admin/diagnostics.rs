@@ -82,9 +82,9 @@ impl Group for Diagnostics {
             .collect();
         if let Some(other) = other_side.first() {
             warnings.push(format!(
-                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at {}. To \
-                 discard this side, restart its managers with --rejoin --join-addr {other}; to \
-                 discard the other side, restart those with --rejoin --join-addr {}",
+                "{SPLIT_BRAIN_PREFIX}: a forced recovery left a separate copy of this cluster at \
+                 {}. To discard this side, restart its managers with --rejoin --join-addr {other}; \
+                 to discard the other side, restart those with --rejoin --join-addr {}",
                 other_side.join(", "),
                 self.directory.hello().addr
             ));

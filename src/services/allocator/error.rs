@@ -40,7 +40,8 @@ pub enum AllocError {
     #[error("network {network}: 0 of {capacity} addresses free")]
     AddressesExhausted { network: String, capacity: u128 },
     #[error(
-        "network {network}: 0 of {capacity} addresses free (and {reserved_for_nodes} reserved for nodes that may attach)"
+        "network {network}: 0 of {capacity} addresses free (and {reserved_for_nodes} reserved for \
+         nodes that may attach)"
     )]
     AddressesReservedForNodes {
         network: String,

@@ -65,21 +65,17 @@ fn address_claims(attachments: &[NetworkAttachment], holder: Holder) -> Vec<Clai
 
 fn service_claims(service: &Service) -> Vec<Claim> {
     let mut claims = Vec::new();
-    if let Some(spec) = service.spec().endpoint.as_ref() {
-        let ports = spec.ports.iter().map(published_port);
-        claims.extend(ports.map(|port| Claim::Port { port, owner: None }));
+    let requested = service.spec().endpoint().ports.iter().map(published_port);
+    claims.extend(requested.map(|port| Claim::Port { port, owner: None }));
+    let endpoint = service.endpoint();
+    for port in endpoint.ports.iter().filter(|port| is_ingress_port(port)) {
+        claims.push(Claim::Port {
+            port: published_port(port),
+            owner: service.name().map(String::from),
+        });
     }
-    if let Some(endpoint) = &service.endpoint {
-        for port in endpoint.ports.iter().filter(|port| is_ingress_port(port)) {
-            let owner = service.name().map(String::from);
-            claims.push(Claim::Port {
-                port: published_port(port),
-                owner,
-            });
-        }
-        for vip in &endpoint.virtual_ips {
-            claims.extend(address_claim(&vip.network_id, &vip.addr, Holder::Service));
-        }
+    for vip in &endpoint.virtual_ips {
+        claims.extend(address_claim(&vip.network_id, &vip.addr, Holder::Service));
     }
     claims
 }
@@ -118,7 +114,7 @@ pub(super) struct Ledger {
     /// Removed networks that nodes may still have, with the time of removal.
     retired: HashMap<String, (Ipam, Instant)>,
     ingress_id: Option<String>,
-    ports: Ports,
+    pub ports: Ports,
     /// Number of tasks by node ID and overlay network ID.
     node_networks: HashMap<String, BTreeMap<String, usize>>,
 }
@@ -139,10 +135,6 @@ impl Ledger {
 
     pub fn ipam_mut(&mut self, network_id: &str) -> Option<&mut Ipam> {
         self.networks.get_mut(network_id)
-    }
-
-    pub fn ports_mut(&mut self) -> &mut Ports {
-        &mut self.ports
     }
 
     pub fn ingress_id(&self) -> Option<&str> {

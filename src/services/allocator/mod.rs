@@ -31,8 +31,6 @@ mod update;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::error;
@@ -45,11 +43,9 @@ pub(crate) use self::networks::{AddressSpace, validate_ipam_config};
 use self::state::State;
 use self::update::{ApplyOutcome, Update};
 use crate::api::admin::NetworkStatus;
-use crate::services::leader::reconcile::{Now, Reconciler, drive, read, update_in_batches};
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::LeaderService;
+use crate::services::leader::reconcile::{Now, Reconciler, control_loop, read, update_in_batches};
 use crate::storage::{Change, EventBatch, Interest, ReadTx, Store, StoreError, Table};
-
-const NAME: &str = "allocator";
 
 /// Time from a change of the ledger to the next audit, which rebuilds the ledger from the store and
 /// compares the two. An idle cluster is not audited.
@@ -58,7 +54,7 @@ const AUDIT_DELAY: Duration = Duration::from_secs(600);
 /// Maximum number of changes to buffer during an audit. If more arrive, the audit is abandoned.
 const AUDIT_BACKLOG_MAX: usize = 20_000;
 
-/// The allocator's leader service, and a handle for querying it. Cheap to clone.
+/// A handle for running and querying the allocator. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Allocator {
     /// The state of the current leadership term, if this manager leads.
@@ -71,17 +67,14 @@ impl Allocator {
         let state = self.state.lock().upgrade()?;
         Some(state.lock().network_status(id))
     }
-}
 
-impl LeaderService for Allocator {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = AllocatorLoop::default();
-        *self.state.lock() = Arc::downgrade(&reconciler.state);
-        drive(term, ready, reconciler).boxed()
+    pub(crate) fn leader_service(&self) -> Arc<dyn LeaderService> {
+        let state = self.state.clone();
+        control_loop(move |_| {
+            let reconciler = AllocatorLoop::default();
+            *state.lock() = Arc::downgrade(&reconciler.state);
+            reconciler
+        })
     }
 }
 
@@ -121,10 +114,7 @@ pub struct PassResult {
 impl Reconciler for AllocatorLoop {
     type Work = Pass;
     type Outcome = PassResult;
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
+    const NAME: &'static str = "allocator";
 
     fn interests(&self) -> Vec<Interest> {
         [Table::Network, Table::Node, Table::Service, Table::Task]
@@ -166,8 +156,45 @@ impl Reconciler for AllocatorLoop {
         Some(Pass(work?, now))
     }
 
-    fn perform(store: Store, pass: Pass) -> BoxFuture<'static, Result<PassResult, StoreError>> {
-        perform(store, pass).boxed()
+    async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, StoreError> {
+        let mut result = PassResult::default();
+        match work {
+            Work::Write(updates, deletions) => {
+                let write = |updates: Vec<Update>| {
+                    update_in_batches(&store, updates, "store an allocation", move |tx, update| {
+                        update.apply(tx, now.wall)
+                    })
+                };
+                let applied = write(updates).await?;
+                // `None` means that the store rejected the update, which it does only if the object
+                // outgrows a log entry. A retry would be futile, so report it in the task's status.
+                let mut errors = Vec::new();
+                for outcome in &applied {
+                    if let (Update::Task { id, .. }, None) = outcome {
+                        errors.push(Update::TaskError {
+                            id: id.clone(),
+                            error: "task is too large to store; attach fewer networks".to_owned(),
+                        });
+                    }
+                }
+                write(errors).await?;
+                result.has_stale_updates = applied
+                    .iter()
+                    .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
+                update_in_batches(&store, deletions, "delete a marked object", |tx, object| {
+                    object.delete_if_unused(tx)
+                })
+                .await?;
+            }
+            Work::Barrier => store.update(|_| Ok::<_, StoreError>(())).await?,
+            Work::Audit => {
+                let rebuilt = read(&store, move |view| {
+                    Ok((State::load(view, now.instant)?, view.applied()))
+                });
+                result.rebuilt = Some(rebuilt.await?);
+            }
+        }
+        Ok(result)
     }
 
     fn settle(&mut self, result: PassResult, now: Now) {
@@ -226,45 +253,4 @@ impl AllocatorLoop {
             *state = rebuilt;
         }
     }
-}
-
-async fn perform(store: Store, Pass(work, now): Pass) -> Result<PassResult, StoreError> {
-    let mut result = PassResult::default();
-    match work {
-        Work::Write(updates, deletions) => {
-            let write = |updates: Vec<Update>| {
-                update_in_batches(&store, updates, "store an allocation", move |tx, update| {
-                    update.apply(tx, now.wall)
-                })
-            };
-            let applied = write(updates).await?;
-            // `None` means that the store rejected the update, which it does only if the object
-            // outgrows a log entry. A retry would be futile, so report that in the task's status.
-            let mut errors = Vec::new();
-            for outcome in &applied {
-                if let (Update::Task { id, .. }, None) = outcome {
-                    errors.push(Update::TaskError {
-                        id: id.clone(),
-                        error: "task is too large to store; attach fewer networks".to_owned(),
-                    });
-                }
-            }
-            write(errors).await?;
-            result.has_stale_updates = applied
-                .iter()
-                .any(|(_, applied)| *applied != Some(ApplyOutcome::Done));
-            update_in_batches(&store, deletions, "delete a marked object", |tx, object| {
-                object.delete_if_unused(tx)
-            })
-            .await?;
-        }
-        Work::Barrier => store.update(|_| Ok::<_, StoreError>(())).await?,
-        Work::Audit => {
-            let rebuilt = read(&store, move |view| {
-                Ok((State::load(view, now.instant)?, view.applied()))
-            });
-            result.rebuilt = Some(rebuilt.await?);
-        }
-    }
-    Ok(result)
 }

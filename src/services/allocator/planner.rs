@@ -41,32 +41,15 @@ pub(super) struct UnallocatedNetwork {
 }
 
 /// A planner for one object. Chosen addresses and ports enter the ledger as tentative claims, so
-/// that none is chosen twice. The caller must remove those claims (see `into_claims`) afterwards.
+/// that none is chosen twice. The caller must remove those claims afterwards.
 pub(super) struct Planner<'a> {
-    ledger: &'a mut Ledger,
-    unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
-    node_count: usize,
-    tentative: Vec<Claim>,
+    pub ledger: &'a mut Ledger,
+    pub unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
+    pub node_count: usize,
+    pub tentative: &'a mut Vec<Claim>,
 }
 
-impl<'a> Planner<'a> {
-    pub fn new(
-        ledger: &'a mut Ledger,
-        unallocated: &'a BTreeMap<String, UnallocatedNetwork>,
-        node_count: usize,
-    ) -> Planner<'a> {
-        Planner {
-            ledger,
-            unallocated,
-            node_count,
-            tentative: Vec::new(),
-        }
-    }
-
-    pub fn into_claims(self) -> Vec<Claim> {
-        self.tentative
-    }
-
+impl Planner<'_> {
     /// Returns the service's endpoint. Ports and VIPs that are still needed do not change.
     pub fn endpoint(&mut self, service: &ServiceInput) -> Result<Endpoint, Blocked> {
         Ok(Endpoint {
@@ -130,11 +113,11 @@ impl<'a> Planner<'a> {
         let mut ports = ports::reuse_dynamic_ports(spec, current);
         for config in ports.iter_mut().filter(|port| is_ingress_port(port)) {
             if config.published_port == 0 {
-                config.published_port = self.ledger.ports_mut().next_free(config.protocol())?;
+                config.published_port = self.ledger.ports.next_free(config.protocol())?;
             }
             let port = published_port(config);
             if !owned.remove(&port) {
-                self.ledger.ports_mut().check_free(port)?;
+                self.ledger.ports.check_free(port)?;
                 self.claim(Claim::Port {
                     port,
                     owner: Some(service.name.clone()),

@@ -202,13 +202,11 @@ impl State {
                 self.on_network_allocated_or_removed(network);
             }
             AnyObject::Network(network) => {
-                self.unallocated.insert(
-                    id(),
-                    UnallocatedNetwork {
-                        network: network.clone(),
-                        error: None,
-                    },
-                );
+                let entry = UnallocatedNetwork {
+                    network: network.clone(),
+                    error: None,
+                };
+                self.unallocated.insert(id(), entry);
                 self.queue.push(Key::Network(id()));
             }
             AnyObject::Node(node) => {
@@ -300,11 +298,8 @@ impl State {
                 _ => return None,
             };
             // If the network is gone, wake all waiters so that they report it as missing.
-            Some((
-                wait,
-                free.and_then(|free| free.try_into().ok())
-                    .unwrap_or(usize::MAX),
-            ))
+            let count = free.and_then(|free| free.try_into().ok());
+            Some((wait, count.unwrap_or(usize::MAX)))
         });
         counts.filter(|(_, count)| *count > 0)
     }
@@ -449,13 +444,17 @@ impl State {
         &mut self,
         allocate: impl FnOnce(&mut Planner<'_>) -> Result<T, Blocked>,
     ) -> Result<T, Blocked> {
-        let mut planner = Planner::new(&mut self.ledger, &self.unallocated, self.nodes.len());
-        let result = allocate(&mut planner);
-        let claims = planner.into_claims();
-        if result.is_ok() {
-            self.tentative_claims.extend(claims);
-        } else {
-            claims.iter().for_each(|claim| self.ledger.remove(claim));
+        let earlier_claims = self.tentative_claims.len();
+        let result = allocate(&mut Planner {
+            ledger: &mut self.ledger,
+            unallocated: &self.unallocated,
+            node_count: self.nodes.len(),
+            tentative: &mut self.tentative_claims,
+        });
+        if result.is_err() {
+            for claim in self.tentative_claims.drain(earlier_claims..) {
+                self.ledger.remove(&claim);
+            }
         }
         result
     }

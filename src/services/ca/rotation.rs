@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::signer::{desired_root, without_tokens};
@@ -22,9 +21,9 @@ use crate::api::types::issuance_status::State;
 use crate::api::types::{Cluster, JoinTokens, Node, RootCa as StoredRoot};
 use crate::identity::pki::cert::Certificate;
 use crate::identity::pki::cert::{Digest, sha256};
-use crate::identity::{Clock, JoinToken, RootCa, SecurityConfig};
-use crate::services::leader::reconcile::{Now, Reconciler, drive, update_in_batches};
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::identity::{Clock, JoinToken, RootCa};
+use crate::services::leader::LeaderService;
+use crate::services::leader::reconcile::{Now, Reconciler, control_loop, update_in_batches};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
@@ -38,22 +37,11 @@ const EXPIRY_WARNING_SECS: i64 = 90 * DAY_SECS;
 const DAY_SECS: i64 = 24 * 3600;
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(DAY_SECS as u64);
 
-/// The leader service that drives root rotations.
-pub struct RootRotation(pub Arc<SecurityConfig>);
-
-impl LeaderService for RootRotation {
-    fn name(&self) -> &'static str {
-        "root-rotation"
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = RotationLoop::new(
-            term.cluster_id.clone(),
-            self.0.clock().clone(),
-            BATCH_INTERVAL,
-        );
-        Box::pin(drive(term, ready, reconciler))
-    }
+/// Returns the leader service that drives root rotations.
+pub(crate) fn root_rotation(clock: Clock) -> Arc<dyn LeaderService> {
+    control_loop(move |term| {
+        RotationLoop::new(term.cluster_id.clone(), clock.clone(), BATCH_INTERVAL)
+    })
 }
 
 /// A certificate issuer, identified by a digest of its raw subject and public key.
@@ -220,11 +208,8 @@ impl RotationLoop {
 impl Reconciler for RotationLoop {
     type Work = Work;
     type Outcome = ();
+    const NAME: &'static str = "root-rotation";
     const WAITS_ON_NETWORK: bool = true;
-
-    fn name(&self) -> &'static str {
-        "root-rotation"
-    }
 
     fn interests(&self) -> Vec<Interest> {
         vec![
@@ -286,20 +271,16 @@ impl Reconciler for RotationLoop {
         (!batch.is_empty()).then_some(Work::Renew(batch))
     }
 
-    fn perform(store: Store, work: Work) -> BoxFuture<'static, Result<(), StoreError>> {
-        Box::pin(async move {
-            match work {
-                Work::Renew(nodes) => request_renewals(store, nodes).await,
-                Work::Finish {
-                    cluster_id,
-                    root,
-                    clock,
-                } => finish(store, cluster_id, *root, clock).await,
-            }
-        })
+    async fn perform(store: Store, work: Work) -> Result<(), StoreError> {
+        match work {
+            Work::Renew(nodes) => request_renewals(store, nodes).await,
+            Work::Finish {
+                cluster_id,
+                root,
+                clock,
+            } => finish(store, cluster_id, *root, clock).await,
+        }
     }
-
-    fn settle(&mut self, _outcome: (), _now: Now) {}
 }
 
 fn earliest_expiry(roots: &[u8]) -> Option<i64> {

@@ -10,7 +10,6 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
@@ -147,11 +146,8 @@ impl SigningLoop {
 impl Reconciler for SigningLoop {
     type Work = Work;
     type Outcome = Postponed;
+    const NAME: &'static str = NAME;
     const WAITS_ON_NETWORK: bool = true;
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
 
     fn interests(&self) -> Vec<Interest> {
         vec![
@@ -224,8 +220,8 @@ impl Reconciler for SigningLoop {
         })
     }
 
-    fn perform(store: Store, work: Work) -> BoxFuture<'static, Result<Postponed, StoreError>> {
-        Box::pin(sign_all(store, work))
+    async fn perform(store: Store, work: Work) -> Result<Postponed, StoreError> {
+        sign_all(store, work).await
     }
 
     fn settle(&mut self, outcome: Postponed, now: Now) {

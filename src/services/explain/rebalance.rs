@@ -263,10 +263,7 @@ fn services(context: &ExplainContext<'_>, ids: &[String]) -> ControlResult<Vec<A
         all.retain(|service| task::is_replicated(service));
         return Ok(all);
     }
-    let find = |id: &String| {
-        let service = context.view.get::<Service>(id)?;
-        service.ok_or_else(|| ControlError::not_found("service", id))
-    };
+    let find = |id: &String| fetch(context.view, "service", id).map(Arc::new);
     BTreeSet::from_iter(ids).into_iter().map(find).collect()
 }
 
@@ -326,8 +323,7 @@ fn collect_movable(
 /// satisfy it.
 fn with_current_placement(task: &Task, service: &Service) -> Task {
     let mut task = task.clone();
-    let spec = service.spec().task.as_ref();
-    task.spec.get_or_insert_default().placement = spec.and_then(|spec| spec.placement.clone());
+    task.spec.get_or_insert_default().placement = service.spec().task().placement.clone();
     task.spec_version = service.spec_version;
     task
 }

@@ -78,14 +78,9 @@ pub(super) fn explain(
     }
     explanation.summary = summary(service, &explanation, scan.completed.len());
     let view = context.view;
-    if let Some(skipped) = describe_skipped_nodes(
-        service,
-        |by| view.find::<Task>(by),
-        |id| view.get::<Node>(id),
-    )? {
-        explanation
-            .summary
-            .push_str(&format!("; the update {skipped}"));
+    let skipped = describe_skipped_nodes(service, |by| view.find(by), |id| view.get(id))?;
+    if let Some(skipped) = skipped {
+        explanation.summary += &format!("; the update {skipped}");
     }
     Ok(explanation)
 }

@@ -23,7 +23,7 @@ use crate::services::scheduler::requirements::rejection::Reason;
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The stage of a task's lifecycle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum_macros::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum Stage {
     /// Waiting for addresses or ports.
@@ -62,10 +62,6 @@ impl Stage {
             _ => Stage::Starting,
         }
     }
-
-    fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 fn is_ready(node: &Node) -> bool {
@@ -82,7 +78,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         name: naming::short_task_name(task),
         state: state_name(task::observed_state(task)),
         desired_state: state_name(task.desired_state),
-        stage: stage.name().to_owned(),
+        stage: stage.to_string(),
         since_unix_seconds: task::status_time(task).map_or(0, |time| time.seconds),
         node_id: task.node_id.clone(),
         node_name: node.map_or(String::new(), text::node_name),
@@ -100,7 +96,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
         Stage::Ended => explain_ended(context, task, &mut explanation)?,
     }
     if let Some(failures) = Failures::before_unstarted(task) {
-        explanation.summary.push_str(&format!("; {failures}"));
+        explanation.summary += &format!("; {failures}");
         explanation
             .help
             .push(format!("swarmctl service logs {}", task.service_id));
@@ -108,9 +104,7 @@ pub(super) fn explain(context: &ExplainContext<'_>, task: &Task) -> ControlResul
     if let Some((reason, detail)) = reason_of(task)
         && reason != StopReason::Terminated.code()
     {
-        explanation
-            .summary
-            .push_str(&format!("; stopped because {detail}"));
+        explanation.summary += &format!("; stopped because {detail}");
     }
     Ok(explanation)
 }
@@ -182,14 +176,12 @@ fn explain_scheduling(
                 .into_iter()
                 .find(is_serving)
         {
-            explanation.help.insert(
-                0,
-                format!(
-                    "its predecessor {} holds its ports and resources until it runs; use \
+            let help = format!(
+                "its predecessor {} holds its ports and resources until it runs; use \
                      --update-order stop-first",
-                    old.id
-                ),
+                old.id
             );
+            explanation.help.insert(0, help);
         }
     }
     Ok(())

@@ -143,7 +143,8 @@ fn suggestion(group: &RejectionGroup, spec: &TaskSpec) -> String {
                     let label = key.trim().trim_start_matches("node.labels.");
                     let label = shell_quote(&format!("{label}={}", value.trim()));
                     format!(
-                        "label a node (swarmctl node update --label-add {label} {first}), or change the constraint"
+                        "label a node (swarmctl node update --label-add {label} {first}), or \
+                         change the constraint"
                     )
                 }
                 _ => unknown_key_warning(constraint).unwrap_or_else(|| {

@@ -56,13 +56,10 @@ impl DekRotator {
         let spawned = thread::Builder::new()
             .name("rekey".into())
             .spawn(move || thread_state.run(&store, &member));
-        let thread = match spawned {
-            Ok(handle) => Some(handle.thread().clone()),
-            Err(error) => {
-                tracing::error!(%error, "failed to start data key rotation thread");
-                None
-            }
-        };
+        if let Err(error) = &spawned {
+            tracing::error!(%error, "failed to start data key rotation thread");
+        }
+        let thread = spawned.ok().map(|handle| handle.thread().clone());
         DekRotator { shared, thread }
     }
 

@@ -12,18 +12,17 @@
 //! Reconcilers receive the time and store views as arguments, so tests can run them in virtual
 //! time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-
 use futures::future::{BoxFuture, OptionFuture};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
-use std::ops::ControlFlow;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
-use super::{Ready, Term};
+use super::{LeaderService, Ready, Term};
 use crate::api::time;
 use crate::raft::wedge_timeout;
 use crate::runtime::{Backoff, sleep_until};
@@ -56,11 +55,10 @@ pub trait Reconciler: Send + 'static {
     type Work: Send + 'static;
     /// The result of one pass.
     type Outcome: Send + 'static;
+    /// A short name for log messages.
+    const NAME: &'static str;
     /// Whether work may wait on other managers or an external CA. Disables stall detection.
     const WAITS_ON_NETWORK: bool = false;
-
-    /// Returns a short name for log messages.
-    fn name(&self) -> &'static str;
 
     /// Returns the changes to subscribe to.
     fn interests(&self) -> Vec<Interest>;
@@ -82,12 +80,32 @@ pub trait Reconciler: Send + 'static {
     fn perform(
         store: Store,
         work: Self::Work,
-    ) -> BoxFuture<'static, Result<Self::Outcome, StoreError>>;
+    ) -> impl Future<Output = Result<Self::Outcome, StoreError>> + Send;
 
     /// Receives the result of the work. `observe` has already seen the work's own changes and
     /// concurrent ones, so the result may be stale: a change that the work was waiting for may
     /// already have happened, and will not be delivered again.
-    fn settle(&mut self, outcome: Self::Outcome, now: Now);
+    fn settle(&mut self, _outcome: Self::Outcome, _now: Now) {}
+}
+
+/// Returns a leader service that drives a `new` reconciler in each leadership term.
+pub(crate) fn control_loop<R: Reconciler>(
+    new: impl Fn(&Term) -> R + Send + Sync + 'static,
+) -> Arc<dyn LeaderService> {
+    Arc::new(ControlLoop(new))
+}
+
+struct ControlLoop<F>(F);
+
+impl<R: Reconciler, F: Fn(&Term) -> R + Send + Sync> LeaderService for ControlLoop<F> {
+    fn name(&self) -> &'static str {
+        R::NAME
+    }
+
+    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
+        let reconciler = self.0(&term);
+        drive(term, ready, reconciler).boxed()
+    }
 }
 
 /// Initial delay before reloading after a failed write. It doubles up to [`RETRY_MAX`].
@@ -104,50 +122,40 @@ const BUFFERED_CHANGES_MAX: usize = 50_000;
 const TERM_END_WAIT_MAX: Duration = Duration::from_secs(30);
 
 enum LoopExit {
-    TermEnded,
     /// Events were missed.
     Lagged,
     StoreFailed(StoreError),
 }
 
 /// Runs a reconciler until the leadership term ends.
-pub async fn drive<R: Reconciler>(
-    term: Term,
-    ready: Ready,
-    mut reconciler: R,
-) -> anyhow::Result<()> {
+pub async fn drive<R: Reconciler>(term: Term, ready: Ready, reconciler: R) -> anyhow::Result<()> {
+    tokio::select! {
+        biased;
+        () = term.cancel.cancelled() => Ok(()),
+        result = run(&term.store, ready, reconciler) => result,
+    }
+}
+
+/// Runs a reconciler, reloading it whenever needed. Returns only on a fatal error.
+async fn run<R: Reconciler>(store: &Store, ready: Ready, mut reconciler: R) -> anyhow::Result<()> {
     let mut ready = Some(ready);
     let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
     loop {
-        let loading = load(&term.store, reconciler);
-        let (loaded, mut events) = tokio::select! {
-            biased;
-            () = term.cancel.cancelled() => return Ok(()),
-            loaded = loading => loaded?,
-        };
+        let (loaded, mut events) = load(store, reconciler).await?;
         reconciler = loaded;
         if let Some(ready) = ready.take() {
             ready.loaded();
         }
         let started = Instant::now();
-        match event_loop(&term, &mut reconciler, &mut events).await? {
-            LoopExit::TermEnded => return Ok(()),
-            LoopExit::Lagged => {
-                info!(service = reconciler.name(), "missed events; reloading");
-            }
+        match event_loop(store, &mut reconciler, &mut events).await? {
+            LoopExit::Lagged => info!(service = R::NAME, "missed events; reloading"),
             LoopExit::StoreFailed(failure) => {
                 // An unread subscription would slow other writers down.
                 drop(events);
                 if started.elapsed() > RETRY_MAX {
                     backoff.reset();
                 }
-                let delay = backoff.next_delay();
-                if wait_after_failure(&term, reconciler.name(), failure, delay)
-                    .await?
-                    .is_break()
-                {
-                    return Ok(());
-                }
+                wait_to_retry(R::NAME, failure, backoff.next_delay()).await?;
             }
         }
     }
@@ -156,7 +164,7 @@ pub async fn drive<R: Reconciler>(
 /// Loads the reconciler on the blocking pool, then replays the changes since its view. Events are
 /// buffered during the load; otherwise a busy store would overflow the subscription every time.
 async fn load<R: Reconciler>(store: &Store, mut reconciler: R) -> anyhow::Result<(R, EventsSince)> {
-    let name = reconciler.name();
+    let name = R::NAME;
     let mut events = store.watch(&reconciler.interests()).with_backpressure();
     let store = store.clone();
     let mut loading = tokio::task::spawn_blocking(move || {
@@ -236,20 +244,19 @@ fn cooldown(pass_duration: Duration) -> Duration {
         .min(COOLDOWN_MAX)
 }
 
-/// Processes events and work until the leadership term ends or a reload is needed.
+/// Processes events and work until a reload is needed.
 async fn event_loop<R: Reconciler>(
-    term: &Term,
+    store: &Store,
     reconciler: &mut R,
     events: &mut EventsSince,
 ) -> anyhow::Result<LoopExit> {
-    type InFlight<O> = BoxFuture<'static, Result<O, StoreError>>;
-    let mut in_flight: Option<InFlight<R::Outcome>> = None;
+    let mut in_flight = None;
     let mut started = Instant::now();
     let mut cooldown_end = started;
     loop {
         // One poll of `in_flight` can write several entries, so taking one event per iteration
         // would overflow the subscription. An error is returned again by `recv` below.
-        let is_caught_up = events.catch_up(reconciler, term.store.applied()).is_ok();
+        let is_caught_up = events.catch_up(reconciler, store.applied()).is_ok();
         if is_caught_up && in_flight.is_none() {
             let now = Now::system();
             if reconciler
@@ -259,17 +266,16 @@ async fn event_loop<R: Reconciler>(
                 started = now.instant;
                 in_flight = reconciler
                     .plan(now)
-                    .map(|work| R::perform(term.store.clone(), work));
+                    .map(|work| R::perform(store.clone(), work).boxed());
             }
         }
         let due = reconciler.next_due().filter(|_| in_flight.is_none());
         let due = due.map(|due| due.max(cooldown_end));
         // Unbiased, so that neither events nor work can starve the other.
         tokio::select! {
-            () = term.cancel.cancelled() => return Ok(LoopExit::TermEnded),
             event = events.recv() => match event {
                 Ok(batch) => reconciler.observe(&batch, Now::system()),
-                Err(RecvError::Lagged(_)) => return finish_work_after_lag(term, in_flight).await,
+                Err(RecvError::Lagged(_)) => break,
                 Err(RecvError::Closed) => return Ok(LoopExit::StoreFailed(StoreError::Closed)),
             },
             Some(outcome) = OptionFuture::from(in_flight.as_mut()) => {
@@ -277,7 +283,7 @@ async fn event_loop<R: Reconciler>(
                 cooldown_end = Instant::now() + cooldown(started.elapsed());
                 match outcome {
                     Ok(outcome) => {
-                        if events.catch_up(reconciler, term.store.applied()).is_err() {
+                        if events.catch_up(reconciler, store.applied()).is_err() {
                             return Ok(LoopExit::Lagged);
                         }
                         reconciler.settle(outcome, Now::system());
@@ -285,12 +291,18 @@ async fn event_loop<R: Reconciler>(
                     Err(failure) => return Ok(LoopExit::StoreFailed(failure)),
                 }
             }
-            () = stalled(&term.store), if in_flight.is_some() && !R::WAITS_ON_NETWORK => {
-                bail!("{}: work is stalled and no entries are being applied", reconciler.name());
+            () = stalled(store), if in_flight.is_some() && !R::WAITS_ON_NETWORK => {
+                bail!("{}: work is stalled and no entries are being applied", R::NAME);
             }
             () = sleep_until(due) => {}
         }
     }
+    // Finish the work before reloading. Its proposals may not be visible in a view yet and must not
+    // be repeated.
+    Ok(match OptionFuture::from(in_flight).await {
+        Some(Err(failure)) => LoopExit::StoreFailed(failure),
+        _ => LoopExit::Lagged,
+    })
 }
 
 /// Waits until the applied index has not advanced for [`wedge_timeout`].
@@ -304,45 +316,22 @@ async fn stalled(store: &Store) {
     }
 }
 
-/// Waits for in-flight work before a reload. Its proposals may not be visible in a view yet and
-/// must not be repeated.
-async fn finish_work_after_lag<O>(
-    term: &Term,
-    in_flight: Option<BoxFuture<'static, Result<O, StoreError>>>,
-) -> anyhow::Result<LoopExit> {
-    let Some(in_flight) = in_flight else {
-        return Ok(LoopExit::Lagged);
-    };
-    tokio::select! {
-        () = term.cancel.cancelled() => Ok(LoopExit::TermEnded),
-        outcome = in_flight => Ok(outcome.map_or_else(LoopExit::StoreFailed, |_| LoopExit::Lagged)),
-    }
-}
-
-/// Waits after a failed write. Returns `Continue` to reload, or `Break` if the term has ended.
-async fn wait_after_failure(
-    term: &Term,
-    service: &'static str,
-    failure: StoreError,
-    retry: Duration,
-) -> anyhow::Result<ControlFlow<()>> {
+/// Waits before the reload that follows a failed write. Fails if a retry cannot succeed.
+async fn wait_to_retry(service: &str, failure: StoreError, retry: Duration) -> anyhow::Result<()> {
     match failure {
         StoreError::Propose(
             ProposeError::LostLeadership | ProposeError::NotLeader | ProposeError::Stopped,
         )
         | StoreError::Closed => {
-            let result = tokio::time::timeout(TERM_END_WAIT_MAX, term.cancel.cancelled()).await;
-            result.map(ControlFlow::Break).with_context(|| {
-                format!("{service}: writes are rejected ({failure}), but the term has not ended")
-            })
+            // The end of the term normally cancels this sleep.
+            tokio::time::sleep(TERM_END_WAIT_MAX).await;
+            bail!("{service}: writes are rejected ({failure}), but the term has not ended")
         }
         StoreError::Disk(..) => Err(failure).with_context(|| format!("{service}: store failure")),
         _ => {
             warn!(service, %failure, retry_s = retry.as_secs(), "write failed; will retry");
-            tokio::select! {
-                () = term.cancel.cancelled() => Ok(ControlFlow::Break(())),
-                () = tokio::time::sleep(retry) => Ok(ControlFlow::Continue(())),
-            }
+            tokio::time::sleep(retry).await;
+            Ok(())
         }
     }
 }
@@ -390,7 +379,7 @@ where
 }
 
 /// Logs and skips errors that concern only one object.
-fn skip_object_error<R>(
+pub(crate) fn skip_object_error<R>(
     result: Result<R, StoreError>,
     action: &str,
     id: &str,
@@ -444,7 +433,7 @@ where
     I: AsRef<str> + Send + Sync,
     R: Send,
 {
-    let results = self::update_items(&mut batch, action, &items, apply).await?;
+    let results = update_items(&mut batch, action, &items, apply).await?;
     batch.commit().await?;
     Ok(items.into_iter().zip(results).collect())
 }
@@ -471,8 +460,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    use futures::FutureExt as _;
-    use futures::future::BoxFuture;
     use tokio::sync::oneshot;
     use tokio::task::JoinHandle;
     use tokio::time::Instant;
@@ -506,10 +493,7 @@ mod tests {
     impl Reconciler for MarkingReconciler {
         type Work = Vec<String>;
         type Outcome = ();
-
-        fn name(&self) -> &'static str {
-            "marker"
-        }
+        const NAME: &'static str = "marker";
 
         fn interests(&self) -> Vec<Interest> {
             vec![Interest::Table(Table::Service)]
@@ -539,15 +523,10 @@ mod tests {
             (!unmarked.is_empty()).then(|| unmarked.into_iter().collect())
         }
 
-        fn perform(store: Store, work: Vec<String>) -> BoxFuture<'static, Result<(), StoreError>> {
-            async move {
-                update_in_batches(&store, work, "mark a service", |tx, id| mark(tx, id)).await?;
-                Ok(())
-            }
-            .boxed()
+        async fn perform(store: Store, work: Vec<String>) -> Result<(), StoreError> {
+            update_in_batches(&store, work, "mark a service", |tx, id| mark(tx, id)).await?;
+            Ok(())
         }
-
-        fn settle(&mut self, (): (), _now: Now) {}
     }
 
     fn mark(tx: &mut Tx, id: &str) -> Result<(), StoreError> {

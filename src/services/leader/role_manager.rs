@@ -10,16 +10,15 @@
 //! Blocked changes are retried with backoff up to [`RETRY_DELAY_MAX`]. Certificates follow the
 //! observed role and are not handled here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::reconcile::{Now, Reconciler, drive};
-use super::{LeaderService, Ready, Term};
+use super::LeaderService;
+use super::reconcile::{Now, Reconciler, control_loop};
 use crate::api::pair;
 use crate::api::types::{Node, NodeRole};
 use crate::raft::RaftError;
@@ -29,7 +28,6 @@ use crate::storage::{
     Action, By, EventBatch, Interest, ProposeError, ReadTx, Store, StoreError, Table, Tx,
 };
 
-const NAME: &str = "role-manager";
 /// Maximum delay between retries of a blocked change.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Initial retry delay. It is short because reachability settles soon after a join or failure.
@@ -53,30 +51,13 @@ pub trait GroupControl: Send + Sync + 'static {
     fn transfer_leadership(&self) -> BoxFuture<'static, Result<(), RaftError>>;
 }
 
-/// The leader service that promotes and demotes nodes.
-pub struct RoleManager {
-    group: Arc<dyn GroupControl>,
-}
-
-impl RoleManager {
-    pub fn new(group: Arc<dyn GroupControl>) -> RoleManager {
-        RoleManager { group }
-    }
-}
-
-impl LeaderService for RoleManager {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let reconciler = RoleReconciler {
-            group: self.group.clone(),
-            queue: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
-        };
-        drive(term, ready, reconciler).boxed()
-    }
+/// Returns the leader service that promotes and demotes nodes.
+pub(crate) fn role_manager(group: Arc<dyn GroupControl>) -> Arc<dyn LeaderService> {
+    control_loop(move |_| RoleReconciler {
+        group: group.clone(),
+        queue: BTreeMap::new(),
+        backoffs: BTreeMap::new(),
+    })
 }
 
 /// The role reconciler. Its memory is proportional to the number of nodes and members.
@@ -98,11 +79,8 @@ impl Reconciler for RoleReconciler {
     type Work = Pass;
     /// The nodes to retry.
     type Outcome = Vec<String>;
+    const NAME: &'static str = "role-manager";
     const WAITS_ON_NETWORK: bool = true;
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
 
     fn interests(&self) -> Vec<Interest> {
         vec![Interest::Table(Table::Node)]
@@ -162,17 +140,18 @@ impl Reconciler for RoleReconciler {
         })
     }
 
-    fn perform(store: Store, pass: Pass) -> BoxFuture<'static, Result<Vec<String>, StoreError>> {
-        async move {
-            let mut retry = Vec::new();
-            for id in pass.nodes {
-                if !reconcile(&store, &pass.group, &id).await? {
-                    retry.push(id);
-                }
+    async fn perform(store: Store, pass: Pass) -> Result<Vec<String>, StoreError> {
+        let mut retry = Vec::new();
+        for id in pass.nodes {
+            let node = store.view(|view| view.get::<Node>(&id))?;
+            // A deleted node's raft member is removed, as in a demotion.
+            match node.as_deref().map_or(Some(NodeRole::Worker), desired_role) {
+                Some(NodeRole::Worker) if !remove_members(&pass.group, &id).await => retry.push(id),
+                Some(role) if node.is_some() => set_role(&store, &id, role).await?,
+                _ => {}
             }
-            Ok(retry)
         }
-        .boxed()
+        Ok(retry)
     }
 
     fn settle(&mut self, retry: Vec<String>, now: Now) {
@@ -198,53 +177,14 @@ fn pending_role(node: &Node) -> Option<NodeRole> {
     desired_role(node).filter(|desired| *desired as i32 != node.role)
 }
 
-/// Reconciles one node. Returns false if it must be retried.
-async fn reconcile(
-    store: &Store,
-    group: &Arc<dyn GroupControl>,
-    node_id: &str,
-) -> Result<bool, StoreError> {
-    let node = store.view(|view| view.get::<Node>(node_id))?;
-    let desired = match &node {
-        Some(node) => desired_role(node),
-        // A deleted node's raft member is removed, as in a demotion.
-        None => Some(NodeRole::Worker),
-    };
-    match desired {
-        None => return Ok(true),
-        // The node joins the raft group itself once it has a manager certificate.
-        Some(NodeRole::Manager) => return set_role(store, node_id, NodeRole::Manager).await,
-        Some(NodeRole::Worker) => {}
-    }
-    let Some(members) = group.members() else {
-        return Ok(false);
-    };
-    // After a disk loss, a node may be a member under both an old and a new raft ID.
-    let node_members = members.iter().filter(|member| member.node_id == node_id);
-    for raft_id in node_members
-        .map(|member| member.raft_id)
-        .collect::<BTreeSet<_>>()
-    {
-        if !remove_member(group, &members, raft_id).await {
-            return Ok(false);
-        }
-    }
-    match node {
-        Some(_) => set_role(store, node_id, NodeRole::Worker).await,
-        None => Ok(true),
-    }
-}
-
-/// Sets the observed role if it is still desired. Returns true ("do not retry") either way.
-async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, StoreError> {
+/// Sets the observed role if it is still desired.
+async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<(), StoreError> {
     let written = store
         .update(|tx: &mut Tx| -> Result<bool, StoreError> {
-            let Some(node) = tx.get::<Node>(node_id)? else {
+            let node = tx.get::<Node>(node_id)?;
+            let Some(node) = node.filter(|node| pending_role(node) == Some(role)) else {
                 return Ok(false);
             };
-            if pending_role(&node) != Some(role) {
-                return Ok(false);
-            }
             let mut node = Arc::unwrap_or_clone(node);
             node.role = role as i32;
             // The Engine paired with this `swarmd` holds a copy of its role.
@@ -262,7 +202,21 @@ async fn set_role(store: &Store, node_id: &str, role: NodeRole) -> Result<bool, 
     if written {
         tracing::info!(node_id, role = role.as_str_name(), "node role changed");
     }
-    Ok(true)
+    Ok(())
+}
+
+/// Removes a node's raft members and returns whether all are gone. After a disk loss, a node may be
+/// a member under both an old and a new raft ID.
+async fn remove_members(group: &Arc<dyn GroupControl>, node_id: &str) -> bool {
+    let Some(members) = group.members() else {
+        return false;
+    };
+    for member in &members {
+        if member.node_id == node_id && !remove_member(group, &members, member.raft_id).await {
+            return false;
+        }
+    }
+    true
 }
 
 /// Removes a raft member and returns whether it is gone. If the member is this manager, tries to
@@ -289,7 +243,10 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
                 return false;
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to transfer leadership; removing this manager while it leads");
+                tracing::warn!(
+                    %error,
+                    "failed to transfer leadership; removing this manager while it leads"
+                );
             }
             Err(error) => {
                 tracing::error!(%error, "leadership transfer task failed");
@@ -320,12 +277,13 @@ async fn remove_member(group: &Arc<dyn GroupControl>, members: &[Member], raft_i
 
 #[cfg(test)]
 mod tests {
-
+    use futures::FutureExt as _;
     use parking_lot::Mutex;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::api::types::NodeSpec;
+    use crate::services::leader::{Ready, Term};
     use crate::storage::testutil::TestStore;
 
     const MANAGER: i32 = NodeRole::Manager as i32;
@@ -441,7 +399,7 @@ mod tests {
             };
             let (ready, loaded) = tokio::sync::oneshot::channel();
             let group = Arc::new(group);
-            let manager = RoleManager::new(Arc::new(SharedGroup(group.clone())));
+            let manager = role_manager(Arc::new(SharedGroup(group.clone())));
             tokio::spawn(manager.run(term, Ready(ready)));
             loaded.await.unwrap();
             Fixture {
@@ -609,11 +567,9 @@ mod tests {
             .map_err(|error: StoreError| error)
             .unwrap();
         let before = store.view(|view| view.get::<Node>("n1")).unwrap().unwrap();
-        assert!(
-            set_role(&store.store(), "n1", NodeRole::Manager)
-                .await
-                .unwrap()
-        );
+        set_role(&store.store(), "n1", NodeRole::Manager)
+            .await
+            .unwrap();
         let after = store.view(|view| view.get::<Node>("n1")).unwrap().unwrap();
         assert_eq!(before, after);
     }

@@ -44,7 +44,7 @@ pub struct RestartRecord {
 impl RestartRecord {
     /// Returns `None` if the task has unlimited restarts or no spec version.
     pub fn of(task: &Task) -> Option<RestartRecord> {
-        if task::restart_attempts_max(task.spec.as_ref()) == 0 {
+        if task.spec().restart().max_attempts == 0 {
             return None;
         }
         let created = task.meta().created_at;
@@ -70,21 +70,20 @@ pub fn has_exited(task: &Task) -> bool {
 impl RestartHistory {
     /// Returns true if the restart policy allows replacing the task. Evicted tasks are always
     /// replaced, and `max_attempts` does not apply to tasks on lost or drained nodes.
-    pub fn should_restart(&mut self, task: &Task, key: &SlotKey, is_job: bool) -> bool {
+    pub fn should_restart(&mut self, task: &Task, key: &SlotKey) -> bool {
         if was_evicted(task) {
             return true;
         }
-        let complete = task::observed_state(task) == task::COMPLETE;
         let allowed = match task::restart_condition(task) {
             RestartCondition::None => false,
-            RestartCondition::OnFailure => !complete,
-            RestartCondition::Any => !(is_job && complete),
+            RestartCondition::OnFailure => task::observed_state(task) != task::COMPLETE,
+            RestartCondition::Any => !task::is_completed_job_task(task),
         };
         allowed && (!has_exited(task) || self.has_attempts_left(task, key))
     }
 
     fn has_attempts_left(&mut self, task: &Task, key: &SlotKey) -> bool {
-        let attempts_max = task::restart_attempts_max(task.spec.as_ref());
+        let attempts_max = task.spec().restart().max_attempts;
         if attempts_max == 0 {
             return true;
         }
@@ -112,7 +111,7 @@ impl RestartHistory {
 
     /// Records a restart, unless the policy allows unlimited ones.
     pub fn record(&mut self, replacement: &Task, key: SlotKey, now: Timestamp) {
-        if task::restart_attempts_max(replacement.spec.as_ref()) == 0 {
+        if replacement.spec().restart().max_attempts == 0 {
             return;
         }
         let windowed = window_ns(replacement).is_some();
@@ -165,8 +164,7 @@ impl RestartHistory {
 
 /// Returns the restart policy's window in nanoseconds, or `None` if it is unbounded.
 pub fn window_ns(task: &Task) -> Option<i128> {
-    let policy = task::restart_policy(task.spec.as_ref())?;
-    let window = duration_nanos(policy.window.as_ref()?);
+    let window = duration_nanos(task.spec().restart().window.as_ref()?);
     (window > 0).then_some(window)
 }
 
@@ -238,12 +236,13 @@ mod tests {
         for (condition, state, is_job, allowed) in cases {
             let mut task = task(1, 0, 0, policy(condition, 0, 0));
             task.status.get_or_insert_default().state = state;
-            let actual = history.should_restart(&task, &key(), is_job);
+            task.job_iteration = is_job.then(Version::default);
+            let actual = history.should_restart(&task, &key());
             assert_eq!(actual, allowed, "{condition:?} {state} {is_job}");
         }
         let mut without_spec = task(1, 0, 0, policy(RestartCondition::None, 0, 0));
         without_spec.spec = None;
-        assert!(history.should_restart(&without_spec, &key(), false));
+        assert!(history.should_restart(&without_spec, &key()));
     }
 
     #[test]
@@ -252,15 +251,15 @@ mod tests {
         let mut history = RestartHistory::default();
         for restart in 0..3 {
             let failed = task(1, restart, restart, any(3));
-            assert!(history.should_restart(&failed, &key(), false));
+            assert!(history.should_restart(&failed, &key()));
             history.record(&failed, key(), at(restart));
         }
-        assert!(!history.should_restart(&task(1, 9, 9, any(3)), &key(), false));
-        assert!(history.should_restart(&task(2, 9, 9, any(3)), &key(), false));
+        assert!(!history.should_restart(&task(1, 9, 9, any(3)), &key()));
+        assert!(history.should_restart(&task(2, 9, 9, any(3)), &key()));
         history.record(&task(2, 9, 9, any(1)), key(), at(9));
-        assert!(!history.should_restart(&task(2, 9, 9, any(1)), &key(), false));
+        assert!(!history.should_restart(&task(2, 9, 9, any(1)), &key()));
         history.forget("web");
-        assert!(history.should_restart(&task(2, 9, 9, any(1)), &key(), false));
+        assert!(history.should_restart(&task(2, 9, 9, any(1)), &key()));
     }
 
     #[test]
@@ -269,10 +268,10 @@ mod tests {
         let mut history = RestartHistory::default();
         // One restart at 100 s. It counts against exits after 100 s and before 110 s.
         history.record(&task(1, 100, 0, windowed()), key(), at(100));
-        assert!(history.should_restart(&task(1, 0, 100, windowed()), &key(), false));
-        assert!(!history.should_restart(&task(1, 0, 101, windowed()), &key(), false));
-        assert!(!history.should_restart(&task(1, 0, 109, windowed()), &key(), false));
-        assert!(history.should_restart(&task(1, 0, 110, windowed()), &key(), false));
+        assert!(history.should_restart(&task(1, 0, 100, windowed()), &key()));
+        assert!(!history.should_restart(&task(1, 0, 101, windowed()), &key()));
+        assert!(!history.should_restart(&task(1, 0, 109, windowed()), &key()));
+        assert!(history.should_restart(&task(1, 0, 110, windowed()), &key()));
         let entry = &history.services["web"][&key()];
         assert!(entry.restart_times_ns.is_empty(), "{entry:?}");
         assert_eq!(window_ns(&task(1, 0, 0, windowed())), Some(10 * SECOND));
@@ -287,9 +286,9 @@ mod tests {
             let restarted = task(1, created_s, 0, windowed());
             history.record(&restarted, key(), at(created_s));
         }
-        assert!(history.should_restart(&task(1, 100, 105, windowed()), &key(), false));
+        assert!(history.should_restart(&task(1, 100, 105, windowed()), &key()));
         history.record(&task(1, 105, 0, windowed()), key(), at(105));
-        assert!(!history.should_restart(&task(1, 105, 106, windowed()), &key(), false));
+        assert!(!history.should_restart(&task(1, 105, 106, windowed()), &key()));
     }
 
     /// The policy allows three restarts in ten minutes. Only the last two tasks count as restarts:
@@ -309,9 +308,9 @@ mod tests {
         let mut history = RestartHistory::default();
         let records = tasks.iter().filter_map(RestartRecord::of).collect();
         history.rebuild(&key(), records);
-        assert!(history.should_restart(&task(2, 0, now, windowed()), &key(), false));
+        assert!(history.should_restart(&task(2, 0, now, windowed()), &key()));
         history.record(&task(2, now, 0, windowed()), key(), at(now));
-        assert!(!history.should_restart(&task(2, 0, now + 1, windowed()), &key(), false));
+        assert!(!history.should_restart(&task(2, 0, now + 1, windowed()), &key()));
     }
 
     #[test]
@@ -324,9 +323,9 @@ mod tests {
         let mut history = RestartHistory::default();
         let tasks = [evicted.clone(), task(1, 10, 0, once())];
         history.rebuild(&key(), tasks.iter().filter_map(RestartRecord::of).collect());
-        assert!(history.should_restart(&tasks[1], &key(), false));
+        assert!(history.should_restart(&tasks[1], &key()));
         history.record(&task(1, 20, 0, once()), key(), at(20));
-        assert!(!history.should_restart(&task(1, 20, 30, once()), &key(), false));
-        assert!(history.should_restart(&evicted, &key(), false));
+        assert!(!history.should_restart(&task(1, 20, 30, once()), &key()));
+        assert!(history.should_restart(&evicted, &key()));
     }
 }

@@ -7,7 +7,7 @@ use super::history::RestartHistory;
 use super::restart::{RestartContext, restart};
 use super::start::{DelayedStart, DueStart};
 use super::task::{self, TaskFactory};
-use super::updater::{UpdatePass, UpdateResults};
+use super::updater::{PlannedStep, UpdateResults};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::read;
 use crate::storage::{Action, Batch, By, Store, StoreError, Tx};
@@ -52,7 +52,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         queue_tasks_on(store, pass, nodes)
     }
 
-    /// Reconciles one service. Returns true if another pass is needed.
+    /// Reconciles one service. Queues it in `pass.pending` again if work remains.
     ///
     /// Writes to `batch` are committed at the end of the pass, so that services share raft entries.
     fn reconcile(
@@ -60,7 +60,7 @@ pub trait ServiceMode: Debug + Default + Send + Sync + 'static {
         batch: &mut Batch,
         pass: &mut Pass<Self>,
         service_id: &str,
-    ) -> impl Future<Output = Result<bool, StoreError>> + Send;
+    ) -> impl Future<Output = Result<(), StoreError>> + Send;
 }
 
 /// Queued work, bounded by the number of stored objects.
@@ -89,34 +89,24 @@ impl Pending {
     }
 }
 
-/// The input and working state of one pass.
+/// The input, working state and result of one pass.
 pub struct Pass<M> {
+    /// The work to do. The services and slots that remain afterwards need another pass.
     pub pending: Pending,
-    /// The service to begin with, or empty for the one with the lowest ID.
+    /// The service to begin with, or empty for the one with the lowest ID. Afterwards, the
+    /// first service that the pass did not reach.
     pub first_service_id: String,
     /// Tasks whose start was delayed and should be tried now.
     pub starts: Vec<DueStart>,
+    /// Tasks whose start this pass has delayed or found blocked.
+    pub waiting: Vec<DelayedStart>,
     pub history: RestartHistory,
     pub mode: M,
     /// Update steps that are due.
-    pub updates: UpdatePass,
+    pub updates: Vec<PlannedStep>,
     /// Results of update steps, and the outdated slots found in the reconciled services.
     pub update_results: UpdateResults,
     pub factory: TaskFactory,
-}
-
-pub struct PassResult<M> {
-    pub history: RestartHistory,
-    pub mode: M,
-    pub update_results: UpdateResults,
-    /// Tasks whose start is delayed or blocked.
-    pub waiting: Vec<DelayedStart>,
-    /// Services that need another pass.
-    pub unfinished: BTreeSet<String>,
-    /// The job slots of those services that were not recounted.
-    pub unfinished_slots: BTreeMap<String, BTreeSet<u64>>,
-    /// The first service that this pass did not reach, or empty if it reached all.
-    pub first_service_id: String,
 }
 
 /// Queues the tasks on `nodes` that need repair.

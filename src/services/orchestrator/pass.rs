@@ -5,19 +5,17 @@
 //! that the replacements count as replicas. Each change is its own transaction within a batch, and
 //! rereads the task and service it depends on.
 
-use std::collections::BTreeSet;
-
 use tracing::{debug, info};
 
-use super::mode::{Pass, PassResult, ServiceMode};
-use super::rebalance;
+use super::mode::{Pass, ServiceMode};
 use super::restart::RestartContext;
 use super::start::{self, DelayedStart};
 use super::stop::StopReason;
 use super::task::{self, REMOVE, TaskFactory};
+use super::{rebalance, updater};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{read, update_items};
-use crate::storage::{By, ReadTx, Store, StoreError, Tx};
+use crate::services::leader::reconcile::{read, skip_object_error, update_items};
+use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
 
 /// Maximum number of tasks created per service and pass, so that a large service does not delay the
 /// restarts of others. It is low in unit tests, so that they cover scale-ups of several passes.
@@ -27,58 +25,42 @@ pub const CREATIONS_MAX: u64 = if cfg!(test) { 16 } else { 10_000 };
 /// Restarts wait for the end of a pass, and the updater buffers task events until then.
 const PASS_ENTRIES_MAX: u64 = 200;
 
-pub async fn run<M: ServiceMode>(
-    store: Store,
-    mut pass: Pass<M>,
-) -> Result<PassResult<M>, StoreError> {
+pub async fn run<M: ServiceMode>(store: Store, mut pass: Pass<M>) -> Result<Pass<M>, StoreError> {
     remove_ownerless_tasks(&store, &mut pass).await?;
-    let mut waiting = start_tasks(&store, &mut pass).await?;
+    pass.waiting = start_tasks(&store, &mut pass).await?;
     let updates = std::mem::take(&mut pass.updates);
-    pass.update_results = updates.run(&store, &pass.factory).await?;
+    pass.update_results = updater::execute(&store, updates, &pass.factory).await?;
 
     let nodes = std::mem::take(&mut pass.pending.nodes);
     if !nodes.is_empty() {
         M::reconcile_nodes(&store, &mut pass, nodes).await?;
     }
-    waiting.extend(repair_tasks(&store, &mut pass).await?);
-    let unfinished = reconcile_services(&store, &mut pass).await?;
-    let mut unfinished_slots = pass.pending.slots;
-    unfinished_slots.retain(|service_id, _| unfinished.contains(service_id));
-
-    Ok(PassResult {
-        history: pass.history,
-        mode: pass.mode,
-        update_results: pass.update_results,
-        waiting,
-        unfinished,
-        unfinished_slots,
-        first_service_id: pass.first_service_id,
-    })
+    let replacements = repair_tasks(&store, &mut pass).await?;
+    pass.waiting.extend(replacements);
+    reconcile_services(&store, &mut pass).await?;
+    Ok(pass)
 }
 
-/// Reconciles the queued services in round-robin order. Returns those that need another pass.
+/// Reconciles the queued services in round-robin order. Those not reached stay queued.
 async fn reconcile_services<M: ServiceMode>(
     store: &Store,
     pass: &mut Pass<M>,
-) -> Result<BTreeSet<String>, StoreError> {
+) -> Result<(), StoreError> {
     let mut lower_ids = std::mem::take(&mut pass.pending.services);
     let higher_ids = lower_ids.split_off(&std::mem::take(&mut pass.first_service_id));
     let mut service_ids = higher_ids.into_iter().chain(lower_ids).peekable();
     let end_index = store.applied() + PASS_ENTRIES_MAX;
-    let mut unfinished = BTreeSet::new();
     let mut batch = store.batch();
     for service_id in &mut service_ids {
-        if M::reconcile(store, &mut batch, pass, &service_id).await? {
-            unfinished.insert(service_id);
-        }
+        M::reconcile(store, &mut batch, pass, &service_id).await?;
         if store.applied() >= end_index {
             break;
         }
     }
     batch.commit().await?;
     pass.first_service_id = service_ids.peek().cloned().unwrap_or_default();
-    unfinished.extend(service_ids);
-    Ok(unfinished)
+    pass.pending.services.extend(service_ids);
+    Ok(())
 }
 
 /// Removes the tasks of services that were just deleted, then any others found without a service.
@@ -218,21 +200,26 @@ fn repair_if_needed<M: ServiceMode>(
     M::repair_task(tx, &task, &service, context)
 }
 
-/// A slot that needs a task. `as_ref` returns the service ID, for log messages.
-pub struct VacantSlot<'a> {
-    pub service_id: &'a str,
-    pub slot: u64,
-}
-
-impl AsRef<str> for VacantSlot<'_> {
-    fn as_ref(&self) -> &str {
-        self.service_id
+/// Creates a task in each of the slots. Returns the slots for which that did not fail.
+pub async fn create_in_slots(
+    batch: &mut Batch,
+    service: &Service,
+    slots: &[u64],
+    factory: &TaskFactory,
+) -> Result<Vec<u64>, StoreError> {
+    let results = batch.update_each(slots, |tx, &slot| {
+        create_in_slot(tx, service, slot, factory).map(|()| slot)
+    });
+    let mut filled = Vec::new();
+    for result in results.await? {
+        filled.extend(skip_object_error(result, "create a task", &service.id)?);
     }
+    Ok(filled)
 }
 
 /// Creates a task in a slot. Does nothing if the slot is occupied (a write with an unknown outcome
 /// may have committed), the service is gone, or the job has started another iteration.
-pub fn create_in_slot(
+fn create_in_slot(
     tx: &mut Tx,
     earlier_copy: &Service,
     slot: u64,
@@ -248,11 +235,6 @@ pub fn create_in_slot(
         service_id: service.id.clone(),
         slot,
     })?;
-    let occupies_slot =
-        |task: &Task| task::is_runnable(task) && !task::is_stale_iteration(task, &service);
-    if !in_slot.iter().any(|task| occupies_slot(task)) {
-        let task = factory.new_task(&service, slot, "");
-        start::create(tx, &service, task, &in_slot, factory.now)?;
-    }
-    Ok(())
+    let task = factory.new_task(&service, slot, "");
+    start::create(tx, &service, task, &in_slot, factory.now)
 }

@@ -5,48 +5,23 @@
 //! a task is replaced.
 
 use std::collections::{HashMap, HashSet};
-use std::fmt::Debug;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::history::RestartHistory;
-use super::mode::{Pass, PassResult, Pending, ServiceMode};
+use super::mode::{Pass, Pending, ServiceMode};
 use super::start::{DelayedStart, DelayedStarts};
 use super::task::{self, ASSIGNED, IdSource, READY, TaskFactory};
 use super::updater::{UpdateResults, Updates};
 use super::{pass, rebalance, repair};
 use crate::api::types::{Cluster, Node, Service, Task};
 use crate::services::bootstrap::{DEFAULT_CLUSTER, default_cluster};
-use crate::services::leader::reconcile::{Now, Reconciler, drive};
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
-
-/// The leader service that runs the orchestrator of mode `M`.
-#[derive(Debug)]
-pub struct OrchestratorService<M>(PhantomData<fn() -> M>);
-
-impl<M> Default for OrchestratorService<M> {
-    fn default() -> OrchestratorService<M> {
-        OrchestratorService(PhantomData)
-    }
-}
-
-impl<M: ServiceMode> LeaderService for OrchestratorService<M> {
-    fn name(&self) -> &'static str {
-        M::NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, Orchestrator::<M>::default()).boxed()
-    }
-}
 
 /// The state of an orchestrator between passes.
 #[derive(Debug, Default)]
@@ -91,11 +66,8 @@ impl TasksAllowed {
 
 impl<M: ServiceMode> Reconciler for Orchestrator<M> {
     type Work = Pass<M>;
-    type Outcome = PassResult<M>;
-
-    fn name(&self) -> &'static str {
-        M::NAME
-    }
+    type Outcome = Pass<M>;
+    const NAME: &'static str = M::NAME;
 
     fn interests(&self) -> Vec<Interest> {
         [Table::Service, Table::Task, Table::Node, Table::Cluster]
@@ -109,29 +81,22 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         self.nodes = nodes
             .map(|node| (node.id.clone(), TasksAllowed::of(&node)))
             .collect();
-        let mut unfinished =
-            repair::find_unfinished_work(view, now, M::owns, M::REMOVES_OWNERLESS_TASKS, |task| {
-                self.needs_repair(task)
-                    || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
-            })?;
+        let unfinished = repair::find_unfinished_work::<M>(view, now, |task| {
+            self.needs_repair(task)
+                || (M::SUPPORTS_REBALANCE && rebalance::is_ready_to_finish(task))
+        })?;
         self.history = unfinished.history;
         self.mode = M::default();
-        self.services = unfinished.services.into_iter().collect();
+        self.services = unfinished.services;
         for start in unfinished.waiting {
             if !self.delayed_starts.has_due_time(&start.task_id) {
                 self.delayed_starts.schedule(start, now.instant);
             }
         }
         self.updates.reload(view, now)?;
-        unfinished
-            .to_reconcile
-            .extend(self.updates.service_ids().cloned());
-        self.pending = Pending {
-            services: unfinished.to_reconcile,
-            ownerless: unfinished.ownerless,
-            tasks: unfinished.to_repair,
-            ..Pending::default()
-        };
+        self.pending = unfinished.pending;
+        let updating = self.updates.service_ids().cloned();
+        self.pending.services.extend(updating);
         self.pending_since = None;
         self.update_pending_since(now);
         Ok(())
@@ -156,7 +121,9 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
                     self.delayed_starts.wake(&node.id, now.instant);
                     self.observe_node(node, change.old::<Node>().map(|old| &**old), change.action);
                 }
-                AnyObject::Cluster(cluster) => self.observe_cluster(cluster, change.action),
+                AnyObject::Cluster(cluster) if is_default(cluster) => {
+                    self.cluster = (change.action != Action::Remove).then(|| Arc::clone(cluster));
+                }
                 _ => {}
             }
         }
@@ -192,6 +159,7 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
             pending,
             first_service_id: std::mem::take(&mut self.first_service_id),
             starts,
+            waiting: Vec::new(),
             history: std::mem::take(&mut self.history),
             mode: std::mem::take(&mut self.mode),
             updates: self.updates.plan(now),
@@ -204,27 +172,22 @@ impl<M: ServiceMode> Reconciler for Orchestrator<M> {
         })
     }
 
-    fn perform(
-        store: Store,
-        work: Pass<M>,
-    ) -> BoxFuture<'static, Result<PassResult<M>, StoreError>> {
-        pass::run(store, work).boxed()
+    async fn perform(store: Store, work: Pass<M>) -> Result<Pass<M>, StoreError> {
+        pass::run(store, work).await
     }
 
-    fn settle(&mut self, result: PassResult<M>, now: Now) {
-        self.history = result.history;
-        self.mode = result.mode;
-        self.delayed_starts.settle(result.waiting, now.instant);
-        self.updates.settle(result.update_results, now);
-        self.pending.services.extend(result.unfinished);
-        for (service_id, slots) in result.unfinished_slots {
-            self.pending
-                .slots
-                .entry(service_id)
-                .or_default()
-                .extend(slots);
+    fn settle(&mut self, mut pass: Pass<M>, now: Now) {
+        self.history = pass.history;
+        self.mode = pass.mode;
+        self.delayed_starts.settle(pass.waiting, now.instant);
+        self.updates.settle(pass.update_results, now);
+        for service_id in pass.pending.services {
+            if let Some((id, slots)) = pass.pending.slots.remove_entry(&service_id) {
+                self.pending.slots.entry(id).or_default().extend(slots);
+            }
+            self.pending.services.insert(service_id);
         }
-        self.first_service_id = result.first_service_id;
+        self.first_service_id = pass.first_service_id;
         self.update_pending_since(now);
     }
 }
@@ -298,12 +261,6 @@ impl<M: ServiceMode> Orchestrator<M> {
         };
         if removed || loses_tasks || (M::NODE_BOUND && eligibility_changed) {
             self.pending.nodes.insert(node.id.clone());
-        }
-    }
-
-    fn observe_cluster(&mut self, cluster: &Arc<Cluster>, action: Action) {
-        if is_default(cluster) {
-            self.cluster = (action != Action::Remove).then(|| Arc::clone(cluster));
         }
     }
 

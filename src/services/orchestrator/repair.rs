@@ -3,15 +3,15 @@
 //! The previous leader may have failed between any two transactions, leaving replacements that were
 //! never started, terminated tasks that were never replaced, or tasks of deleted services.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::census::SlotCensus;
 use super::history::{RestartHistory, RestartRecord};
+use super::mode::{Pending, ServiceMode};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, READY, SlotKey};
 use super::updater::slot::{Vacancy, vacancy_reason};
-
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::Now;
 use crate::storage::{By, ReadTx, StoreError};
@@ -20,25 +20,17 @@ use crate::storage::{By, ReadTx, StoreError};
 #[derive(Debug, Default)]
 pub struct UnfinishedWork {
     /// All services of the mode.
-    pub services: BTreeSet<String>,
-    /// Services that may need to be scaled or updated.
-    pub to_reconcile: BTreeSet<String>,
-    /// Tasks whose service does not exist.
-    pub ownerless: BTreeSet<String>,
-    /// Tasks that have terminated, must leave their node or can finish a rebalance move.
-    pub to_repair: BTreeSet<String>,
+    pub services: HashSet<String>,
+    pub pending: Pending,
     /// Replacement tasks that are held in the desired state `READY`.
     pub waiting: Vec<DelayedStart>,
     pub history: RestartHistory,
 }
 
-/// Scans the tasks of the services that satisfy `owns`. With `find_ownerless`, also finds tasks
-/// without a service.
-pub fn find_unfinished_work(
+/// Scans the tasks of the services of mode `M`, and those without a service if `M` removes them.
+pub fn find_unfinished_work<M: ServiceMode>(
     view: &ReadTx,
     now: Now,
-    owns: impl Fn(&Service) -> bool,
-    find_ownerless: bool,
     needs_repair: impl Fn(&Task) -> bool,
 ) -> Result<UnfinishedWork, StoreError> {
     let services: HashMap<String, _> = view
@@ -46,19 +38,19 @@ pub fn find_unfinished_work(
         .into_iter()
         .map(|service| (service.id.clone(), service))
         .collect();
-    let owned = services.values().filter(|service| owns(service));
+    let owned = services.values().filter(|service| M::owns(service));
     let mut unfinished = UnfinishedWork {
-        services: owned.map(|service| service.id.clone()).collect(),
+        services: owned.clone().map(|service| service.id.clone()).collect(),
         ..UnfinishedWork::default()
     };
 
     let mut waiting = Vec::new();
     let mut records: HashMap<SlotKey, Vec<RestartRecord>> = HashMap::new();
     let mut censuses: HashMap<&String, SlotCensus> = HashMap::new();
-    let mut examine = |unfinished: &mut UnfinishedWork, task: &Task| {
+    let mut examine = |task: &Task| {
         let Some(service) = services.get(&task.service_id) else {
             if !task.service_id.is_empty() {
-                unfinished.ownerless.insert(task.id.clone());
+                unfinished.pending.ownerless.insert(task.id.clone());
             }
             return;
         };
@@ -73,26 +65,26 @@ pub fn find_unfinished_work(
             records.entry(key).or_default().push(record);
         }
         if needs_repair(task) {
-            unfinished.to_repair.insert(task.id.clone());
+            unfinished.pending.tasks.insert(task.id.clone());
         }
         if task.desired_state == READY && task::observed_state(task) <= COMPLETE {
             let delay = task::start_delay(task).saturating_sub(task::time_in_state(task, now.wall));
             waiting.push((SlotKey::of(task, service), task.id.clone(), delay));
         }
     };
-    if find_ownerless {
-        view.each::<Task>(By::All, |task| examine(&mut unfinished, task))?;
+    if M::REMOVES_OWNERLESS_TASKS {
+        view.each::<Task>(By::All, |task| examine(task))?;
     } else {
         for id in unfinished.services.clone() {
-            view.each::<Task>(By::ServiceId(id), |task| examine(&mut unfinished, task))?;
+            view.each::<Task>(By::ServiceId(id), |task| examine(task))?;
         }
     }
-    for service in services.values().filter(|service| owns(service)) {
+    for service in owned {
         let slots = censuses
             .remove(&service.id)
             .and_then(|census| census.into_steady_slots(service));
         if slots.is_none_or(|slots| slots.len() as u64 != task::replicas(service)) {
-            unfinished.to_reconcile.insert(service.id.clone());
+            unfinished.pending.services.insert(service.id.clone());
         }
     }
     for (key, task_id, mut delay) in waiting {

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use tracing::warn;
-
 use super::history::{RestartHistory, has_exited};
 use super::start::DelayedStart;
 use super::task::{self, COMPLETE, DELAY_LABEL, READY, RUNNING, SHUTDOWN, SlotKey, TaskFactory};
 use super::updater::{self, is_dirty};
 use crate::api::failures::Failures;
 use crate::api::time;
-use crate::api::types::service_spec::Mode;
 use crate::api::types::{Node, Service, Task};
 use crate::storage::{StoreError, Tx};
 
@@ -52,12 +49,11 @@ pub fn restart(
         return Ok(None);
     }
     let history = &mut context.history;
-    if !unaccepted && !history.should_restart(task, &key, task::is_job(service)) {
+    if !unaccepted && !history.should_restart(task, &key) {
         return Ok(None);
     }
-    let Some(mut replacement) = replacement(task, service, context.factory) else {
-        return Ok(None);
-    };
+    let mut replacement = context.factory.new_task(service, key.slot, &key.node_id);
+    replacement.desired_state = READY;
     let backoff = next_backoff(task, service);
     if let Some(delay) = backoff {
         let labels = &mut replacement.annotations.get_or_insert_default().labels;
@@ -80,31 +76,9 @@ pub fn restart(
         backoff.unwrap_or_else(|| task::restart_delay(task))
     };
     if has_exited(task) {
-        let key = SlotKey::of(&replacement, service);
-        context
-            .history
-            .record(&replacement, key, context.factory.now);
+        history.record(&replacement, key, context.factory.now);
     }
     Ok(Some(DelayedStart::after(&replacement.id, delay)))
-}
-
-/// Builds a task from the current spec for the same slot or node.
-fn replacement(task: &Task, service: &Service, factory: &TaskFactory) -> Option<Task> {
-    let (slot, node_id) = match task::mode(service) {
-        Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)) => (task.slot, ""),
-        Some(Mode::Global(_) | Mode::GlobalJob(_)) => (0, task.node_id.as_str()),
-        None => {
-            warn!(
-                service = service.id,
-                task = task.id,
-                "cannot replace task: unknown service mode"
-            );
-            return None;
-        }
-    };
-    let mut new = factory.new_task(service, slot, node_id);
-    new.desired_state = READY;
-    Some(new)
 }
 
 /// Returns the backoff after a failure, if the service enables it. The delay doubles, and resets

@@ -75,8 +75,8 @@ pub fn try_start(
     task::start_now(tx, id).map(|_| None)
 }
 
-/// Stores a new task in a slot that has no runnable task. `slot` holds its earlier tasks. If they
-/// block the start, the new task gets desired state READY and starts later.
+/// Stores a new task, unless one of the earlier tasks in its `slot` is runnable. If they block the
+/// start, the new task gets desired state READY and starts later.
 pub fn create(
     tx: &mut Tx,
     service: &Service,
@@ -84,6 +84,11 @@ pub fn create(
     slot: &[Arc<Task>],
     now: Timestamp,
 ) -> Result<(), StoreError> {
+    let is_occupant =
+        |old: &Arc<Task>| task::is_runnable(old) && !task::is_stale_iteration(old, service);
+    if slot.iter().any(is_occupant) {
+        return Ok(());
+    }
     if blocked_until(tx, service, &task, slot, now)?.is_some() {
         task.desired_state = READY;
     }

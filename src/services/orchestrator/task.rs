@@ -16,8 +16,8 @@ use crate::api::types::node_spec::Availability;
 use crate::api::types::restart_policy::RestartCondition;
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{
-    Cluster, Endpoint, Meta, Node, Resources, RestartPolicy, Service, Task, TaskSpec, TaskState,
-    TaskStatus, Version, node_status,
+    Cluster, Endpoint, Meta, Node, Resources, Service, Task, TaskState, TaskStatus, Version,
+    node_status,
 };
 use crate::api::{defaults, time};
 use crate::storage::{By, StoreError, Tx};
@@ -53,8 +53,8 @@ pub fn was_evicted(task: &Task) -> bool {
     status.is_some_and(|status| status.state == REJECTED && status.message == EVICTED_MESSAGE)
 }
 
-pub fn reservations(task: &Task) -> Option<&Resources> {
-    task.spec().resources.as_ref()?.reservations.as_ref()
+pub fn reservations(task: &Task) -> &Resources {
+    task.spec().resources().reservations()
 }
 
 /// Returns true if the task has not been told to stop.
@@ -214,21 +214,17 @@ pub(crate) fn attributes_changed(old: &Node, new: &Node) -> bool {
         || old.description != new.description
 }
 
-pub fn restart_policy(spec: Option<&TaskSpec>) -> Option<&RestartPolicy> {
-    spec?.restart.as_ref()
-}
-
 /// Returns the restart condition. A missing policy or an unknown condition means `Any`.
 pub fn restart_condition(task: &Task) -> RestartCondition {
-    restart_policy(task.spec.as_ref()).map_or(RestartCondition::Any, |policy| {
-        RestartCondition::try_from(policy.condition).unwrap_or(RestartCondition::Any)
-    })
+    let policy = task.spec().restart.as_ref();
+    let condition = policy.and_then(|policy| policy.condition.try_into().ok());
+    condition.unwrap_or(RestartCondition::Any)
 }
 
 /// Returns the policy's restart delay, or the default if it is absent or negative.
 pub fn restart_delay(task: &Task) -> Duration {
-    restart_policy(task.spec.as_ref())
-        .and_then(|policy| policy.delay.as_ref())
+    let delay = task.spec().restart().delay.as_ref();
+    delay
         .and_then(time::to_std)
         .unwrap_or_else(|| time::to_std_or_zero(Some(&defaults::RESTART_DELAY)))
 }
@@ -244,11 +240,6 @@ pub(crate) fn start_delay(task: &Task) -> Duration {
 /// Returns the value of [`DELAY_LABEL`].
 pub(crate) fn backoff(task: &Task) -> Option<Duration> {
     time::duration_label(task.annotations.as_ref(), DELAY_LABEL)
-}
-
-/// Returns the maximum number of restarts per slot; 0 is unlimited.
-pub fn restart_attempts_max(spec: Option<&TaskSpec>) -> u64 {
-    restart_policy(spec).map_or(0, |policy| policy.max_attempts)
 }
 
 /// The identity of a slot: a replica number, or a node for global services.
@@ -281,15 +272,15 @@ impl SlotKey {
 
     /// Returns the slot of a task of `service`.
     pub fn of(task: &Task, service: &Service) -> SlotKey {
-        let by_node = is_global(service);
+        let (slot, node_id) = if is_global(service) {
+            (0, task.node_id.clone())
+        } else {
+            (task.slot, String::new())
+        };
         SlotKey {
             service_id: task.service_id.clone(),
-            slot: if by_node { 0 } else { task.slot },
-            node_id: if by_node {
-                task.node_id.clone()
-            } else {
-                String::new()
-            },
+            slot,
+            node_id,
         }
     }
 }
@@ -317,14 +308,8 @@ impl TaskFactory {
     /// state is RUNNING, or COMPLETE for a job.
     pub fn new_task(&self, service: &Service, slot: u64, node_id: &str) -> Task {
         let spec = service.spec.clone().unwrap_or_default();
-        let cluster_default = || {
-            self.cluster
-                .as_ref()?
-                .spec()
-                .task_defaults
-                .clone()?
-                .log_driver
-        };
+        let cluster = self.cluster.as_ref();
+        let cluster_default = || cluster?.spec().task_defaults().log_driver.clone();
         let log_driver = spec.task().log_driver.clone().or_else(cluster_default);
         Task {
             id: (self.ids.0)(),
@@ -469,7 +454,8 @@ fn describe_outage(node: &Node) -> String {
 mod tests {
     use super::*;
     use crate::api::types::{
-        Annotations, ClusterSpec, Driver, EndpointSpec, NodeSpec, NodeStatus, TaskDefaults, Version,
+        Annotations, ClusterSpec, Driver, EndpointSpec, NodeSpec, NodeStatus, RestartPolicy,
+        TaskDefaults, Version,
     };
     use crate::services::testutil::objects;
     use crate::storage::testutil::TestStore;

@@ -85,47 +85,32 @@ pub async fn write(
 
 fn apply(tx: &mut Tx, decision: &Decision, now: Timestamp) -> Result<CommitResult, StoreError> {
     let id = &decision.task_id;
-    let edited = match &decision.kind {
-        DecisionKind::Assign(placement) | DecisionKind::Confirm(placement)
-            if !is_still_valid(tx, placement)? =>
-        {
-            return rejected(tx, id);
-        }
-        DecisionKind::Assign(placement) => edit_pending(tx, id, "", |task| {
-            assign(task, placement, ASSIGNED_MESSAGE, now)
-        })?,
-        DecisionKind::Confirm(placement) => edit_pending(tx, id, &placement.node_id, |task| {
-            assign(task, placement, CONFIRMED_MESSAGE, now)
-        })?,
+    let (placement, current_node_id, message) = match &decision.kind {
+        DecisionKind::Assign(placement) => (placement, "", ASSIGNED_MESSAGE),
+        DecisionKind::Confirm(placement) => (placement, &*placement.node_id, CONFIRMED_MESSAGE),
         DecisionKind::KeepPending { node_id, reason } => {
             edit_pending(tx, id, node_id, |task| set_reason(task, reason, now))?;
             return Ok(CommitResult::Done);
         }
         DecisionKind::ShutDown => {
             edit_pending(tx, id, "", |task| {
-                task.desired_state >= SHUTDOWN && {
-                    let status = task.status.get_or_insert_default();
-                    status.state = SHUTDOWN;
-                    status.timestamp = Some(now);
-                    status.err.clear();
-                    true
-                }
+                let status = task.status.get_or_insert_default();
+                status.state = SHUTDOWN;
+                status.timestamp = Some(now);
+                status.err.clear();
+                task.desired_state >= SHUTDOWN
             })?;
             return Ok(CommitResult::Done);
         }
     };
-    match edited {
-        EditOutcome::Written => Ok(CommitResult::Done),
-        EditOutcome::Unchanged | EditOutcome::NotFound | EditOutcome::WouldLowerState => {
-            rejected(tx, id)
-        }
-    }
-}
-
-/// Returns whether the node still exists and passes the filters that do not depend on load.
-fn is_still_valid(tx: &Tx, placement: &Placement) -> Result<bool, StoreError> {
     let node = tx.get::<Node>(&placement.node_id)?;
-    Ok(node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none()))
+    let assign = |task: &mut Task| assign(task, placement, message, now);
+    if node.is_some_and(|node| placement.requirements.static_rejection(&node).is_none())
+        && let EditOutcome::Written = edit_pending(tx, id, current_node_id, assign)?
+    {
+        return Ok(CommitResult::Done);
+    }
+    Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }
 
 /// Edits a task if it is still pending and still has `node_id`, where empty means no node.
@@ -163,8 +148,4 @@ fn set_reason(task: &mut Task, reason: &str, now: Timestamp) -> bool {
     status.err = reason.to_owned();
     status.timestamp = Some(now);
     true
-}
-
-fn rejected(tx: &Tx, id: &str) -> Result<CommitResult, StoreError> {
-    Ok(CommitResult::Rejected(tx.get::<Task>(id)?))
 }

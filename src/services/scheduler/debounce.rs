@@ -4,57 +4,24 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// SwarmKit's quiet period and maximum delay, which simulations use.
-const QUIET: Duration = Duration::from_millis(50);
-const BURST_MAX: Duration = Duration::from_secs(1);
-
-/// The shorter values that the scheduler uses in production.
-const EAGER_QUIET: Duration = Duration::from_millis(2);
-const EAGER_BURST_MAX: Duration = Duration::from_millis(20);
+/// The quiet period and the maximum delay. They can be short, since under load changes accumulate
+/// anyway while the previous pass commits. Unit tests use SwarmKit's values.
+const QUIET: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2 });
+const BURST_MAX: Duration = Duration::from_millis(if cfg!(test) { 1000 } else { 20 });
 
 /// A timer that coalesces a burst of changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Debounce {
-    quiet: Duration,
-    burst_max: Duration,
     /// The time of the burst's first change, and the time at which the next pass is due.
     burst: Option<(Instant, Instant)>,
 }
 
-impl Default for Debounce {
-    fn default() -> Debounce {
-        Debounce {
-            quiet: QUIET,
-            burst_max: BURST_MAX,
-            burst: None,
-        }
-    }
-}
-
 impl Debounce {
-    /// Returns a low-latency timer. Under load, changes accumulate anyway while the previous pass
-    /// commits.
-    pub fn eager() -> Debounce {
-        Debounce {
-            quiet: EAGER_QUIET,
-            burst_max: EAGER_BURST_MAX,
-            burst: None,
-        }
-    }
-
-    /// Returns an idle timer with the same settings.
-    pub fn new_idle(&self) -> Debounce {
-        Debounce {
-            burst: None,
-            ..*self
-        }
-    }
-
     pub fn record_change(&mut self, now: Instant) {
         self.burst = Some(match self.burst {
-            None => (now, now + self.quiet),
-            Some((first, _)) if now.duration_since(first) > self.burst_max => (first, now),
-            Some((first, _)) => (first, now + self.quiet),
+            None => (now, now + QUIET),
+            Some((first, _)) if now.duration_since(first) > BURST_MAX => (first, now),
+            Some((first, _)) => (first, now + QUIET),
         });
     }
 

@@ -33,34 +33,17 @@ mod tests;
 
 use std::sync::{Arc, Weak};
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::leader::reconcile::{Now, Reconciler, drive};
-use super::leader::{LeaderService, Ready, Term};
+use super::leader::reconcile::{Now, Reconciler};
 use crate::api::types::{Node, Service};
 use crate::services::orchestrator::task::{PENDING, RUNNING};
 use crate::storage::{By, EventBatch, Interest, ReadTx, Store, StoreError, Table};
 use commit::{CommitResult, Decision};
-use debounce::Debounce;
+use nodes::Nodes;
 use state::State;
-
-const NAME: &str = "scheduler";
-
-/// The scheduler's leader service. Clones share one `SchedulerView`.
-#[derive(Debug, Default, Clone)]
-pub struct Scheduler {
-    view: SchedulerView,
-}
-
-impl Scheduler {
-    pub(crate) fn shared_view(&self) -> SchedulerView {
-        self.view.clone()
-    }
-}
 
 /// A read-only handle to the current leadership term's model, which is empty until loaded.
 #[derive(Debug, Default, Clone)]
@@ -72,22 +55,18 @@ impl SchedulerView {
         state.unwrap_or_default()
     }
 
+    /// Copies the model without its individual tasks. Returns `None` if it is not loaded.
+    fn copy(&self, copy_nodes: impl FnOnce(&Nodes) -> Nodes) -> Option<State> {
+        let live = self.state();
+        let live = live.lock();
+        live.loaded
+            .then(|| State::new(copy_nodes(&live.nodes), live.failures.clone()))
+    }
+
     /// Returns the model's node usage counters, for comparison with a recount.
     #[cfg(test)]
     pub fn counts(&self) -> Vec<String> {
         self.state().lock().nodes.counts()
-    }
-}
-
-impl LeaderService for Scheduler {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let scheduler = SchedulerLoop::with_view(self.shared_view());
-        scheduler.state.lock().debounce = Debounce::eager();
-        drive(term, ready, scheduler).boxed()
     }
 }
 
@@ -118,10 +97,7 @@ pub struct Pass {
 impl Reconciler for SchedulerLoop {
     type Work = Pass;
     type Outcome = Vec<(Arc<str>, CommitResult)>;
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
+    const NAME: &'static str = "scheduler";
 
     fn interests(&self) -> Vec<Interest> {
         [Table::Task, Table::Node, Table::Service]
@@ -131,7 +107,8 @@ impl Reconciler for SchedulerLoop {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         let mut state = self.state.lock();
-        state.reset();
+        // The recent failures cannot be reloaded from the store.
+        *state = State::new(Nodes::default(), std::mem::take(&mut state.failures));
         view.each::<Service>(By::All, |service| {
             state.observe_service(service, /* removed */ false);
         })?;
@@ -174,11 +151,8 @@ impl Reconciler for SchedulerLoop {
         })
     }
 
-    fn perform(
-        store: Store,
-        work: Pass,
-    ) -> BoxFuture<'static, Result<Vec<(Arc<str>, CommitResult)>, StoreError>> {
-        commit::write(store, work.decisions, work.now).boxed()
+    async fn perform(store: Store, work: Pass) -> Result<Self::Outcome, StoreError> {
+        commit::write(store, work.decisions, work.now).await
     }
 
     fn settle(&mut self, results: Vec<(Arc<str>, CommitResult)>, now: Now) {

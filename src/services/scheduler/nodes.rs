@@ -48,10 +48,10 @@ pub fn host_ports(task: &Task) -> Vec<HostPort> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskUsage {
     pub service: Arc<str>,
-    nano_cpus: i64,
-    memory_bytes: i64,
-    host_ports: Box<[HostPort]>,
-    active: bool,
+    pub(super) nano_cpus: i64,
+    pub(super) memory_bytes: i64,
+    pub(super) host_ports: Box<[HostPort]>,
+    pub(super) active: bool,
 }
 
 impl TaskUsage {
@@ -60,27 +60,10 @@ impl TaskUsage {
         let reserved = reservations(task);
         TaskUsage {
             service,
-            nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
-            memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
+            nano_cpus: reserved.nano_cpus,
+            memory_bytes: reserved.memory_bytes,
             host_ports: host_ports(task).into(),
             active: task.desired_state <= COMPLETE,
-        }
-    }
-
-    /// Returns the usage of a task that is about to be placed.
-    pub fn new(
-        service: Arc<str>,
-        nano_cpus: i64,
-        memory_bytes: i64,
-        host_ports: &[HostPort],
-        desired_state: i32,
-    ) -> TaskUsage {
-        TaskUsage {
-            service,
-            nano_cpus,
-            memory_bytes,
-            host_ports: host_ports.into(),
-            active: desired_state <= COMPLETE,
         }
     }
 }
@@ -105,14 +88,6 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    fn new(id: Arc<str>, order: u64) -> NodeInfo {
-        NodeInfo {
-            id,
-            order,
-            ..NodeInfo::default()
-        }
-    }
-
     /// Returns the node object, or `None` if it was removed or has not been seen yet.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.node.as_ref()
@@ -163,12 +138,10 @@ impl NodeInfo {
         self.node.as_ref()?.description.as_ref()?.resources.as_ref()
     }
 
-    fn generic_capacity(&self) -> &[GenericResource] {
-        self.capacity().map_or(&[], |resources| &resources.generic)
-    }
-
     fn recount_generic(&mut self) {
-        let mut left = self.generic_capacity().to_vec();
+        let mut left = self
+            .capacity()
+            .map_or(Vec::new(), |all| all.generic.clone());
         for assigned in self.generic_assigned.values() {
             generic::consume(&mut left, assigned);
         }
@@ -317,8 +290,11 @@ impl Nodes {
             NodeIndex((self.infos.len() - 1) as u32)
         });
         let order = self.order.insert(&id);
-        self.infos[index.position()] =
-            Some(NodeInfo::new(Arc::clone(&id), order.unwrap_or_default()));
+        self.infos[index.position()] = Some(NodeInfo {
+            id: Arc::clone(&id),
+            order: order.unwrap_or_default(),
+            ..NodeInfo::default()
+        });
         self.by_id.insert(id, index);
         if order.is_none() {
             self.renumber();
@@ -362,7 +338,7 @@ impl Nodes {
             info.tasks += 1;
         }
         if usage.active {
-            self.adjust_active_count(index, &usage.service, true);
+            self.increment_active(index, &usage.service);
         }
         self.add_to_ranking(index);
     }
@@ -388,7 +364,7 @@ impl Nodes {
             info.tasks = info.tasks.saturating_sub(1);
         }
         if usage.active {
-            self.adjust_active_count(index, &usage.service, false);
+            self.decrement_active(index, &usage.service);
         }
         self.add_to_ranking(index);
         self.release_if_empty(index);
@@ -407,7 +383,11 @@ impl Nodes {
         }
         usage.active = active;
         self.remove_from_ranking(index);
-        self.adjust_active_count(index, &usage.service, active);
+        if active {
+            self.increment_active(index, &usage.service);
+        } else {
+            self.decrement_active(index, &usage.service);
+        }
         self.add_to_ranking(index);
         !active
     }
@@ -433,17 +413,18 @@ impl Nodes {
         self.infos.get_mut(index.position())?.as_mut()
     }
 
-    fn adjust_active_count(&mut self, index: NodeIndex, service: &Arc<str>, increment: bool) {
-        let Some(info) = self.info_mut(index) else {
-            return;
-        };
-        if increment {
+    fn increment_active(&mut self, index: NodeIndex, service: &Arc<str>) {
+        if let Some(info) = self.info_mut(index) {
             info.active += 1;
             let nodes = self.services.entry(Arc::clone(service)).or_default();
             *nodes.entry(index).or_default() += 1;
-            return;
         }
-        info.active = info.active.saturating_sub(1);
+    }
+
+    fn decrement_active(&mut self, index: NodeIndex, service: &str) {
+        if let Some(info) = self.info_mut(index) {
+            info.active = info.active.saturating_sub(1);
+        }
         let Some(nodes) = self.services.get_mut(service) else {
             return;
         };

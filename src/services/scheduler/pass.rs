@@ -12,9 +12,8 @@ use super::commit::{Decision, DecisionKind, Placement};
 use super::nodes::NodeIndex;
 use super::placement::{Candidates, Ranking};
 use super::queue::{Blocked, Group};
-use super::requirements::{Filter, FilterCounts};
+use super::requirements::{Filter, FilterCounts, Requirements};
 use super::state::State;
-use crate::services::orchestrator::task::RUNNING;
 
 /// Maximum placements per pass, which keeps a pass and its commit to a fraction of a second. A
 /// cluster with more nodes uses its node count instead, to amortize sorting the nodes.
@@ -22,15 +21,21 @@ const PLACEMENTS_MAX: usize = 10_000;
 /// Maximum number of queued tasks whose "no suitable node" message is written in one pass.
 const EXPLANATIONS_MAX: usize = 2_000;
 
-/// The remaining budget of a pass.
-struct Budget {
-    placements: usize,
-    explanations: usize,
+/// The decisions of a pass so far, and its remaining budget.
+struct Progress {
+    now: Instant,
+    decisions: Vec<Decision>,
+    placements_left: usize,
+    explanations_left: usize,
     /// The time of the next pass, if work remains.
     next_pass_at: Option<Instant>,
 }
 
-impl Budget {
+impl Progress {
+    fn decide(&mut self, task_id: Arc<str>, kind: DecisionKind) {
+        self.decisions.push(Decision { task_id, kind });
+    }
+
     fn request_pass_at(&mut self, at: Instant) {
         self.next_pass_at = Some(self.next_pass_at.map_or(at, |earlier| earlier.min(at)));
     }
@@ -40,26 +45,27 @@ impl State {
     /// Runs a pass. Returns its decisions and, if work remains, the time of the next pass.
     pub fn pass(&mut self, now: Instant) -> (Vec<Decision>, Option<Instant>) {
         let changed_nodes = self.nodes.take_changed();
-        let mut decisions = Vec::new();
-        let mut budget = Budget {
-            placements: PLACEMENTS_MAX.max(self.nodes.index_count()),
-            explanations: EXPLANATIONS_MAX,
+        let mut pass = Progress {
+            now,
+            decisions: Vec::new(),
+            placements_left: PLACEMENTS_MAX.max(self.nodes.index_count()),
+            explanations_left: EXPLANATIONS_MAX,
             next_pass_at: None,
         };
-        self.shut_down_outdated(&mut decisions);
-        self.confirm_preassigned(now, &mut budget, &mut decisions);
+        self.shut_down_outdated(&mut pass);
+        self.confirm_preassigned(&mut pass);
         for id in self.queue.in_order() {
             if let Some(mut group) = self.queue.take(id) {
-                self.schedule_group(&mut group, &changed_nodes, now, &mut budget, &mut decisions);
+                self.schedule_group(&mut group, &changed_nodes, &mut pass);
                 self.queue.put_back(id, group);
             }
         }
-        (decisions, budget.next_pass_at)
+        (pass.decisions, pass.next_pass_at)
     }
 
     /// Shuts down tasks of old spec versions that were told to stop before they got a node. No
     /// agent has them, so they would stay pending forever.
-    fn shut_down_outdated(&mut self, decisions: &mut Vec<Decision>) {
+    fn shut_down_outdated(&mut self, pass: &mut Progress) {
         let mut outdated: Vec<Arc<str>> = Vec::new();
         for (service, tasks) in &self.withdrawn {
             let tasks = tasks.iter();
@@ -68,33 +74,27 @@ impl State {
         }
         for task_id in outdated {
             self.forget(&task_id);
-            decisions.push(Decision {
-                task_id,
-                kind: DecisionKind::ShutDown,
-            });
+            pass.decide(task_id, DecisionKind::ShutDown);
         }
     }
 
     /// Checks that tasks created with a node, such as those of global services, fit on it.
-    fn confirm_preassigned(
-        &mut self,
-        now: Instant,
-        budget: &mut Budget,
-        decisions: &mut Vec<Decision>,
-    ) {
+    fn confirm_preassigned(&mut self, pass: &mut Progress) {
         while let Some(task_id) = self.unconfirmed.due.pop_first() {
-            if budget.placements == 0 {
+            if pass.placements_left == 0 {
                 self.unconfirmed.due.insert(task_id);
-                budget.request_pass_at(now);
+                pass.request_pass_at(pass.now);
                 return;
             }
-            budget.placements -= 1;
-            decisions.extend(self.confirm_one(task_id));
+            pass.placements_left -= 1;
+            if let Some(kind) = self.confirm_one(&task_id) {
+                pass.decide(task_id, kind);
+            }
         }
     }
 
-    fn confirm_one(&mut self, task_id: Arc<str>) -> Option<Decision> {
-        let preassigned = self.unconfirmed.get_mut(&task_id)?;
+    fn confirm_one(&mut self, task_id: &Arc<str>) -> Option<DecisionKind> {
+        let preassigned = self.unconfirmed.get_mut(task_id)?;
         let index = self.nodes.find(&preassigned.node_id)?;
         let requirements = &preassigned.requirements;
         let (info, rejected) =
@@ -105,22 +105,16 @@ impl State {
             }
             let node_id = preassigned.node_id.clone();
             let reason = FilterCounts::from(filter).to_string();
-            return Some(Decision {
-                task_id,
-                kind: DecisionKind::KeepPending { node_id, reason },
-            });
+            return Some(DecisionKind::KeepPending { node_id, reason });
         }
-        let usage = requirements.usage(Arc::clone(&preassigned.service), preassigned.desired_state);
+        let usage = requirements.usage(&preassigned.service);
         let placement = Placement {
             node_id: Arc::clone(&info.id),
             requirements: Arc::clone(requirements),
             generic: self.nodes.select_generic(index, &requirements.generic)?,
         };
-        self.place_tentatively(&task_id, index, usage, &placement.generic);
-        Some(Decision {
-            task_id,
-            kind: DecisionKind::Confirm(placement),
-        })
+        self.place_tentatively(task_id, index, usage, &placement.generic);
+        Some(DecisionKind::Confirm(placement))
     }
 
     /// Places as many tasks of a group as possible and records why the rest stay pending. If the
@@ -129,16 +123,14 @@ impl State {
         &mut self,
         group: &mut Group,
         changed_nodes: &BTreeSet<NodeIndex>,
-        now: Instant,
-        budget: &mut Budget,
-        decisions: &mut Vec<Decision>,
+        pass: &mut Progress,
     ) {
         let still_blocked = group.blocked.as_mut().is_some_and(|blocked| {
             blocked.still_blocked(&self.nodes, changed_nodes, &group.key, &group.requirements)
         });
         if !still_blocked {
             group.blocked = None;
-            self.place_group(group, now, budget, decisions);
+            self.place_group(group, pass);
         }
         if group.blocked.is_none() {
             return;
@@ -146,37 +138,32 @@ impl State {
         let service = &group.key.0;
         if !service.is_empty() && !self.spec_versions.contains_key(service) {
             for task_id in std::mem::take(&mut group.tasks).into_values() {
-                self.forget_dequeued(&task_id);
+                self.forget(&task_id);
             }
             return;
         }
-        let explanations = group.explain(now, budget.explanations);
-        budget.explanations -= explanations.tasks.len();
+        let explanations = group.explain(pass.now, pass.explanations_left);
+        pass.explanations_left -= explanations.tasks.len();
         if let Some(next_pass_at) = explanations.next_pass_at {
-            budget.request_pass_at(next_pass_at);
+            pass.request_pass_at(next_pass_at);
         }
         for (task_id, reason) in explanations.tasks {
             let node_id = String::new();
-            let kind = DecisionKind::KeepPending { node_id, reason };
-            decisions.push(Decision { task_id, kind });
+            pass.decide(task_id, DecisionKind::KeepPending { node_id, reason });
         }
     }
 
-    fn place_group(
-        &mut self,
-        group: &mut Group,
-        now: Instant,
-        budget: &mut Budget,
-        decisions: &mut Vec<Decision>,
-    ) {
-        let mut candidates = self.candidates(group, now);
+    fn place_group(&mut self, group: &mut Group, pass: &mut Progress) {
+        let (service, version) = &group.key;
+        let ranking = self.ranking(service, version.unwrap_or(0), pass.now);
+        let mut candidates = Candidates::new(ranking, &group.requirements.spread, &self.nodes);
         let mut reasons: Vec<Option<Filter>> = vec![None; self.nodes.index_count()];
         while !group.tasks.is_empty() {
-            if budget.placements == 0 {
-                budget.request_pass_at(now);
+            if pass.placements_left == 0 {
+                pass.request_pass_at(pass.now);
                 return;
             }
-            let found = self.best_node(&mut candidates, group, &mut reasons);
+            let found = self.best_node(&mut candidates, service, &group.requirements, &mut reasons);
             let Some((index, placement)) = found else {
                 group.blocked = Some(Blocked::new(reasons));
                 return;
@@ -184,21 +171,12 @@ impl State {
             let Some((_, task_id)) = group.tasks.pop_first() else {
                 return;
             };
-            budget.placements -= 1;
-            let usage = group.requirements.usage(Arc::clone(&group.key.0), RUNNING);
+            pass.placements_left -= 1;
+            let usage = group.requirements.usage(service);
             self.place_tentatively(&task_id, index, usage, &placement.generic);
             candidates.requeue(&self.nodes, index);
-            decisions.push(Decision {
-                task_id,
-                kind: DecisionKind::Assign(placement),
-            });
+            pass.decide(task_id, DecisionKind::Assign(placement));
         }
-    }
-
-    fn candidates(&self, group: &Group, now: Instant) -> Candidates {
-        let (service, version) = &group.key;
-        let ranking = self.ranking(service, version.unwrap_or(0), now);
-        Candidates::new(ranking, &group.requirements.spread, &self.nodes)
     }
 
     /// Returns the node ranking for a service version.
@@ -215,16 +193,16 @@ impl State {
         }
     }
 
-    /// Returns the best node for a task of the group, recording rejections in `reasons`.
-    fn best_node(
+    /// Returns the best node for a task of the service, recording rejections in `reasons`.
+    pub(super) fn best_node(
         &self,
         candidates: &mut Candidates,
-        group: &Group,
+        service: &str,
+        requirements: &Arc<Requirements>,
         reasons: &mut [Option<Filter>],
     ) -> Option<(NodeIndex, Placement)> {
-        let requirements = &group.requirements;
         while let Some(index) = candidates.next(&self.nodes) {
-            let Some((info, rejected)) = requirements.run_filters(&self.nodes, index, &group.key.0)
+            let Some((info, rejected)) = requirements.run_filters(&self.nodes, index, service)
             else {
                 continue;
             };

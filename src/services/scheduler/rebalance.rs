@@ -41,10 +41,7 @@ type SpreadScore = (Vec<u64>, u32, u32);
 impl SchedulerView {
     /// Plans up to `moves_max` moves, service by service. Returns `None` if no state is loaded.
     pub fn rebalance(&self, services: Vec<MovableTasks>, moves_max: usize) -> Option<Vec<Move>> {
-        let live = self.state();
-        let live = live.lock();
-        let mut state = live.loaded.then(|| live.copy())?;
-        drop(live);
+        let mut state = self.copy(Nodes::copy)?;
         let now = Instant::now();
         let mut moves = Vec::new();
         for mut service in services {
@@ -62,8 +59,8 @@ impl State {
     fn next_move(&mut self, service: &mut MovableTasks, now: Instant) -> Option<Move> {
         let example = Arc::clone(&service.example);
         let service_id: Arc<str> = example.service_id.as_str().into();
-        let requirements = Requirements::of(&example);
-        let from = self.most_loaded(service, &service_id, &requirements.spread)?;
+        let requirements = Arc::new(Requirements::of(&example));
+        let from = Load::of(&self.nodes, &service_id, &requirements.spread).most_loaded(service)?;
         let from_id = Arc::clone(&self.nodes.info(from)?.id);
         let task_id = service.tasks.get_mut(&*from_id)?.pop()?;
         let usage = TaskUsage::of(Arc::clone(&service_id), &example);
@@ -72,87 +69,67 @@ impl State {
         let version = example.spec_version.map_or(0, |version| version.index);
         let ranking = self.ranking(&service_id, version, now);
         let mut candidates = Candidates::new(ranking, &requirements.spread, &self.nodes);
-        let mut found = None;
-        while let Some(index) = candidates.next(&self.nodes) {
-            let result = requirements.run_filters(&self.nodes, index, &service_id);
-            let fits = result.is_some_and(|(_, rejected)| rejected.is_none());
-            if fits && let Some(generic) = self.nodes.select_generic(index, &requirements.generic) {
-                found = Some((index, generic));
-                break;
-            }
-        }
-        let branches = BranchCounts::count(&self.nodes, &service_id, &requirements.spread);
-        let score = |index| branches.score(&self.nodes, &service_id, &requirements.spread, index);
-        let better = found.filter(|(to, _)| *to != from && score(*to) < score(from));
-        let Some((to, generic)) = better else {
+        let mut reasons = vec![None; self.nodes.index_count()];
+        let found = self.best_node(&mut candidates, &service_id, &requirements, &mut reasons);
+        let load = Load::of(&self.nodes, &service_id, &requirements.spread);
+        let better = found.filter(|(to, _)| load.score(*to) < load.score(from));
+        let Some((to, placement)) = better else {
             let generic = self.nodes.select_generic(from, &requirements.generic);
             let generic = generic.unwrap_or_default();
             self.nodes.add_task(from, &task_id, &usage, &generic);
             return None;
         };
-        self.nodes.add_task(to, &task_id, &usage, &generic);
+        self.nodes
+            .add_task(to, &task_id, &usage, &placement.generic);
         Some(Move {
             task_id,
             from: from_id,
-            to: Arc::clone(&self.nodes.info(to)?.id),
+            to: placement.node_id,
         })
-    }
-
-    /// Returns the highest-scoring node that has a movable task.
-    fn most_loaded(
-        &self,
-        service: &MovableTasks,
-        service_id: &str,
-        spread: &[SpreadLabel],
-    ) -> Option<NodeIndex> {
-        let branches = BranchCounts::count(&self.nodes, service_id, spread);
-        let nodes = service.tasks.iter().filter_map(|(node_id, tasks)| {
-            let index = self.nodes.find(node_id)?;
-            self.nodes.node_and_info(index)?;
-            let may_move = !tasks.is_empty();
-            may_move.then(|| {
-                (
-                    branches.score(&self.nodes, service_id, spread, index),
-                    index,
-                )
-            })
-        });
-        nodes.max().map(|(_, index)| index)
     }
 }
 
-/// Task counts of a service by branch: a path of spread label values, such as `[zone, rack]`.
-struct BranchCounts(BTreeMap<Vec<String>, u64>);
+/// The distribution of one service's tasks.
+struct Load<'a> {
+    nodes: &'a Nodes,
+    service: &'a str,
+    spread: &'a [SpreadLabel],
+    /// Task counts by branch: a path of spread label values, such as `[zone, rack]`.
+    by_branch: BTreeMap<Vec<String>, u64>,
+}
 
-impl BranchCounts {
-    fn count(nodes: &Nodes, service: &str, spread: &[SpreadLabel]) -> BranchCounts {
-        let mut counts = BTreeMap::new();
-        if !spread.is_empty() {
-            for index in nodes.with_service(service) {
-                for branch in branches_of(nodes, spread, index) {
-                    let count = u64::from(nodes.service_tasks(service, index));
-                    *counts.entry(branch).or_default() += count;
-                }
+impl<'a> Load<'a> {
+    fn of(nodes: &'a Nodes, service: &'a str, spread: &'a [SpreadLabel]) -> Load<'a> {
+        let mut by_branch = BTreeMap::new();
+        for index in nodes.with_service(service) {
+            for branch in branches_of(nodes, spread, index) {
+                let count = u64::from(nodes.service_tasks(service, index));
+                *by_branch.entry(branch).or_default() += count;
             }
         }
-        BranchCounts(counts)
+        Load {
+            nodes,
+            service,
+            spread,
+            by_branch,
+        }
     }
 
-    fn score(
-        &self,
-        nodes: &Nodes,
-        service: &str,
-        spread: &[SpreadLabel],
-        index: NodeIndex,
-    ) -> SpreadScore {
-        let branches = branches_of(nodes, spread, index).into_iter();
-        let counts = branches.map(|branch| self.0.get(&branch).copied().unwrap_or(0));
-        let active = nodes.info(index).map_or(0, |info| info.active_tasks());
-        (
-            counts.collect(),
-            nodes.service_tasks(service, index),
-            active,
-        )
+    fn score(&self, index: NodeIndex) -> SpreadScore {
+        let branches = branches_of(self.nodes, self.spread, index).into_iter();
+        let counts = branches.map(|branch| self.by_branch.get(&branch).copied().unwrap_or(0));
+        let service_tasks = self.nodes.service_tasks(self.service, index);
+        let active = self.nodes.info(index).map_or(0, |info| info.active_tasks());
+        (counts.collect(), service_tasks, active)
+    }
+
+    /// Returns the highest-scoring node that has a movable task.
+    fn most_loaded(&self, movable: &MovableTasks) -> Option<NodeIndex> {
+        let with_tasks = movable.tasks.iter().filter(|(_, tasks)| !tasks.is_empty());
+        with_tasks
+            .filter_map(|(node_id, _)| self.nodes.find(node_id))
+            .filter(|index| self.nodes.node_and_info(*index).is_some())
+            .max_by_key(|index| (self.score(*index), *index))
     }
 }
 

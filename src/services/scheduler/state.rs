@@ -16,7 +16,7 @@ use super::nodes::{NodeIndex, Nodes, TaskUsage};
 use super::queue::{ArrivalNumber, GroupId, GroupKey, Queue};
 use super::requirements::{Filter, Requirements};
 use crate::api::types::{GenericResource, Node, Service, Task};
-use crate::services::orchestrator::task::{self, COMPLETE, FAILED, PENDING, REJECTED, RUNNING};
+use crate::services::orchestrator::task::{self, COMPLETE, PENDING, RUNNING};
 use crate::storage::{Action, AnyObject, Change};
 
 /// Maximum number of tasks that [`State::usage_matches_recount`] recounts.
@@ -75,7 +75,6 @@ pub struct Preassigned {
     pub node_id: String,
     pub service: Arc<str>,
     pub requirements: Arc<Requirements>,
-    pub desired_state: i32,
     /// The rejection last written to its status.
     pub reported_rejection: Option<Filter>,
 }
@@ -116,29 +115,11 @@ impl Unconfirmed {
 }
 
 impl State {
-    /// Clears everything but the recent failures, which cannot be reloaded from the store.
-    pub fn reset(&mut self) {
-        *self = State {
-            failures: std::mem::take(&mut self.failures),
-            debounce: self.debounce.new_idle(),
-            ..State::default()
-        };
-    }
-
-    /// Copies the node usage, without individual tasks, to simulate one service.
-    pub(crate) fn copy_for_service(&self, service: &str) -> State {
+    /// Creates a state that tracks no individual tasks.
+    pub(super) fn new(nodes: Nodes, failures: Failures) -> State {
         State {
-            nodes: self.nodes.copy_for_service(service),
-            failures: self.failures.clone(),
-            ..State::default()
-        }
-    }
-
-    /// Copies the node usage of all services, without individual tasks.
-    pub fn copy(&self) -> State {
-        State {
-            nodes: self.nodes.copy(),
-            failures: self.failures.clone(),
+            nodes,
+            failures,
             ..State::default()
         }
     }
@@ -190,7 +171,7 @@ impl State {
             return false;
         }
         if state > RUNNING {
-            if state == FAILED || state == REJECTED {
+            if task::has_failed(task) {
                 self.record_failure(task, now);
             }
             return self.forget(&task.id);
@@ -294,11 +275,6 @@ impl State {
         self.debounce.record_change(now);
     }
 
-    /// Forgets a task of a removed service, which the caller has already taken off the queue.
-    pub(crate) fn forget_dequeued(&mut self, task_id: &str) {
-        self.tasks.remove(task_id);
-    }
-
     fn is_tentative(&self, task_id: &str) -> bool {
         let stage = self.tasks.get(task_id).map(|tracked| &tracked.stage);
         matches!(stage, Some(Stage::Holding { tentative, .. }) if *tentative)
@@ -317,8 +293,7 @@ impl State {
     }
 
     fn await_confirmation(&mut self, id: &Arc<str>, task: &Task) -> bool {
-        if let Some(waiting) = self.unconfirmed.get_mut(id) {
-            waiting.desired_state = task.desired_state;
+        if self.unconfirmed.tasks.contains_key(id) {
             return false;
         }
         self.forget(id);
@@ -326,7 +301,6 @@ impl State {
             node_id: task.node_id.clone(),
             service: task.service_id.as_str().into(),
             requirements: Arc::new(Requirements::of(task)),
-            desired_state: task.desired_state,
             reported_rejection: None,
         };
         self.unconfirmed.insert(id, waiting);
@@ -358,15 +332,11 @@ impl State {
 
     fn track_assigned(&mut self, id: &Arc<str>, task: &Task) -> bool {
         let on_node = self.nodes.find_or_allocate(&task.node_id);
-        if let Some(TrackedTask {
-            stage:
-                Stage::Holding {
-                    index,
-                    usage,
-                    tentative,
-                },
-            ..
-        }) = self.tasks.get_mut(id)
+        if let Some(Stage::Holding {
+            index,
+            usage,
+            tentative,
+        }) = self.tasks.get_mut(id).map(|tracked| &mut tracked.stage)
             && *index == on_node
         {
             *tentative = false;
@@ -392,16 +362,11 @@ impl State {
     }
 
     fn record_failure(&mut self, task: &Task, now: Instant) {
-        let Some(tracked) = self.tasks.get(task.id.as_str()) else {
-            return;
-        };
-        let Stage::Holding { index, usage, .. } = &tracked.stage else {
-            return;
-        };
-        if tracked.preassigned {
-            return;
-        }
-        if let Some(info) = self.nodes.info(*index) {
+        if let Some(tracked) = self.tasks.get(task.id.as_str())
+            && !tracked.preassigned
+            && let Stage::Holding { index, usage, .. } = &tracked.stage
+            && let Some(info) = self.nodes.info(*index)
+        {
             let version = task.spec_version.map_or(0, |version| version.index);
             let version = (Arc::clone(&usage.service), version);
             self.failures.record(version, &info.id, now);

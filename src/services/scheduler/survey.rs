@@ -76,11 +76,8 @@ impl SchedulerView {
 
     /// Copies the model for a dry run of `service`. Returns `None` if no model is loaded.
     pub fn copy_for_dry_run(&self, service: &Service) -> Option<DryRunModel> {
-        let live = self.state();
-        let live = live.lock();
-        let mut state = live.loaded.then(|| live.copy_for_service(&service.id))?;
-        drop(live);
-        state.observe_service(service, false);
+        let mut state = self.copy(|nodes| nodes.copy_for_service(&service.id))?;
+        state.observe_service(service, /* removed */ false);
         Some(DryRunModel(state))
     }
 }
@@ -143,18 +140,13 @@ fn survey(
     let mut survey = Survey::default();
     let mut groups: BTreeMap<Reason, RejectionGroup> = BTreeMap::new();
     for (_, _, index) in nodes.ranking() {
-        let info = nodes.info(*index).filter(|info| !skip(&info.id));
-        let Some((info, rejected)) =
-            info.and_then(|_| requirements.run_filters(nodes, *index, service_id))
-        else {
+        let known = nodes.node_and_info(*index);
+        let Some((node, info)) = known.filter(|(node, _)| !skip(&node.id)) else {
             continue;
         };
         survey.nodes += 1;
-        let Some(filter) = rejected else {
+        let Some((_, Some(filter))) = requirements.run_filters(nodes, *index, service_id) else {
             survey.suitable += 1;
-            continue;
-        };
-        let Some(node) = info.node() else {
             continue;
         };
         let (reason, shortages) = requirements.rejection_reason(filter, node, info);

@@ -11,8 +11,8 @@ use crate::api::types::{
     ContainerSpec, GlobalService, JobStatus, ReplicatedJob, RestartPolicy, Service, Task,
 };
 use crate::services::leader::reconcile::{Now, Reconciler};
-use crate::services::orchestrator::global::Global;
-use crate::services::orchestrator::jobs::ReplicatedJobs;
+use crate::services::orchestrator::global::GlobalOrchestrator;
+use crate::services::orchestrator::jobs::JobOrchestrator;
 use crate::services::orchestrator::task::{self, COMPLETE, NEW};
 use crate::services::testutil::objects::{node, service};
 use crate::services::testutil::{NEXT_TASK_ID, ReconcilerDriver, SimulatedService, World, scaled};
@@ -86,7 +86,7 @@ fn with_mode(id: String, mode: Mode) -> Service {
 fn long_pass_leaves_services_to_later_passes() {
     // Each job takes a log entry per task, and one pass is limited to 200 entries.
     const JOBS: usize = 300;
-    let mut fixture = Fixture::new(ReplicatedJobs::default());
+    let mut fixture = Fixture::new(JobOrchestrator::default());
     let two_tasks_in_turn = ReplicatedJob {
         max_concurrent: 1,
         total_completions: 2,
@@ -121,7 +121,7 @@ fn long_pass_leaves_services_to_later_passes() {
 #[test]
 fn job_cost_per_task_is_constant() {
     let total = scaled(100_000).max(1_000);
-    let mut fixture = Fixture::new(ReplicatedJobs::default());
+    let mut fixture = Fixture::new(JobOrchestrator::default());
     let mut job = with_mode(
         "job".to_owned(),
         Mode::ReplicatedJob(ReplicatedJob {
@@ -172,7 +172,7 @@ fn job_cost_per_task_is_constant() {
 #[test]
 fn global_services_get_one_task_per_node_at_scale() {
     for (services, nodes) in [(1, scaled(1_000)), (scaled(1_000), 10)] {
-        let mut fixture = Fixture::new(Global::default());
+        let mut fixture = Fixture::new(GlobalOrchestrator::default());
         fixture.put(
             (0..nodes)
                 .map(|number| node(&format!("n{number}")))

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use super::allocator::AllocatorLoop;
 use super::leader::reconcile::{Now, Reconciler};
 use super::orchestrator::enforcer::Enforcer;
-use super::orchestrator::global::Global;
-use super::orchestrator::jobs::ReplicatedJobs;
+use super::orchestrator::global::GlobalOrchestrator;
+use super::orchestrator::jobs::JobOrchestrator;
 use super::orchestrator::reaper::Reaper;
-use super::orchestrator::replicated::Replicated;
+use super::orchestrator::replicated::ReplicatedOrchestrator;
 use super::orchestrator::stop::reason_of;
 use super::orchestrator::task::{
     self, ASSIGNED, COMPLETE, FAILED, IdSource, READY, RUNNING, SHUTDOWN,
@@ -253,13 +253,17 @@ impl World {
                 ),
                 "enforcer" => ReconcilerDriver::start(Enforcer::new("leader"), &store, now),
                 "reaper" => ReconcilerDriver::start(Reaper::default(), &store, now),
-                "replicated" => {
-                    ReconcilerDriver::start(Replicated::new(IdSource(next_id)), &store, now)
-                }
+                "replicated" => ReconcilerDriver::start(
+                    ReplicatedOrchestrator::new(IdSource(next_id)),
+                    &store,
+                    now,
+                ),
                 "jobs" => {
-                    ReconcilerDriver::start(ReplicatedJobs::new(IdSource(next_id)), &store, now)
+                    ReconcilerDriver::start(JobOrchestrator::new(IdSource(next_id)), &store, now)
                 }
-                "global" => ReconcilerDriver::start(Global::new(IdSource(next_id)), &store, now),
+                "global" => {
+                    ReconcilerDriver::start(GlobalOrchestrator::new(IdSource(next_id)), &store, now)
+                }
                 other => panic!("no service {other}"),
             });
         }

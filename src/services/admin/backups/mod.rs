@@ -27,9 +27,8 @@ use crate::runtime::blocking;
 use crate::storage::backup::throttle::{self, IoThrottle};
 use crate::storage::backup::{
     self, BackupError, BackupStatus, CompletedBackup, ListedBackup, Passphrase, Plan, Progress,
-    SmallFile, SourceInfo, Step,
+    SourceInfo, Step,
 };
-use crate::storage::crypto::seal::DekRing;
 use crate::storage::state_dir::{StateDir, create_dir};
 use crate::storage::{Store, Table, files};
 
@@ -126,13 +125,6 @@ struct Shared {
     stop: CancellationToken,
 }
 
-/// The encryption keys, and the files such as certificates, captured together with a checkpoint.
-struct CapturedKeys {
-    ring: DekRing,
-    autolocked: bool,
-    small_files: Vec<SmallFile>,
-}
-
 impl Backups {
     /// Starts the schedule, if there is one.
     pub fn start(parts: BackupParts) -> Backups {
@@ -198,8 +190,12 @@ impl Backups {
                 }
             };
             shared.state.lock().running = true;
-            let result = shared
-                .passphrase(passphrase, is_default_dir)
+            // The configured passphrase applies only if no directory was named.
+            let passphrase = match (&shared.parts.options.passphrase_file, passphrase) {
+                (Some(path), None) if is_default_dir => read_passphrase(path).map(Some),
+                (_, requested) => Ok(requested),
+            };
+            let result = passphrase
                 .and_then(|passphrase| shared.write(&directory, passphrase, &mut observe));
             shared.record_result(&directory, &result);
             drop(backup_lock);
@@ -224,11 +220,14 @@ impl Backups {
     async fn run_schedule(self) {
         let shared = &self.shared;
         let parts = &shared.parts;
-        shared.remove_staging().await;
+        // An interrupted backup may have left its checkpoint behind.
+        let (guard, cleaner) = (shared.backup_lock.lock().await, shared.clone());
+        blocking(move || cleaner.remove_staging()).await;
+        drop(guard);
         let Some(directory) = parts.options.directory.clone() else {
             return;
         };
-        shared.load_newest(directory).await;
+        shared.load_newest(directory.clone()).await;
         let Some(interval) = parts.options.interval else {
             return;
         };
@@ -251,7 +250,7 @@ impl Backups {
             match self.create(None, None, |_| {}).await {
                 Ok(written) => {
                     failures = 0;
-                    self.prune(written.path).await;
+                    self.prune(directory.clone(), written.path).await;
                 }
                 // Check again shortly: the backup in progress may make this one unnecessary.
                 Err(BackupFailure::Busy) => {
@@ -269,11 +268,8 @@ impl Backups {
     }
 
     /// Applies the retention limit after a successful backup.
-    async fn prune(&self, newest: PathBuf) {
+    async fn prune(&self, directory: PathBuf, newest: PathBuf) {
         let parts = &self.shared.parts;
-        let Some(directory) = parts.options.directory.clone() else {
-            return;
-        };
         let (node_id, keep) = (parts.node_id.clone(), parts.options.keep);
         match blocking(move || backup::prune(&directory, &node_id, keep, &newest)).await {
             Ok(pruned) => {
@@ -291,12 +287,10 @@ impl Shared {
         self.parts.state_dir.raft().join(STAGING_DIR)
     }
 
-    /// Removes the checkpoint of an interrupted backup.
-    async fn remove_staging(&self) {
-        let _guard = self.backup_lock.lock().await;
-        let staging = self.staging();
-        if let Err(error) = blocking(move || files::remove_directory(&staging)).await {
-            tracing::warn!(%error, "failed to remove backup staging directory");
+    fn remove_staging(&self) {
+        let path = self.staging();
+        if let Err(error) = files::remove_directory(&path) {
+            tracing::warn!(%error, ?path, "failed to remove backup staging directory");
         }
     }
 
@@ -334,18 +328,6 @@ impl Shared {
         }
     }
 
-    /// Returns the requested passphrase. The configured one applies only if no directory was named.
-    fn passphrase(
-        &self,
-        requested: Option<Passphrase>,
-        is_default_dir: bool,
-    ) -> Result<Option<Passphrase>, BackupFailure> {
-        match (&self.parts.options.passphrase_file, requested) {
-            (Some(path), None) if is_default_dir => read_passphrase(path).map(Some),
-            (_, requested) => Ok(requested),
-        }
-    }
-
     /// Writes and verifies a backup. Blocks.
     fn write(
         &self,
@@ -356,12 +338,8 @@ impl Shared {
         if self.parts.store.len(Table::Cluster) == 0 {
             return Err(BackupFailure::NoState);
         }
-        let staging = self.staging();
-        let written = self.write_via_staging(&staging, directory, passphrase, observe);
-        let removed = files::remove_directory(&staging);
-        if let Err(error) = removed {
-            tracing::warn!(%error, path = %staging.display(), "failed to remove backup staging directory");
-        }
+        let written = self.write_via_staging(&self.staging(), directory, passphrase, observe);
+        self.remove_staging();
         Ok(written?)
     }
 
@@ -387,7 +365,17 @@ impl Shared {
             return Err(BackupError::Cancelled);
         }
         let checkpoint = staging.join("tables");
-        let captured = self.capture(&checkpoint)?;
+        // Capture the database, keys and certificates under the key file lock. A concurrent key
+        // rotation could otherwise leave data that the saved keys cannot decrypt.
+        let (ring, locked, small_files) = parts.keys.with_lock(|deks, locked| {
+            let ring = deks
+                .ring()
+                .map_err(|error| BackupError::Keys(error.to_string()))?;
+            parts.store.checkpoint(&checkpoint)?;
+            fail::fail_point!("backup::after_checkpoint");
+            let small_files = backup::read_small_files(parts.state_dir.path())?;
+            Ok::<_, BackupError>((ring, locked, small_files))
+        })?;
         let unlock_key = parts.keys.kek().key().and_then(UnlockKey::from_bytes);
         let source = SourceInfo {
             cluster_id: parts.cluster_id.clone(),
@@ -396,7 +384,7 @@ impl Shared {
             epoch: parts.epoch,
             address: parts.address.clone(),
             term: parts.member.status().term,
-            locked: captured.autolocked,
+            locked,
             unlock_key_fingerprint: unlock_key.map(|key| key.fingerprint()),
             log_left_out: false,
         };
@@ -405,32 +393,7 @@ impl Shared {
             passphrase: passphrase.as_ref(),
             live_state_dir: Some(parts.state_dir.path()),
         };
-        backup::write(
-            &plan,
-            &source,
-            &captured.small_files,
-            &checkpoint,
-            &captured.ring,
-            observe,
-        )
-    }
-
-    /// Captures the database, keys and certificates under the key file lock. A concurrent key
-    /// rotation could otherwise leave data that the saved keys cannot decrypt.
-    fn capture(&self, checkpoint: &Path) -> Result<CapturedKeys, BackupError> {
-        let parts = &self.parts;
-        parts.keys.with_lock(|deks, autolocked| {
-            let ring = deks
-                .ring()
-                .map_err(|error| BackupError::Keys(error.to_string()))?;
-            parts.store.checkpoint(checkpoint)?;
-            fail::fail_point!("backup::after_checkpoint");
-            Ok(CapturedKeys {
-                ring,
-                autolocked,
-                small_files: backup::read_small_files(parts.state_dir.path())?,
-            })
-        })
+        backup::write(&plan, &source, &small_files, &checkpoint, &ring, observe)
     }
 
     fn record_result(&self, directory: &Path, written: &Result<CompletedBackup, BackupFailure>) {

@@ -13,7 +13,7 @@ use self::testutil::Harness;
 use super::{AUDIT_DELAY, Allocator};
 use crate::api::types::{Network, Task, TaskState};
 use crate::services::leader::reconcile::Reconciler as _;
-use crate::services::leader::{LeaderService as _, Ready, Term};
+use crate::services::leader::{Ready, Term};
 use crate::services::testutil::scaled;
 use crate::storage::{Action, AnyObject, Change, EventBatch};
 
@@ -249,7 +249,8 @@ fn leader_service_does_not_overcommit_a_network() {
         node_id: String::new(),
         cancel: Default::default(),
     };
-    runtime.spawn(Allocator::default().run(term, Ready(tokio::sync::oneshot::channel().0)));
+    let allocator = Allocator::default().leader_service();
+    runtime.spawn(allocator.run(term, Ready(tokio::sync::oneshot::channel().0)));
     for round in 1..=20 {
         // This requests any /30, which has one address for the two tasks.
         harness.execute(&format!("network n{round} subnet=0.0.0.0/30"));

@@ -1,7 +1,6 @@
 //! Selection of the tasks that no longer fit their node.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use crate::api::constraint::{self, Constraint};
 use crate::api::generic;
@@ -27,8 +26,7 @@ impl Evictor {
         node: &Node,
     ) -> Result<Vec<String>, StoreError> {
         let mut tasks = view.find::<Task>(By::NodeId(node.id.clone()))?;
-        tasks
-            .retain(|task| task.desired_state <= COMPLETE && task::observed_state(task) < COMPLETE);
+        tasks.retain(|task| task::is_runnable(task) && task::observed_state(task) < COMPLETE);
         let sort_key = |task: &Task| {
             (
                 task::observed_state(task) < ASSIGNED,
@@ -75,11 +73,9 @@ impl Evictor {
 
 /// Subtracts the task's reservation from `available`. Returns `false` and changes nothing if it
 /// does not fit, or if an assigned generic resource no longer exists.
-fn try_reserve(available: &mut Resources, task: &Arc<Task>) -> bool {
-    let (nano_cpus, memory_bytes) = reservations(task).map_or((0, 0), |reserved| {
-        (reserved.nano_cpus, reserved.memory_bytes)
-    });
-    if nano_cpus > available.nano_cpus || memory_bytes > available.memory_bytes {
+fn try_reserve(available: &mut Resources, task: &Task) -> bool {
+    let reserved = reservations(task);
+    if reserved.nano_cpus > available.nano_cpus || reserved.memory_bytes > available.memory_bytes {
         return false;
     }
     let mut generic = available.generic.clone();
@@ -89,8 +85,8 @@ fn try_reserve(available: &mut Resources, task: &Arc<Task>) -> bool {
         }
         generic::consume(&mut generic, std::slice::from_ref(assigned));
     }
-    available.nano_cpus -= nano_cpus;
-    available.memory_bytes -= memory_bytes;
+    available.nano_cpus -= reserved.nano_cpus;
+    available.memory_bytes -= reserved.memory_bytes;
     available.generic = generic;
     true
 }

@@ -9,8 +9,6 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tracing::info;
@@ -18,35 +16,17 @@ use tracing::info;
 use super::task::{self, COMPLETE, REJECTED};
 use crate::api::types::node_spec::Availability;
 use crate::api::types::{Node, Task};
-use crate::services::leader::reconcile::{Now, Reconciler, drive, read, update_in_batches};
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::reconcile::{Now, Reconciler, read, update_in_batches};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table, Tx,
 };
 use eviction::Evictor;
-
-const NAME: &str = "constraint-enforcer";
 
 /// Status error of an evicted task, as in SwarmKit.
 const EVICTED_ERROR: &str = "assigned node no longer meets constraints";
 
 /// Number of nodes checked per store view.
 const NODES_PER_VIEW: usize = 64;
-
-/// The leader service that runs an `Enforcer`.
-#[derive(Debug, Default)]
-pub struct ConstraintEnforcer {}
-
-impl LeaderService for ConstraintEnforcer {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        let enforcer = Enforcer::new(&term.node_id);
-        drive(term, ready, enforcer).boxed()
-    }
-}
 
 /// The enforcer's state: nodes that changed since the last pass.
 #[derive(Debug, Default)]
@@ -77,10 +57,7 @@ impl Enforcer {
 impl Reconciler for Enforcer {
     type Work = Pass;
     type Outcome = ();
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
+    const NAME: &'static str = "constraint-enforcer";
 
     fn interests(&self) -> Vec<Interest> {
         vec![Interest::Table(Table::Node)]
@@ -120,43 +97,37 @@ impl Reconciler for Enforcer {
         })
     }
 
-    fn perform(store: Store, work: Pass) -> BoxFuture<'static, Result<(), StoreError>> {
-        enforce(store, work).boxed()
-    }
-
-    fn settle(&mut self, (): (), _now: Now) {}
-}
-
-async fn enforce(store: Store, pass: Pass) -> Result<(), StoreError> {
-    let mut evictor = Evictor::default();
-    for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
-        let nodes = nodes.to_vec();
-        let (returned_evictor, tasks_to_evict) = read(&store, move |view| {
-            let mut tasks_to_evict = Vec::new();
-            for node_id in nodes {
-                if let Some(node) = view.get::<Node>(&node_id)?
-                    && node.spec().availability == Availability::Active as i32
-                {
-                    tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
+    async fn perform(store: Store, pass: Pass) -> Result<(), StoreError> {
+        let mut evictor = Evictor::default();
+        for nodes in pass.nodes.chunks(NODES_PER_VIEW) {
+            let nodes = nodes.to_vec();
+            let (returned_evictor, tasks_to_evict) = read(&store, move |view| {
+                let mut tasks_to_evict = Vec::new();
+                for node_id in nodes {
+                    if let Some(node) = view.get::<Node>(&node_id)?
+                        && node.spec().availability == Availability::Active as i32
+                    {
+                        tasks_to_evict.extend(evictor.tasks_to_evict(view, &node)?);
+                    }
                 }
+                Ok((evictor, tasks_to_evict))
+            })
+            .await?;
+            evictor = returned_evictor;
+            if tasks_to_evict.is_empty() {
+                continue;
             }
-            Ok((evictor, tasks_to_evict))
-        })
-        .await?;
-        evictor = returned_evictor;
-        if tasks_to_evict.is_empty() {
-            continue;
+            info!(
+                count = tasks_to_evict.len(),
+                "evicting tasks whose nodes no longer meet their requirements"
+            );
+            update_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
+                reject(tx, id, &pass)
+            })
+            .await?;
         }
-        info!(
-            count = tasks_to_evict.len(),
-            "evicting tasks whose nodes no longer meet their requirements"
-        );
-        update_in_batches(&store, tasks_to_evict, "reject a task", |tx, id| {
-            reject(tx, id, &pass)
-        })
-        .await?;
+        Ok(())
     }
-    Ok(())
 }
 
 /// Marks a task as rejected, unless it has terminated or is already shutting down.

@@ -73,13 +73,7 @@ fn create_chunk(
         let slot = slots
             .remove(&(service_id.clone(), node_id.clone()))
             .unwrap_or_default();
-        let occupied = slot
-            .iter()
-            .any(|task| task::is_runnable(task) && !task::is_stale_iteration(task, &service));
-        if !occupied
-            && task::is_global(&service)
-            && NodeRequirements::of(&service).can_create_on(&node)
-        {
+        if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
             let task = factory.new_task(&service, 0, node_id);
             start::create(tx, &service, task, &slot, factory.now)?;
         }

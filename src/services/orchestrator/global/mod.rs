@@ -16,7 +16,7 @@ use std::sync::Arc;
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_state;
 use super::mode::{Pass, ServiceMode};
-use super::reconciler::OrchestratorService;
+use super::reconciler::Orchestrator;
 use super::restart::{RestartContext, restart};
 use super::slots;
 use super::start::DelayedStart;
@@ -25,15 +25,11 @@ use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
 use super::updater::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_in_batches};
-use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
+use crate::storage::{Batch, By, Store, StoreError, Tx};
 use create::create_missing;
 
 /// The leader's control loop for global services and jobs.
-pub type GlobalOrchestrator = OrchestratorService<GlobalMode>;
-
-/// The state machine of [`GlobalOrchestrator`].
-#[cfg(test)]
-pub type Global = super::reconciler::Orchestrator<GlobalMode>;
+pub type GlobalOrchestrator = Orchestrator<GlobalMode>;
 
 /// The mode of services with one task per node.
 #[derive(Debug, Default)]
@@ -75,13 +71,22 @@ impl ServiceMode for GlobalMode {
         _batch: &mut Batch,
         pass: &mut Pass<GlobalMode>,
         service_id: &str,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let id = service_id.to_owned();
-        let Some(state) = read(store, move |view| ServiceState::load(view, id)).await? else {
-            return Ok(false);
+        let loaded = read(store, move |view| {
+            let service = view.get::<Service>(&id)?;
+            let Some(service) = service.filter(|service| GlobalMode::owns(service)) else {
+                return Ok(None);
+            };
+            let tasks = view.find::<Task>(By::ServiceId(id))?;
+            let mut nodes = view.find::<Node>(By::All)?;
+            nodes.sort_by(|a, b| a.id.cmp(&b.id));
+            Ok(Some((service, tasks, nodes)))
+        });
+        let Some((service, tasks, nodes)) = loaded.await? else {
+            return Ok(());
         };
-        let service = Arc::clone(&state.service);
-        let plan = state.plan(pass);
+        let plan = plan(&service, tasks, nodes, pass);
         if !task::is_job(&service) {
             pass.update_results
                 .survey(store, &service, plan.occupied)
@@ -103,14 +108,8 @@ impl ServiceMode for GlobalMode {
             task::raise_desired(tx, id, REMOVE, &StopReason::NextIteration)
         })
         .await?;
-        Ok(false)
+        Ok(())
     }
-}
-
-struct ServiceState {
-    service: Arc<Service>,
-    tasks: Vec<Arc<Task>>,
-    nodes: Vec<Arc<Node>>,
 }
 
 /// The changes that one service needs.
@@ -126,53 +125,41 @@ struct Plan {
     stale: Vec<String>,
 }
 
-impl ServiceState {
-    /// Returns `None` if the service does not exist or has another mode.
-    fn load(view: &ReadTx, service_id: String) -> Result<Option<ServiceState>, StoreError> {
-        let service = view.get::<Service>(&service_id)?;
-        let Some(service) = service.filter(|service| GlobalMode::owns(service)) else {
-            return Ok(None);
-        };
-        let mut nodes = view.find::<Node>(By::All)?;
-        nodes.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Some(ServiceState {
-            service,
-            tasks: view.find::<Task>(By::ServiceId(service_id))?,
-            nodes,
-        }))
-    }
-
-    fn plan(self, pass: &mut Pass<GlobalMode>) -> Plan {
-        let mut plan = Plan::default();
-        let mut by_node: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
-        for task in self.tasks {
-            if !task::is_stale_iteration(&task, &self.service) {
-                by_node.entry(task.node_id.clone()).or_default().push(task);
-            } else if task.desired_state < REMOVE {
-                plan.stale.push(task.id.clone());
-            }
+fn plan(
+    service: &Service,
+    tasks: Vec<Arc<Task>>,
+    nodes: Vec<Arc<Node>>,
+    pass: &mut Pass<GlobalMode>,
+) -> Plan {
+    let mut plan = Plan::default();
+    let mut by_node: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
+    for task in tasks {
+        if !task::is_stale_iteration(&task, service) {
+            by_node.entry(task.node_id.clone()).or_default().push(task);
+        } else if task.desired_state < REMOVE {
+            plan.stale.push(task.id.clone());
         }
-        let requirements = NodeRequirements::of(&self.service);
-        for node in self.nodes {
-            let tasks = by_node.remove(&node.id).unwrap_or_default();
-            match requirements.eligibility(&node) {
-                Eligibility::Ineligible => plan.misplaced.extend(runnable_ids(&tasks)),
-                Eligibility::Paused => {}
-                Eligibility::Eligible => {
-                    let occupants = occupants(&self.service, tasks, pass);
-                    if !occupants.is_empty() {
-                        plan.occupied.push(occupants);
-                    } else if requirements.can_create_on(&node) {
-                        plan.vacant_nodes.push(node.id.clone());
-                    }
+    }
+    let requirements = NodeRequirements::of(service);
+    for node in nodes {
+        let tasks = by_node.remove(&node.id).unwrap_or_default();
+        match requirements.eligibility(&node) {
+            Eligibility::Ineligible => plan.misplaced.extend(runnable_ids(&tasks)),
+            Eligibility::Paused => {}
+            Eligibility::Eligible => {
+                let occupants = occupants(service, tasks, pass);
+                if !occupants.is_empty() {
+                    plan.occupied.push(occupants);
+                } else if requirements.can_create_on(&node) {
+                    plan.vacant_nodes.push(node.id.clone());
                 }
             }
         }
-        // The remaining tasks are on removed nodes.
-        plan.misplaced
-            .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
-        plan
     }
+    // The remaining tasks are on removed nodes.
+    plan.misplaced
+        .extend(by_node.values().flat_map(|tasks| runnable_ids(tasks)));
+    plan
 }
 
 /// Returns the IDs of runnable tasks, except completed job tasks.
@@ -200,7 +187,7 @@ fn occupants(
     let refill = is_rolling_back(service);
     let occupied = slots::occupants(tasks, |last| {
         let key = SlotKey::of(last, service);
-        !refill && !pass.history.should_restart(last, &key, false)
+        !refill && !pass.history.should_restart(last, &key)
     });
     occupied.unwrap_or_default()
 }

@@ -10,29 +10,25 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tracing::{error, info};
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::pass::{CREATIONS_MAX, VacantSlot, create_in_slot};
-use super::reconciler::OrchestratorService;
+use super::pass::{CREATIONS_MAX, create_in_slots};
+use super::reconciler::Orchestrator;
 use super::stop::StopReason;
 use super::task::{self, REMOVE};
 use crate::api::types::service_spec::Mode;
 use crate::api::types::{ReplicatedJob, Service, Task};
-use crate::services::leader::reconcile::{read, update_in_batches, update_items};
+use crate::services::leader::reconcile::{read, update_in_batches};
 use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError};
 
 pub use progress::{JobProgress, SlotState, slot_state};
 
-/// The leader service that runs replicated jobs.
-pub type JobOrchestrator = OrchestratorService<JobMode>;
-
-/// The state machine of [`JobOrchestrator`].
-#[cfg(test)]
-pub type ReplicatedJobs = super::reconciler::Orchestrator<JobMode>;
+/// The control loop that runs replicated jobs.
+pub type JobOrchestrator = Orchestrator<JobMode>;
 
 /// The replicated job mode, with the progress of each job.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -66,15 +62,15 @@ impl ServiceMode for JobMode {
         _batch: &mut Batch,
         pass: &mut Pass<JobMode>,
         service_id: &str,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let changed = pass.pending.slots.remove(service_id).unwrap_or_default();
         let cached = pass.mode.progress.remove(service_id);
         let service = store.view(|view| view.get::<Service>(service_id))?;
         let Some(service) = service else {
-            return Ok(false);
+            return Ok(());
         };
         let Some(Mode::ReplicatedJob(job)) = task::mode(&service) else {
-            return Ok(false);
+            return Ok(());
         };
         let iteration = task::iteration(&service).unwrap_or_default().index;
         let mut progress = match cached.filter(|progress| progress.iteration() == iteration) {
@@ -84,9 +80,9 @@ impl ServiceMode for JobMode {
             }
             None => load_iteration(store, pass, &service).await?,
         };
-        let needs_another_pass = fill_slots(store, pass, &service, job, &mut progress).await?;
+        fill_slots(store, pass, &service, job, &mut progress).await?;
         pass.mode.progress.insert(service.id.clone(), progress);
-        Ok(needs_another_pass)
+        Ok(())
     }
 }
 
@@ -150,15 +146,12 @@ async fn refresh_slots(
     }
     let service_id = service.id.clone();
     let tasks = read(store, move |view| {
-        let in_slot = |slot| {
+        let mut tasks = Vec::new();
+        for slot in slots {
             let service_id = service_id.clone();
-            let tasks = view.find::<Task>(By::Slot { service_id, slot })?;
-            Ok::<_, StoreError>((slot, tasks))
-        };
-        slots
-            .into_iter()
-            .map(in_slot)
-            .collect::<Result<BTreeMap<_, _>, _>>()
+            tasks.push((slot, view.find::<Task>(By::Slot { service_id, slot })?));
+        }
+        Ok(tasks)
     });
     for (slot, tasks) in tasks.await? {
         progress.set(slot, slot_state(&tasks, service, &mut pass.history));
@@ -166,16 +159,16 @@ async fn refresh_slots(
     Ok(())
 }
 
-/// Creates tasks in the lowest free slots, up to the concurrency limit. Returns true if another
-/// pass is needed.
+/// Creates tasks in the lowest free slots, up to the concurrency limit.
 async fn fill_slots(
     store: &Store,
-    pass: &Pass<JobMode>,
+    pass: &mut Pass<JobMode>,
     service: &Arc<Service>,
     job: &ReplicatedJob,
     progress: &mut JobProgress,
-) -> Result<bool, StoreError> {
+) -> Result<(), StoreError> {
     let vacancies = match progress.tasks_to_create(job) {
+        Ok(0) => return Ok(()),
         Ok(vacancies) => vacancies,
         Err(error) => {
             error!(
@@ -183,12 +176,9 @@ async fn fill_slots(
                 %error,
                 "skipping inconsistent job; update it to start a new iteration"
             );
-            return Ok(false);
+            return Ok(());
         }
     };
-    if vacancies == 0 {
-        return Ok(false);
-    }
     info!(
         service = service.id,
         count = vacancies,
@@ -196,22 +186,12 @@ async fn fill_slots(
     );
     let mut batch = store.batch();
     let free = progress.lowest_free_slots(vacancies.min(CREATIONS_MAX));
-    let vacant = free.into_iter().map(|slot| VacantSlot {
-        service_id: &service.id,
-        slot,
-    });
-    let vacant: Vec<VacantSlot<'_>> = vacant.collect();
-    let created = update_items(
-        &mut batch,
-        "create a task of a job",
-        &vacant,
-        |tx, vacant| create_in_slot(tx, service, vacant.slot, &pass.factory),
-    );
-    let created = created.await?;
-    let created_any = created.iter().any(Option::is_some);
-    for (vacant, created) in vacant.iter().zip(created) {
-        progress.set(vacant.slot, created.map(|()| SlotState::Active));
+    let filled = create_in_slots(&mut batch, service, &free, &pass.factory).await?;
+    if !filled.is_empty() && vacancies > CREATIONS_MAX {
+        pass.pending.services.insert(service.id.clone());
     }
-    batch.commit().await?;
-    Ok(created_any && vacancies > CREATIONS_MAX)
+    for slot in filled {
+        progress.set(slot, Some(SlotState::Active));
+    }
+    batch.commit().await
 }

@@ -62,11 +62,7 @@ impl JobProgress {
             return;
         };
         self.undecided.remove(&slot);
-        if self
-            .occupied
-            .get(&slot)
-            .is_none_or(|current| *current < state)
-        {
+        if self.occupied.get(&slot) < Some(&state) {
             self.set(slot, Some(state));
         }
     }
@@ -139,6 +135,6 @@ pub fn slot_state(
     }
     let last = current().max_by_key(|task| (task::creation_key(task), &task.id))?;
     let failed = task::observed_state(last) >= FAILED;
-    let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service), true);
+    let exhausted = failed && !history.should_restart(last, &SlotKey::of(last, service));
     exhausted.then_some(SlotState::Failed)
 }

@@ -15,21 +15,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::task::{self, ASSIGNED, COMPLETE, ORPHANED, REMOVE, SlotKey};
 use crate::api::time;
 use crate::api::types::{Cluster, Node, Service, Task, TaskState};
 use crate::services::bootstrap::default_cluster;
-use crate::services::leader::reconcile::{Now, Reconciler, drive};
-use crate::services::leader::{LeaderService, Ready, Term};
+use crate::services::leader::reconcile::{Now, Reconciler};
 use crate::storage::{
     Action, AnyObject, By, EventBatch, Interest, ReadTx, Store, StoreError, Table,
 };
-
-const NAME: &str = "task-reaper";
 
 /// Time for which changes are collected before a pass.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,22 +42,8 @@ const RETAINED_ATTEMPTS_MAX: u64 = 1_000;
 /// Default for [`FAILED_TASK_RETENTION_LABEL`].
 const DEFAULT_FAILED_TASK_RETENTION: Duration = Duration::from_secs(5 * 60);
 
-/// The leader service.
-#[derive(Debug, Default)]
-pub struct TaskReaper {}
-
-impl LeaderService for TaskReaper {
-    fn name(&self) -> &'static str {
-        NAME
-    }
-
-    fn run(&self, term: Term, ready: Ready) -> BoxFuture<'static, anyhow::Result<()>> {
-        drive(term, ready, Reaper::default()).boxed()
-    }
-}
-
 /// The reaper's state between passes, bounded by the number of stored tasks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reaper {
     /// Number of tasks kept per slot, including the live one. A negative limit keeps all tasks.
     history_limit: i64,
@@ -79,24 +60,18 @@ pub struct Reaper {
     /// Makes `settle` recheck the tasks that the pass retained, as their service may be gone.
     service_removed_during_pass: bool,
     down_nodes: BTreeSet<String>,
-    to_scan: BTreeSet<ScanScope>,
+    /// Queries for the tasks of down nodes and removed services, which may be deletable.
+    to_scan: Vec<By>,
     /// The history limit was lowered, so all slots must be checked.
     check_all_slots: bool,
     due: Option<Instant>,
-}
-
-/// A down node or removed service that may have tasks to delete.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum ScanScope {
-    DownNode(String),
-    RemovedService(String),
 }
 
 /// The input of one pass.
 pub struct Pass {
     slots: BTreeSet<SlotKey>,
     deletable: BTreeSet<String>,
-    to_scan: BTreeSet<ScanScope>,
+    to_scan: Vec<By>,
     check_all_slots: bool,
     history_limit: i64,
     failed_task_retention: Duration,
@@ -108,31 +83,10 @@ pub struct PassResult {
     retained: Vec<(Instant, String)>,
 }
 
-impl Default for Reaper {
-    fn default() -> Reaper {
-        Reaper {
-            history_limit: 0,
-            slots: BTreeSet::new(),
-            overlapping: BTreeSet::new(),
-            deletable: BTreeSet::new(),
-            failed_task_retention: DEFAULT_FAILED_TASK_RETENTION,
-            retained: BTreeSet::new(),
-            service_removed_during_pass: false,
-            down_nodes: BTreeSet::new(),
-            to_scan: BTreeSet::new(),
-            check_all_slots: false,
-            due: None,
-        }
-    }
-}
-
 impl Reconciler for Reaper {
     type Work = Pass;
     type Outcome = PassResult;
-
-    fn name(&self) -> &'static str {
-        NAME
-    }
+    const NAME: &'static str = "task-reaper";
 
     fn interests(&self) -> Vec<Interest> {
         [Table::Task, Table::Cluster, Table::Node, Table::Service]
@@ -142,10 +96,10 @@ impl Reconciler for Reaper {
 
     fn load(&mut self, view: &ReadTx, now: Now) -> Result<(), StoreError> {
         *self = Reaper::default();
-        if let Some(cluster) = default_cluster(view)? {
-            self.history_limit = history_limit(&cluster);
-            self.failed_task_retention = failed_task_retention(&cluster);
-        }
+        let cluster = default_cluster(view)?.unwrap_or_default();
+        self.history_limit = history_limit(&cluster);
+        self.failed_task_retention = failed_task_retention(&cluster);
+
         view.each::<Node>(By::All, |node| self.observe_node(node))?;
         self.to_scan.clear(); // The scan below covers the tasks on down nodes.
         view.each_task_in_states(
@@ -197,13 +151,11 @@ impl Reconciler for Reaper {
         self.next_due().filter(|due| *due <= now.instant)?;
         self.due = None;
         self.service_removed_during_pass = false;
-        while self
-            .retained
-            .first()
-            .is_some_and(|(until, _)| *until <= now.instant)
+        while let Some((until, task_id)) = self.retained.first()
+            && *until <= now.instant
         {
-            self.deletable
-                .extend(self.retained.pop_first().map(|(_, task_id)| task_id));
+            self.deletable.insert(task_id.clone());
+            self.retained.pop_first();
         }
         let mut slots = std::mem::take(&mut self.slots);
         slots.append(&mut self.overlapping);
@@ -218,8 +170,8 @@ impl Reconciler for Reaper {
         })
     }
 
-    fn perform(store: Store, work: Pass) -> BoxFuture<'static, Result<PassResult, StoreError>> {
-        pass::run(store, work).boxed()
+    async fn perform(store: Store, work: Pass) -> Result<PassResult, StoreError> {
+        pass::run(store, work).await
     }
 
     fn settle(&mut self, result: PassResult, now: Now) {
@@ -249,7 +201,7 @@ impl Reaper {
         if !task::is_down(node) {
             self.down_nodes.remove(&node.id);
         } else if self.down_nodes.insert(node.id.clone()) {
-            self.to_scan.insert(ScanScope::DownNode(node.id.clone()));
+            self.to_scan.push(By::NodeId(node.id.clone()));
         }
     }
 
@@ -259,8 +211,7 @@ impl Reaper {
         let retained = std::mem::take(&mut self.retained).into_iter();
         self.deletable.extend(retained.map(|(_, task_id)| task_id));
         if !self.down_nodes.is_empty() {
-            self.to_scan
-                .insert(ScanScope::RemovedService(service_id.to_owned()));
+            self.to_scan.push(By::ServiceId(service_id.to_owned()));
         }
     }
 
@@ -320,8 +271,7 @@ fn remaining_retention(task: &Task, retention: Duration, now: Now) -> Duration {
 /// Returns the number of tasks to keep per slot, or `None` for all. If restarts are limited, the
 /// number is `max_attempts + 1`, so that a new leader can count restarts.
 fn slot_limit(service: &Service, history_limit: i64) -> Option<usize> {
-    let spec = service.spec().task.as_ref();
-    let limit = match task::restart_attempts_max(spec) {
+    let limit = match service.spec().task().restart().max_attempts {
         0 => history_limit,
         attempts_max => attempts_max.min(RETAINED_ATTEMPTS_MAX) as i64 + 1,
     };

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use tracing::debug;
 
-use super::{
-    Pass, PassResult, ScanScope, is_discarded, overfull_slots, remaining_retention, slot_limit,
-};
+use super::{Pass, PassResult, is_discarded, overfull_slots, remaining_retention, slot_limit};
 use crate::api::types::{Node, Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::history::RestartHistory;
@@ -28,11 +26,7 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     let mut over_limit = Vec::new();
     let mut slots = std::mem::take(&mut pass.slots);
     let mut deletable = std::mem::take(&mut pass.deletable);
-    for scope in std::mem::take(&mut pass.to_scan) {
-        let by = match scope {
-            ScanScope::DownNode(id) => By::NodeId(id),
-            ScanScope::RemovedService(id) => By::ServiceId(id),
-        };
+    for by in std::mem::take(&mut pass.to_scan) {
         deletable = read(&store, move |view| {
             view.each::<Task>(by, |task| {
                 if task.desired_state == REMOVE {
@@ -50,15 +44,13 @@ pub async fn run(store: Store, mut pass: Pass) -> Result<PassResult, StoreError>
     let slots: Vec<SlotKey> = slots.into_iter().collect();
     let services = slots.chunk_by(|a, b| a.service_id == b.service_id);
     for slots in services.flat_map(|slots| slots.chunks(SLOTS_PER_VIEW)) {
-        store.view(|view| -> Result<(), StoreError> {
-            for (slot, plan) in plan_slots(view, slots, pass.history_limit)? {
-                over_limit.extend(plan.delete);
-                if plan.unfinished > 1 {
-                    overlapping.insert(slot.clone());
-                }
+        for (slot, plan) in store.view(|view| plan_slots(view, slots, pass.history_limit))? {
+            over_limit.extend(plan.delete);
+            if plan.unfinished > 1 {
+                overlapping.insert(slot.clone());
             }
-            Ok(())
-        })?;
+        }
+
         tokio::task::yield_now().await;
     }
 
@@ -156,7 +148,7 @@ fn plan_slots<'a>(
         let is_kept = |task: &Task| {
             let is_last = !node_removed && last.as_ref() == Some(&task.id);
             let occupies_slot = || {
-                let may_restart = RestartHistory::default().should_restart(task, slot, false);
+                let may_restart = RestartHistory::default().should_restart(task, slot);
                 task::is_terminal(task) && !may_restart
             };
             task::is_completed_job_task(task)
@@ -172,34 +164,23 @@ fn tasks_of_each_slot(
     service: &Service,
     slots: &[SlotKey],
 ) -> Result<Vec<Vec<Arc<Task>>>, StoreError> {
-    let mut tasks_by_slot = Vec::with_capacity(slots.len());
-    if !task::is_global(service) {
-        for slot in slots {
-            tasks_by_slot.push(view.find::<Task>(By::Slot {
-                service_id: slot.service_id.clone(),
-                slot: slot.slot,
-            })?);
-        }
-        return Ok(tasks_by_slot);
-    }
     let service_tasks = view.task_counts_of_service(&service.id).total();
-    let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
-    let read_by_service = service_tasks <= (slots.len() * TASKS_PER_NODE_ESTIMATE) as u64;
-    if read_by_service {
+    if task::is_global(service) && service_tasks <= (slots.len() * TASKS_PER_NODE_ESTIMATE) as u64 {
+        let mut by_node: HashMap<String, Vec<Arc<Task>>> = HashMap::new();
         for task in view.find::<Task>(By::ServiceId(service.id.clone()))? {
             by_node.entry(task.node_id.clone()).or_default().push(task);
         }
+        let tasks = slots.iter().map(|slot| by_node.remove(&slot.node_id));
+        return Ok(tasks.map(Option::unwrap_or_default).collect());
     }
-    for slot in slots {
-        let mut tasks = if read_by_service {
-            by_node.remove(&slot.node_id).unwrap_or_default()
-        } else {
-            view.find::<Task>(By::NodeId(slot.node_id.clone()))?
-        };
-        tasks.retain(|task| task.service_id == service.id);
-        tasks_by_slot.push(tasks);
-    }
-    Ok(tasks_by_slot)
+    let tasks = slots.iter().cloned().map(|mut slot| {
+        // The keys were built without the service, so even a replica's key may name a node.
+        if !task::is_global(service) {
+            slot.node_id.clear();
+        }
+        slot.tasks(|by| view.find(by))
+    });
+    tasks.collect()
 }
 
 /// Picks finished tasks to delete, oldest first, until `limit` remain. `is_kept` exempts a task.

@@ -9,17 +9,13 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::mode::{Pass, Pending, ServiceMode};
-use super::reconciler::OrchestratorService;
+use super::reconciler::Orchestrator;
 use super::task::{self, REMOVE};
 use crate::api::types::{Service, Task};
 use crate::storage::{Action, Batch, Store, StoreError};
 
-/// The leader service that orchestrates replicated services.
-pub type ReplicatedOrchestrator = OrchestratorService<ReplicatedMode>;
-
-/// The state machine of [`ReplicatedOrchestrator`].
-#[cfg(test)]
-pub type Replicated = super::reconciler::Orchestrator<ReplicatedMode>;
+/// The control loop that orchestrates replicated services.
+pub type ReplicatedOrchestrator = Orchestrator<ReplicatedMode>;
 
 #[derive(Debug, Default)]
 pub struct ReplicatedMode {

@@ -9,26 +9,29 @@ use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
 use crate::services::orchestrator::census::SlotCensus;
 use crate::services::orchestrator::mode::Pass;
-use crate::services::orchestrator::pass::{CREATIONS_MAX, VacantSlot, create_in_slot};
+use crate::services::orchestrator::pass::{CREATIONS_MAX, create_in_slots};
 use crate::services::orchestrator::slots::{self, Slots};
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
 use crate::services::orchestrator::updater::{is_in_progress, is_rolling_back};
 use crate::storage::{Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
-/// Scales a service to its replica count. Returns true if another pass is needed.
+/// Scales a service to its replica count.
 pub async fn reconcile(
     store: &Store,
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
     service_id: &str,
-) -> Result<bool, StoreError> {
-    if continue_scale_up(store, batch, pass, service_id).await? {
-        return Ok(true);
+) -> Result<(), StoreError> {
+    if let Some(remainder) = pass.mode.scale_ups.remove(service_id)
+        && let Some(service) = store.view(|view| view.get::<Service>(service_id))?
+        && service.version() == remainder.service_version
+    {
+        return continue_scale_up(batch, pass, &service, remainder).await;
     }
     let id = service_id.to_owned();
     let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
-        return Ok(false);
+        return Ok(());
     };
     let slots = match tasks {
         // The task lists can stay empty: scaling up needs only the slot numbers, and there is no
@@ -40,28 +43,29 @@ pub async fn reconcile(
         // A rollback also refills slots whose restart policy is exhausted.
         Tasks::All(tasks) => slots::group(tasks, is_rolling_back(&service), |task| {
             let key = SlotKey::of(task, &service);
-            pass.history.should_restart(task, &key, false)
+            pass.history.should_restart(task, &key)
         }),
     };
 
     let desired = task::replicas(&service);
     let occupied = slots.occupied.len() as u64;
-    let remaining_slots = remaining_slots(&slots, desired);
-    pass.update_results
-        .survey(store, &service, remaining_slots)
-        .await?;
-    let needs_another_pass = if desired > occupied {
-        let missing = desired - occupied;
-        let created = scale_up(batch, pass, &service, slots, missing).await?;
-        created && missing > CREATIONS_MAX
+    let mut order = if desired < occupied {
+        slots::by_keep_priority(&slots.occupied)
     } else {
-        clear_unused_slots(batch, &slots).await?;
-        if desired < occupied {
-            scale_down(batch, &service, &slots, desired as usize).await?;
-        }
-        false
+        slots.occupied.keys().copied().collect()
     };
-    Ok(needs_another_pass)
+    let surplus = order.split_off(desired.min(occupied) as usize);
+    let kept = order.iter().filter_map(|slot| slots.occupied.get(slot));
+    let kept = kept.cloned().collect();
+    pass.update_results.survey(store, &service, kept).await?;
+    if desired > occupied {
+        return scale_up(batch, pass, &service, slots, desired - occupied).await;
+    }
+    clear_unused_slots(batch, &slots).await?;
+    if !surplus.is_empty() {
+        scale_down(batch, &service, &slots, &surplus).await?;
+    }
+    Ok(())
 }
 
 /// The tasks of a service, in as much detail as its reconciliation needs.
@@ -93,27 +97,15 @@ fn load(view: &ReadTx, id: &str) -> Result<Option<(Arc<Service>, Tasks)>, StoreE
     Ok(Some((service, Tasks::All(view.find(by_service)?))))
 }
 
-/// Returns the tasks of each slot that is kept when scaling to `desired` replicas.
-fn remaining_slots(slots: &Slots, desired: u64) -> Vec<Vec<Arc<Task>>> {
-    if slots.occupied.len() as u64 <= desired {
-        return slots.occupied.values().cloned().collect();
-    }
-    let order = slots::by_keep_priority(&slots.occupied).into_iter();
-    let kept = order
-        .zip(0..desired)
-        .filter_map(|(slot, _)| slots.occupied.get(&slot).cloned());
-    kept.collect()
-}
-
 /// Creates up to [`CREATIONS_MAX`] of the `missing` tasks in the lowest free slots. Reused slots
-/// keep their task history. Returns `false` if every creation failed.
+/// keep their task history.
 async fn scale_up(
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
     service: &Service,
     mut slots: Slots,
     missing: u64,
-) -> Result<bool, StoreError> {
+) -> Result<(), StoreError> {
     info!(service = service.id, count = missing, "creating tasks");
     let count = missing.min(CREATIONS_MAX);
     let free: Vec<u64> = slots::free_slots(&slots.occupied)
@@ -133,56 +125,28 @@ async fn scale_up(
         };
         pass.mode.scale_ups.insert(service.id.clone(), remainder);
     }
-    let created = create_tasks(batch, pass, service, free).await?;
-    clear_unused_slots(batch, &slots).await?;
-    Ok(created)
+    let filled = create_in_slots(batch, service, &free, &pass.factory).await?;
+    if !filled.is_empty() && missing > count {
+        pass.pending.services.insert(service.id.clone());
+    }
+    clear_unused_slots(batch, &slots).await
 }
 
-/// Creates the next tasks of a [`ScaleUp`], unless the service has changed. Returns true if it
-/// created any. The pass after the last creation recounts the slots.
+/// Creates the next tasks of a [`ScaleUp`]. The pass after the last creation recounts the slots.
 async fn continue_scale_up(
-    store: &Store,
     batch: &mut Batch,
     pass: &mut Pass<ReplicatedMode>,
-    service_id: &str,
-) -> Result<bool, StoreError> {
-    let Some(mut remainder) = pass.mode.scale_ups.remove(service_id) else {
-        return Ok(false);
-    };
-    let service = store.view(|view| view.get::<Service>(service_id))?;
-    let Some(service) = service.filter(|service| service.version() == remainder.service_version)
-    else {
-        return Ok(false);
-    };
-    let slots = remainder
-        .empty_slots
-        .by_ref()
-        .take(CREATIONS_MAX as usize)
-        .collect();
-    let created = create_tasks(batch, pass, &service, slots).await?;
-    if created && !remainder.empty_slots.is_empty() {
+    service: &Service,
+    mut remainder: ScaleUp,
+) -> Result<(), StoreError> {
+    let slots = remainder.empty_slots.by_ref().take(CREATIONS_MAX as usize);
+    let slots: Vec<u64> = slots.collect();
+    let filled = create_in_slots(batch, service, &slots, &pass.factory).await?;
+    if !filled.is_empty() && !remainder.empty_slots.is_empty() {
         pass.mode.scale_ups.insert(service.id.clone(), remainder);
     }
-    Ok(created)
-}
-
-/// Creates a task in each slot. Returns true if at least one creation succeeded.
-async fn create_tasks(
-    batch: &mut Batch,
-    pass: &Pass<ReplicatedMode>,
-    service: &Service,
-    slots: Vec<u64>,
-) -> Result<bool, StoreError> {
-    let service_id = &service.id;
-    let vacant: Vec<_> = slots
-        .into_iter()
-        .map(|slot| VacantSlot { service_id, slot })
-        .collect();
-    let created = update_items(batch, "create a task", &vacant, |tx, vacant| {
-        create_in_slot(tx, service, vacant.slot, &pass.factory)
-    })
-    .await?;
-    Ok(created.iter().any(Option::is_some))
+    pass.pending.services.insert(service.id.clone());
+    Ok(())
 }
 
 /// Deletes the tasks of unused slots. Failed or possibly running ones are only marked for removal.
@@ -206,15 +170,13 @@ async fn clear_unused_slots(batch: &mut Batch, slots: &Slots) -> Result<(), Stor
     Ok(())
 }
 
-/// Marks the tasks of all but `keep` slots for removal.
+/// Marks the tasks of the `surplus` slots for removal.
 async fn scale_down(
     batch: &mut Batch,
     service: &Service,
     slots: &Slots,
-    keep: usize,
+    surplus: &[u64],
 ) -> Result<(), StoreError> {
-    let order = slots::by_keep_priority(&slots.occupied);
-    let surplus = order.get(keep..).unwrap_or_default();
     info!(
         service = service.id,
         count = surplus.len(),

@@ -3,8 +3,6 @@
 //! Only the task template and the endpoint are compared. Service labels, replica counts, update
 //! policies and cluster defaults are not.
 
-use tracing::warn;
-
 use crate::api::constraint;
 use crate::api::types::task_spec::Runtime;
 use crate::api::types::{EndpointSpec, Node, Service, Task, TaskSpec};
@@ -63,17 +61,7 @@ fn only_placement_differs(desired: &TaskSpec, actual: &TaskSpec) -> bool {
 
 /// Returns true if the node is known and the constraints either match it or do not parse.
 fn satisfies_constraints(desired: &TaskSpec, node: Option<&Node>) -> bool {
-    let Some(node) = node else {
-        return false;
-    };
-    let expressions = desired.placement().constraints.as_slice();
-    match constraint::parse_all(expressions) {
-        Ok(constraints) => constraint::matches_all(&constraints, node),
-        Err(error) => {
-            warn!(%error, "ignoring invalid stored constraint");
-            true
-        }
-    }
+    node.is_some_and(|node| constraint::matches_all(&constraint::from_spec(Some(desired)), node))
 }
 
 /// Copies the desired registry credentials into `actual`, so that a comparison ignores them.

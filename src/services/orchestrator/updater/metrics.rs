@@ -10,22 +10,18 @@ use crate::storage::metrics::registered;
 pub type Gauge = LazyLock<Option<IntGauge>>;
 
 pub static RUNNING: Gauge = LazyLock::new(|| {
-    register(
+    registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_running",
-        "Service updates and rollbacks in progress",
-    )
+        "Service updates and rollbacks in progress"
+    ))
 });
 
 pub static STALLED: Gauge = LazyLock::new(|| {
-    register(
+    registered(prometheus::register_int_gauge!(
         "swarm_manager_updates_stalled",
-        "Updates whose new tasks have not started for a minute",
-    )
+        "Updates whose new tasks have not started for a minute"
+    ))
 });
-
-fn register(name: &str, help: &str) -> Option<IntGauge> {
-    registered(prometheus::register_int_gauge!(name, help))
-}
 
 /// A guard that increments a gauge when created and decrements it when dropped.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 //! After reconciling a service, the orchestrator passes its slots to [`UpdateResults::survey`].
 //! Outdated slots start a [`Run`], which replaces them a few at a time, monitors the new tasks and
 //! records the outcome in the service's `update_status`. In each orchestrator pass,
-//! [`Updates::plan`] takes the due steps, [`UpdatePass::run`] executes them and [`Updates::settle`]
+//! [`Updates::plan`] takes the due steps, `execute` performs them and [`Updates::settle`]
 //! receives the results.
 //!
 //! A slot's *serving task* is the old one that still runs, and its *candidate* is the new one that
@@ -173,7 +173,7 @@ impl Updates {
 
     /// Takes the steps that are due at `now`. Must be followed by [`Updates::settle`] or
     /// [`Updates::reload`], even if there are none.
-    pub fn plan(&mut self, now: Now) -> UpdatePass {
+    pub fn plan(&mut self, now: Now) -> Vec<PlannedStep> {
         let due = self
             .by_time
             .iter()
@@ -187,45 +187,35 @@ impl Updates {
             let Some(run) = self.runs.get_mut(&service_id) else {
                 continue;
             };
-            let target = Arc::new(RunTarget {
-                service: Arc::clone(&run.service),
-                start_first: run.policy.start_first,
-            });
             let steps = run.take_steps(STEPS_MAX - items.len(), now.instant);
             items.extend(steps.into_iter().map(|step| PlannedStep {
-                target: Arc::clone(&target),
+                service: Arc::clone(&run.service),
+                start_first: run.policy.start_first,
                 step,
             }));
             self.reschedule(&service_id, now.instant);
         }
         self.buffered_events = Some(Vec::new());
-        UpdatePass { items }
+        items
     }
 
     /// Applies the results of a pass.
     pub fn settle(&mut self, update_results: UpdateResults, now: Now) {
         let mut touched = BTreeSet::new();
         for (item, outcome) in update_results.outcomes {
-            let service_id = &item.target.service.id;
+            let service_id = &item.service.id;
             if let Some(run) = self.runs.get_mut(service_id) {
+                run.clear_in_flight();
                 match (item.step, outcome) {
                     (_, Some(Outcome::Superseded)) => run.supersede(),
                     (Step::Status(change), _) => run.status_written(&change),
-                    (step, outcome) => {
-                        run.step_done(
-                            step,
-                            outcome.as_ref().and_then(Outcome::progress),
-                            now.instant,
-                        );
+                    (step, Some(Outcome::Slot(progress))) => {
+                        run.step_done(step, Some(&progress), now.instant)
                     }
+                    (step, _) => run.step_done(step, None, now.instant),
                 }
             }
             touched.insert(service_id.clone());
-        }
-        for service_id in &touched {
-            if let Some(run) = self.runs.get_mut(service_id) {
-                run.clear_in_flight();
-            }
         }
         for survey in update_results.surveys {
             touched.insert(survey.service.id.clone());
@@ -284,30 +274,18 @@ impl Updates {
     }
 }
 
-/// The parameters shared by the steps of one run.
-#[derive(Debug)]
-struct RunTarget {
-    service: Arc<Service>,
-    start_first: bool,
-}
-
 /// A step and the run it belongs to, executed as one transaction.
 #[derive(Debug)]
-struct PlannedStep {
-    target: Arc<RunTarget>,
+pub struct PlannedStep {
+    service: Arc<Service>,
+    start_first: bool,
     step: Step,
 }
 
 impl AsRef<str> for PlannedStep {
     fn as_ref(&self) -> &str {
-        &self.target.service.id
+        &self.service.id
     }
-}
-
-/// The update steps of one pass.
-#[derive(Debug, Default)]
-pub struct UpdatePass {
-    items: Vec<PlannedStep>,
 }
 
 /// The step results and surveys of one pass.
@@ -325,32 +303,19 @@ enum Outcome {
     Superseded,
 }
 
-impl Outcome {
-    fn progress(&self) -> Option<&Progress> {
-        match self {
-            Outcome::Slot(progress) => Some(progress),
-            Outcome::StatusWritten | Outcome::Superseded => None,
-        }
-    }
-}
-
-impl UpdatePass {
-    /// Executes the steps. Runs before restarts and scaling, so that these see the result of a
-    /// rollback.
-    pub async fn run(
-        self,
-        store: &Store,
-        factory: &TaskFactory,
-    ) -> Result<UpdateResults, StoreError> {
-        let outcomes = update_in_batches(store, self.items, "update a service", |tx, item| {
-            perform(tx, item, factory)
-        })
-        .await?;
-        Ok(UpdateResults {
-            outcomes,
-            surveys: Vec::new(),
-        })
-    }
+/// Executes the steps. Runs before restarts and scaling, so that these see a rollback's result.
+pub(super) async fn execute(
+    store: &Store,
+    steps: Vec<PlannedStep>,
+    factory: &TaskFactory,
+) -> Result<UpdateResults, StoreError> {
+    let outcomes = update_in_batches(store, steps, "update a service", |tx, step| {
+        perform(tx, step, factory)
+    });
+    Ok(UpdateResults {
+        outcomes: outcomes.await?,
+        surveys: Vec::new(),
+    })
 }
 
 impl UpdateResults {
@@ -369,19 +334,18 @@ impl UpdateResults {
 }
 
 fn perform(tx: &mut Tx, item: &PlannedStep, factory: &TaskFactory) -> Result<Outcome, StoreError> {
-    let target = &item.target;
-    let service = tx.get::<Service>(&target.service.id)?;
-    let Some(service) = service.filter(|service| policy::same_target(service, &target.service))
+    let service = tx.get::<Service>(&item.service.id)?;
+    let Some(service) = service.filter(|service| policy::same_target(service, &item.service))
     else {
         return Ok(Outcome::Superseded);
     };
     match &item.step {
         Step::Slot(slot) | Step::Unplaced(slot) => {
-            let progress = slot::advance(tx, &service, slot, target.start_first, factory)?;
+            let progress = slot::advance(tx, &service, slot, item.start_first, factory)?;
             Ok(Outcome::Slot(progress))
         }
         Step::FollowRestart(slot) => {
-            let progress = slot::follow_restart(tx, &service, slot, target.start_first)?;
+            let progress = slot::follow_restart(tx, &service, slot, item.start_first)?;
             Ok(Outcome::Slot(progress))
         }
         Step::Status(change) => {

@@ -10,7 +10,7 @@ use crate::api::admin::{StoredUpdates, UpdateRecord};
 use crate::api::failures::{self, Failures};
 use crate::api::naming::{node_name, short_task_name};
 use crate::api::types::update_status::UpdateState;
-use crate::api::types::{Node, Resource, Service, ServiceSpec, Task};
+use crate::api::types::{Node, Resource, Service, Task};
 use crate::services::orchestrator::history::has_exited;
 use crate::services::records::{self, Record};
 use crate::storage::{StoreError, Tx};
@@ -82,13 +82,12 @@ pub fn read(resource: &Resource) -> Vec<UpdateRecord> {
 }
 
 fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord {
-    let index = |version: Option<crate::api::types::Version>| version.map_or(0, |v| v.index);
     let status = after.update_status.clone().unwrap_or_default();
     UpdateRecord {
-        from_version: index(before.previous_spec_version),
-        to_version: index(before.spec_version),
-        from_image: image(before.previous_spec.as_ref()),
-        to_image: image(before.spec.as_ref()),
+        from_version: before.previous_spec_version.unwrap_or_default().index,
+        to_version: before.spec_version.unwrap_or_default().index,
+        from_image: before.previous_spec().task().container().image.clone(),
+        to_image: before.spec().task().container().image.clone(),
         started_unix_seconds: status.started_at.map_or(0, |at| at.seconds),
         ended_unix_seconds: now.seconds,
         outcome: match policy::state(after) {
@@ -104,8 +103,4 @@ fn new_record(before: &Service, after: &Service, now: Timestamp) -> UpdateRecord
         message: status.message,
         ..UpdateRecord::default()
     }
-}
-
-fn image(spec: Option<&ServiceSpec>) -> String {
-    spec.map_or_else(String::new, |spec| spec.task().container().image.clone())
 }

@@ -3,7 +3,7 @@
 //! A run issues steps within the policy's parallelism, tracks the new tasks and decides the
 //! outcome. It does no I/O and reads no clock.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -327,14 +327,10 @@ impl Run {
     }
 
     /// Returns the IDs of all tracked tasks.
-    pub fn task_ids(&self) -> Vec<String> {
-        let monitored = self.monitor.task_ids();
+    pub fn task_ids(&self) -> BTreeSet<String> {
         let waited_for = self.awaited.keys().chain(self.uncounted.keys());
         let waited_for = waited_for.chain(self.exited.keys());
-        let mut ids: Vec<String> = monitored.chain(waited_for).cloned().collect();
-        ids.sort();
-        ids.dedup();
-        ids
+        self.monitor.task_ids().chain(waited_for).cloned().collect()
     }
 
     /// Handles an event for a task of the service.
@@ -356,10 +352,7 @@ impl Run {
             self.monitor
                 .record_running(task_id, self.policy.monitor, now);
         }
-        if self.outcome.is_some() {
-            return;
-        }
-        if !(exited || is_running || replaced) {
+        if self.outcome.is_some() || !(exited || is_running || replaced) {
             return;
         }
         if replaced && let Some(slot) = self.exited.remove(task_id) {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use super::dirty::is_dirty;
 use super::policy::is_rolling_back;
 use crate::api::types::{Node, Service, Task};
-
 use crate::services::orchestrator::eligibility::is_eligible;
 use crate::services::orchestrator::stop::StopReason;
 use crate::services::orchestrator::task::{
@@ -48,13 +47,12 @@ pub fn advance(
         let last = last.max_by_key(|task| task::slot_order_key(task));
         return match last {
             Some(last) if is_outdated(tx, service, last)? => {
-                replace(tx, service, key, &[], false, factory)
+                replace(tx, service, key, &[], start_first, factory)
             }
             _ => Ok(Progress::Done),
         };
     }
     match best_up_to_date(tx, service, &runnable)? {
-        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &runnable)),
         Some(task) => keep(tx, service, task, &runnable, start_first),
         None => replace(tx, service, key, &runnable, start_first, factory),
     }
@@ -71,18 +69,8 @@ pub fn follow_restart(
     runnable.retain(|task| task::is_runnable(task));
     match best_up_to_date(tx, service, &runnable)? {
         Some(_) if runnable.len() == 1 => Ok(Progress::Done),
-        Some(task) if task::is_terminal(task) => Ok(leave_to_restart_policy(task, &runnable)),
         Some(task) => keep(tx, service, task, &runnable, start_first),
         None => Ok(Progress::Done),
-    }
-}
-
-fn leave_to_restart_policy(task: &Task, runnable: &[Arc<Task>]) -> Progress {
-    match runnable.len() {
-        1 => Progress::Done,
-        _ => Progress::Terminated {
-            task_id: task.id.clone(),
-        },
     }
 }
 
@@ -92,30 +80,17 @@ fn best_up_to_date<'a>(
     service: &Service,
     runnable: &'a [Arc<Task>],
 ) -> Result<Option<&'a Arc<Task>>, StoreError> {
-    let mut best = None;
+    let rank = |task: &Task| {
+        let state = task::observed_state(task);
+        (!task::is_terminal(task), task.desired_state, state)
+    };
+    let mut best: Option<&Arc<Task>> = None;
     for task in runnable {
-        if !is_outdated(tx, service, task)? {
-            best = closer_to_running(best, task);
+        if !is_outdated(tx, service, task)? && best.is_none_or(|best| rank(best) < rank(task)) {
+            best = Some(task);
         }
     }
     Ok(best)
-}
-
-fn closer_to_running<'a>(
-    best: Option<&'a Arc<Task>>,
-    task: &'a Arc<Task>,
-) -> Option<&'a Arc<Task>> {
-    let rank = |task: &Task| {
-        (
-            !task::is_terminal(task),
-            task.desired_state,
-            task::observed_state(task),
-        )
-    };
-    match best {
-        Some(best) if rank(best) >= rank(task) => Some(best),
-        _ => Some(task),
-    }
 }
 
 fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreError> {
@@ -124,7 +99,7 @@ fn is_outdated(tx: &Tx, service: &Service, task: &Task) -> Result<bool, StoreErr
 }
 
 /// Keeps an up-to-date task and stops the others. With start-first, one old task keeps serving
-/// until the kept task runs.
+/// until the kept task runs. A terminated task is left to the restart policy.
 fn keep(
     tx: &mut Tx,
     service: &Service,
@@ -132,6 +107,13 @@ fn keep(
     runnable: &[Arc<Task>],
     start_first: bool,
 ) -> Result<Progress, StoreError> {
+    if task::is_terminal(kept) {
+        let task_id = kept.id.clone();
+        return Ok(match runnable.len() {
+            1 => Progress::Done,
+            _ => Progress::Terminated { task_id },
+        });
+    }
     let mut others = runnable.to_vec();
     others.retain(|task| task.id != kept.id);
     let is_running = task::observed_state(kept) == RUNNING;

@@ -165,21 +165,11 @@ impl Survey {
 }
 
 fn priority(view: &ReadTx, tasks: &[Arc<Task>], key: &SlotKey) -> Result<Priority, StoreError> {
-    if tasks.len() > 1 {
-        return Ok(Priority::Started);
-    }
-    if tasks
-        .iter()
-        .any(|task| task::observed_state(task) == RUNNING)
-    {
-        return Ok(Priority::Running);
-    }
-    let placed = tasks.iter().any(|task| task::is_placed(task));
-    Ok(
-        if placed || vacancy_reason(view, key)? == Vacancy::Stopped {
-            Priority::Idle
-        } else {
-            Priority::Unplaced
-        },
-    )
+    Ok(match tasks {
+        [_, _, ..] => Priority::Started,
+        [only] if task::observed_state(only) == RUNNING => Priority::Running,
+        [only] if task::is_placed(only) => Priority::Idle,
+        _ if vacancy_reason(view, key)? == Vacancy::Stopped => Priority::Idle,
+        _ => Priority::Unplaced,
+    })
 }

@@ -156,9 +156,9 @@ impl Requirements {
         let placement = spec.placement();
         let reserved = reservations(task);
         Requirements {
-            nano_cpus: reserved.map_or(0, |reserved| reserved.nano_cpus),
-            memory_bytes: reserved.map_or(0, |reserved| reserved.memory_bytes),
-            generic: reserved.map_or_else(Vec::new, |reserved| sum_by_kind(&reserved.generic)),
+            nano_cpus: reserved.nano_cpus,
+            memory_bytes: reserved.memory_bytes,
+            generic: sum_by_kind(&reserved.generic),
             host_ports: host_ports(task),
             spread: spread_labels(placement),
             is_process: is_process(spec),
@@ -169,14 +169,15 @@ impl Requirements {
         }
     }
 
-    pub fn usage(&self, service: Arc<str>, desired_state: i32) -> TaskUsage {
-        TaskUsage::new(
-            service,
-            self.nano_cpus,
-            self.memory_bytes,
-            &self.host_ports,
-            desired_state,
-        )
+    /// Returns the usage of a task that is about to be placed.
+    pub fn usage(&self, service: &Arc<str>) -> TaskUsage {
+        TaskUsage {
+            service: Arc::clone(service),
+            nano_cpus: self.nano_cpus,
+            memory_bytes: self.memory_bytes,
+            host_ports: self.host_ports.as_slice().into(),
+            active: true,
+        }
     }
 
     /// Returns a node's usage and the first filter that rejects it, or `None` for an unknown node.
@@ -202,7 +203,7 @@ impl Requirements {
     ) -> Option<Filter> {
         Filter::ALL.into_iter().find(|filter| !match filter {
             Filter::Resource => self.has_resources(info),
-            Filter::HostPort => self.host_ports_are_free(info),
+            Filter::HostPort => !self.host_ports.iter().any(|port| info.uses_port(*port)),
             Filter::MaxReplicas => {
                 self.max_replicas == 0 || u64::from(service_tasks) < self.max_replicas
             }
@@ -237,10 +238,6 @@ impl Requirements {
             && self.generic.iter().all(|reservation| {
                 generic::has_enough(info.generic_left(), reservation).unwrap_or(false)
             })
-    }
-
-    fn host_ports_are_free(&self, info: &NodeInfo) -> bool {
-        !self.host_ports.iter().any(|port| info.uses_port(*port))
     }
 
     fn has_platform(&self, node: &Node) -> bool {
@@ -312,25 +309,20 @@ fn spread_labels(placement: &Placement) -> Vec<SpreadLabel> {
 fn required_plugins(task: &Task, spec: &TaskSpec) -> Vec<Plugin> {
     let mut needed: Vec<Plugin> = Vec::new();
     for mount in &spec.container().mounts {
-        let driver = mount.volume_options().driver_config.as_ref();
-        if let Some(driver) = driver
-            && mount.r#type == MountType::Volume as i32
-            && !matches!(driver.name.as_str(), "" | "local")
-        {
-            needed.push(("Volume", driver.name.clone()));
+        let driver = &mount.volume_options().driver_config().name;
+        if mount.r#type == MountType::Volume as i32 && !matches!(driver.as_str(), "" | "local") {
+            needed.push(("Volume", driver.clone()));
         }
     }
     for attachment in &task.networks {
-        if let Some(driver) = attachment.network().driver_state.as_ref()
-            && !driver.name.is_empty()
-        {
-            needed.push(("Network", driver.name.clone()));
+        let driver = &attachment.network().driver_state().name;
+        if !driver.is_empty() {
+            needed.push(("Network", driver.clone()));
         }
     }
-    if let Some(driver) = &spec.log_driver
-        && !matches!(driver.name.as_str(), "" | "none")
-    {
-        needed.push(("Log", driver.name.clone()));
+    let driver = &spec.log_driver().name;
+    if !matches!(driver.as_str(), "" | "none") {
+        needed.push(("Log", driver.clone()));
     }
     needed
 }

@@ -93,34 +93,31 @@ impl Requirements {
     }
 
     fn shortages(&self, info: &NodeInfo) -> Vec<Shortage> {
-        let cpu_and_memory = [
-            (Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
-            (
+        let shortage = |resource, needed: i64, free| Shortage {
+            resource,
+            needed: needed.into(),
+            free,
+        };
+        let mut shortages = vec![
+            shortage(Resource::Cpu, self.nano_cpus, info.nano_cpus_left()),
+            shortage(
                 Resource::Memory,
                 self.memory_bytes,
                 info.memory_bytes_left(),
             ),
         ];
-        let cpu_and_memory = cpu_and_memory
-            .into_iter()
-            .map(|(resource, needed, free)| Shortage {
-                resource,
-                needed: i128::from(needed),
-                free,
-            })
-            .filter(|amount| amount.needed > amount.free);
+        shortages.retain(|amount| amount.needed > amount.free);
         let left = info.generic_left();
-        let generic = self.generic.iter().filter_map(|reservation| {
+        for reservation in &self.generic {
             let kind = generic::kind(reservation);
-            let needed = generic::amount(std::slice::from_ref(reservation), kind)?;
-            let enough = generic::has_enough(left, reservation).unwrap_or(false);
-            (!enough).then(|| Shortage {
-                resource: Resource::Generic(kind.to_owned()),
-                needed: i128::from(needed),
-                free: i128::from(generic::amount(left, kind).unwrap_or(0)),
-            })
-        });
-        cpu_and_memory.chain(generic).collect()
+            if let Some(needed) = generic::amount(std::slice::from_ref(reservation), kind)
+                && !generic::has_enough(left, reservation).unwrap_or(false)
+            {
+                let free = generic::amount(left, kind).unwrap_or(0).into();
+                shortages.push(shortage(Resource::Generic(kind.to_owned()), needed, free));
+            }
+        }
+        shortages
     }
 }
 

@@ -328,7 +328,7 @@ fn reserved_and_total_cpu(store: &FakeStore) -> BTreeMap<String, (i64, i64)> {
         if (ASSIGNED..=RUNNING).contains(&tasks::observed_state(task))
             && let Some((reserved, _)) = nodes.get_mut(&task.node_id)
         {
-            *reserved += cpus(crate::services::orchestrator::task::reservations(task));
+            *reserved += cpus(task.spec().resources().reservations.as_ref());
         }
     }
     nodes
