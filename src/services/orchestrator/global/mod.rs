@@ -5,28 +5,32 @@
 //! that service on all nodes. Restart policies apply as for replicated services, but a replacement
 //! stays on the same node.
 
-mod create;
-mod nodes;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use prost::Message as _;
+use tracing::info;
+
 use super::eligibility::{Eligibility, NodeRequirements, is_eligible};
 use super::jobs::slot_state;
 use super::mode::{Pass, ServiceMode};
 use super::reconciler::Orchestrator;
 use super::restart::{RestartContext, restart};
-use super::slots;
 use super::start::DelayedStart;
 use super::stop::StopReason;
-use super::task::{self, REMOVE, SHUTDOWN, SlotKey};
-use super::updater::is_rolling_back;
+use super::task::{self, REMOVE, SHUTDOWN, SlotKey, TaskFactory};
+use super::updater::{is_dirty, is_in_progress, is_rolling_back};
+use super::{slots, start};
 use crate::api::types::{Node, Service, Task};
-use crate::services::leader::reconcile::{read, update_in_batches};
-use crate::storage::{Batch, By, Store, StoreError, Tx};
-use create::create_missing;
+use crate::services::leader::reconcile::{read, update_in_batches, update_item};
+use crate::storage::{Batch, By, ReadTx, Store, StoreError, Tx};
+
+/// Limits per transaction, which keep a raft entry below its maximum of 1.5 MiB.
+const CHUNK_TASKS_MAX: usize = 200;
+const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
 /// The leader's control loop for global services and jobs.
 pub type GlobalOrchestrator = Orchestrator<GlobalMode>;
@@ -58,12 +62,59 @@ impl ServiceMode for GlobalMode {
         task::raise_desired(tx, &task.id, SHUTDOWN, &reason).map(|_| None)
     }
 
+    /// Creates missing tasks on the nodes and queues the tasks of down, drained or removed nodes
+    /// for repair. Deletes the tasks of global services on removed nodes.
     async fn reconcile_nodes(
         store: &Store,
         pass: &mut Pass<GlobalMode>,
         nodes: BTreeSet<String>,
     ) -> Result<(), StoreError> {
-        nodes::reconcile(store, pass, nodes).await
+        let services = read(store, global_services).await?;
+        if services.is_empty() {
+            return Ok(());
+        }
+        for node_id in nodes {
+            let id = node_id.clone();
+            let loaded = read(store, move |view| {
+                Ok((view.get::<Node>(&id)?, view.find::<Task>(By::NodeId(id))?))
+            });
+            let (node, tasks) = loaded.await?;
+            if task::is_down_drained_or_removed(node.as_deref()) {
+                let live = tasks.iter().filter(|task| task::is_runnable(task));
+                pass.pending.tasks.extend(live.map(|task| task.id.clone()));
+            }
+            let Some(node) = node else {
+                delete_tasks_of_removed_node(store, tasks, &services).await?;
+                continue;
+            };
+            let mut by_service: BTreeMap<String, Vec<Arc<Task>>> = BTreeMap::new();
+            for task in tasks {
+                let tasks = by_service.entry(task.service_id.clone()).or_default();
+                tasks.push(task);
+            }
+            let mut missing = Vec::new();
+            for (service, requirements) in services.values() {
+                let tasks = by_service.remove(&service.id).unwrap_or_default();
+                if !requirements.can_create_on(&node) {
+                    continue;
+                }
+                let in_slot = occupants(service, tasks, pass);
+                if in_slot.is_empty() {
+                    missing.push((Arc::clone(service), node_id.clone()));
+                } else if is_in_progress(service)
+                    || in_slot.len() > 1
+                    || in_slot
+                        .iter()
+                        .any(|task| is_dirty(service, task, Some(&*node)))
+                {
+                    // An update may have skipped the node while it was paused.
+                    pass.pending.services.insert(service.id.clone());
+                }
+            }
+            let scope = By::NodeId(node_id);
+            create_missing(store, &pass.factory, scope, missing).await?;
+        }
+        Ok(())
     }
 
     async fn reconcile(
@@ -190,4 +241,106 @@ fn occupants(
         !refill && !pass.history.should_restart(last, &key)
     });
     occupied.unwrap_or_default()
+}
+
+/// Global services and their node requirements, by service ID.
+type GlobalServices = BTreeMap<String, (Arc<Service>, NodeRequirements)>;
+
+fn global_services(view: &ReadTx) -> Result<GlobalServices, StoreError> {
+    let mut services = GlobalServices::new();
+    view.each::<Service>(By::All, |service| {
+        if GlobalMode::owns(service) {
+            let requirements = NodeRequirements::of(service);
+            services.insert(service.id.clone(), (Arc::clone(service), requirements));
+        }
+    })?;
+    Ok(services)
+}
+
+/// Deletes the tasks of global services on a removed node. Job tasks are kept as the job's result.
+async fn delete_tasks_of_removed_node(
+    store: &Store,
+    mut tasks: Vec<Arc<Task>>,
+    services: &GlobalServices,
+) -> Result<(), StoreError> {
+    tasks.retain(|task| {
+        let service = services.get(&task.service_id);
+        service.is_some_and(|(service, _)| !task::is_job(service))
+    });
+    let ids = tasks.iter().map(|task| task.id.clone()).collect();
+    update_in_batches(
+        store,
+        ids,
+        "delete a task of a removed node",
+        |tx, id: &String| match tx.get::<Task>(id)? {
+            Some(task) if tx.get::<Node>(&task.node_id)?.is_none() => tx.delete::<Task>(id),
+            _ => Ok(()),
+        },
+    )
+    .await?;
+    Ok(())
+}
+
+/// Creates a task for each (service, node ID) in `missing` if the node is still eligible and has no
+/// runnable task of the service. `scope` must select all existing tasks of these slots.
+async fn create_missing(
+    store: &Store,
+    factory: &TaskFactory,
+    scope: By,
+    missing: Vec<(Arc<Service>, String)>,
+) -> Result<(), StoreError> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    info!(
+        count = missing.len(),
+        ?scope,
+        "creating tasks on nodes that have none"
+    );
+    let mut batch = store.batch();
+    let mut missing = missing.into_iter().peekable();
+    while missing.peek().is_some() {
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
+        while let Some((service, node_id)) = missing.next_if(|(service, _)| {
+            let fits = bytes + service.encoded_len() <= CHUNK_BYTES_MAX;
+            chunk.is_empty() || (fits && chunk.len() < CHUNK_TASKS_MAX)
+        }) {
+            bytes += service.encoded_len();
+            chunk.push((service.id.clone(), node_id));
+        }
+        update_item(&mut batch, "create tasks on nodes", &chunk[0].0, |tx| {
+            create_chunk(tx, factory, scope.clone(), &chunk)
+        })
+        .await?;
+    }
+    batch.commit().await
+}
+
+fn create_chunk(
+    tx: &mut Tx,
+    factory: &TaskFactory,
+    scope: By,
+    missing: &[(String, String)],
+) -> Result<(), StoreError> {
+    let mut slots: BTreeMap<(String, String), Vec<Arc<Task>>> = BTreeMap::new();
+    for task in tx.find::<Task>(scope)? {
+        let key = (task.service_id.clone(), task.node_id.clone());
+        slots.entry(key).or_default().push(task);
+    }
+    for (service_id, node_id) in missing {
+        let service = tx.get::<Service>(service_id)?;
+        let node = tx.get::<Node>(node_id)?;
+        let (Some(service), Some(node)) = (service, node) else {
+            continue;
+        };
+        let slot = slots
+            .remove(&(service_id.clone(), node_id.clone()))
+            .unwrap_or_default();
+        if task::is_global(&service) && NodeRequirements::of(&service).can_create_on(&node) {
+            let task = factory.new_task(&service, 0, node_id);
+            start::create(tx, &service, task, &slot, factory.now)?;
+        }
+    }
+    Ok(())
 }

@@ -1,71 +1,115 @@
-//! Scaling of one replicated service.
+//! Replicated services, which keep a given number of slots occupied.
+//!
+//! Outdated tasks are left to the [`updater`](super::updater). Restarts always use the current
+//! spec.
 
+use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tracing::info;
 
-use super::{ReplicatedMode, ScaleUp};
+use super::census::SlotCensus;
+use super::mode::{Pass, Pending, ServiceMode};
+use super::pass::{CREATIONS_MAX, create_in_slots};
+use super::reconciler::Orchestrator;
+use super::slots::{self, Slots};
+use super::stop::StopReason;
+use super::task::{self, REMOVE, SlotKey};
+use super::updater::{is_in_progress, is_rolling_back};
 use crate::api::types::{Service, Task};
 use crate::services::leader::reconcile::{read, update_items};
-use crate::services::orchestrator::census::SlotCensus;
-use crate::services::orchestrator::mode::Pass;
-use crate::services::orchestrator::pass::{CREATIONS_MAX, create_in_slots};
-use crate::services::orchestrator::slots::{self, Slots};
-use crate::services::orchestrator::stop::StopReason;
-use crate::services::orchestrator::task::{self, REMOVE, SlotKey};
-use crate::services::orchestrator::updater::{is_in_progress, is_rolling_back};
-use crate::storage::{Batch, By, ReadTx, Store, StoreError, StoreObject as _};
+use crate::storage::{Action, Batch, By, ReadTx, Store, StoreError, StoreObject as _};
 
-/// Scales a service to its replica count.
-pub async fn reconcile(
-    store: &Store,
-    batch: &mut Batch,
-    pass: &mut Pass<ReplicatedMode>,
-    service_id: &str,
-) -> Result<(), StoreError> {
-    if let Some(remainder) = pass.mode.scale_ups.remove(service_id)
-        && let Some(service) = store.view(|view| view.get::<Service>(service_id))?
-        && service.version() == remainder.service_version
-    {
-        return continue_scale_up(batch, pass, &service, remainder).await;
-    }
-    let id = service_id.to_owned();
-    let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
-        return Ok(());
-    };
-    let slots = match tasks {
-        // The task lists can stay empty: scaling up needs only the slot numbers, and there is no
-        // outdated task for the updater to find.
-        Tasks::Steady(slots) => Slots {
-            occupied: slots.into_iter().map(|slot| (slot, Vec::new())).collect(),
-            ..Slots::default()
-        },
-        // A rollback also refills slots whose restart policy is exhausted.
-        Tasks::All(tasks) => slots::group(tasks, is_rolling_back(&service), |task| {
-            let key = SlotKey::of(task, &service);
-            pass.history.should_restart(task, &key)
-        }),
-    };
+/// The control loop that orchestrates replicated services.
+pub type ReplicatedOrchestrator = Orchestrator<ReplicatedMode>;
 
-    let desired = task::replicas(&service);
-    let occupied = slots.occupied.len() as u64;
-    let mut order = if desired < occupied {
-        slots::by_keep_priority(&slots.occupied)
-    } else {
-        slots.occupied.keys().copied().collect()
-    };
-    let surplus = order.split_off(desired.min(occupied) as usize);
-    let kept = order.iter().filter_map(|slot| slots.occupied.get(slot));
-    let kept = kept.cloned().collect();
-    pass.update_results.survey(store, &service, kept).await?;
-    if desired > occupied {
-        return scale_up(batch, pass, &service, slots, desired - occupied).await;
+#[derive(Debug, Default)]
+pub struct ReplicatedMode {
+    /// Scale-ups that take several passes, by service ID.
+    scale_ups: HashMap<String, ScaleUp>,
+}
+
+/// The remainder of a large scale-up. It saves rereading the service's tasks in every pass.
+#[derive(Debug)]
+struct ScaleUp {
+    /// The version of the service object for which the slots were chosen.
+    service_version: u64,
+    empty_slots: Range<u64>,
+}
+
+impl ServiceMode for ReplicatedMode {
+    const NAME: &'static str = "replicated-orchestrator";
+    const REMOVES_OWNERLESS_TASKS: bool = true;
+    const SUPPORTS_REBALANCE: bool = true;
+
+    fn owns(service: &Service) -> bool {
+        task::is_replicated(service)
     }
-    clear_unused_slots(batch, &slots).await?;
-    if !surplus.is_empty() {
-        scale_down(batch, &service, &slots, &surplus).await?;
+
+    /// Queues the service for reconciliation if a deleted task may have occupied one of its slots.
+    fn queue_for_task(pending: &mut Pending, task: &Task, action: Action) {
+        let occupied_slot = task::is_runnable(task) || task.desired_state == REMOVE;
+        if action == Action::Remove && occupied_slot {
+            pending.services.insert(task.service_id.clone());
+        }
     }
-    Ok(())
+
+    fn forget(&mut self, service_id: &str) {
+        self.scale_ups.remove(service_id);
+    }
+
+    /// Scales a service to its replica count.
+    async fn reconcile(
+        store: &Store,
+        batch: &mut Batch,
+        pass: &mut Pass<ReplicatedMode>,
+        service_id: &str,
+    ) -> Result<(), StoreError> {
+        if let Some(remainder) = pass.mode.scale_ups.remove(service_id)
+            && let Some(service) = store.view(|view| view.get::<Service>(service_id))?
+            && service.version() == remainder.service_version
+        {
+            return continue_scale_up(batch, pass, &service, remainder).await;
+        }
+        let id = service_id.to_owned();
+        let Some((service, tasks)) = read(store, move |view| load(view, &id)).await? else {
+            return Ok(());
+        };
+        let slots = match tasks {
+            // The task lists can stay empty: scaling up needs only the slot numbers, and there is
+            // no outdated task for the updater to find.
+            Tasks::Steady(slots) => Slots {
+                occupied: slots.into_iter().map(|slot| (slot, Vec::new())).collect(),
+                ..Slots::default()
+            },
+            // A rollback also refills slots whose restart policy is exhausted.
+            Tasks::All(tasks) => slots::group(tasks, is_rolling_back(&service), |task| {
+                let key = SlotKey::of(task, &service);
+                pass.history.should_restart(task, &key)
+            }),
+        };
+
+        let desired = task::replicas(&service);
+        let occupied = slots.occupied.len() as u64;
+        let mut order = if desired < occupied {
+            slots::by_keep_priority(&slots.occupied)
+        } else {
+            slots.occupied.keys().copied().collect()
+        };
+        let surplus = order.split_off(desired.min(occupied) as usize);
+        let kept = order.iter().filter_map(|slot| slots.occupied.get(slot));
+        let kept = kept.cloned().collect();
+        pass.update_results.survey(store, &service, kept).await?;
+        if desired > occupied {
+            return scale_up(batch, pass, &service, slots, desired - occupied).await;
+        }
+        clear_unused_slots(batch, &slots).await?;
+        if !surplus.is_empty() {
+            scale_down(batch, &service, &slots, &surplus).await?;
+        }
+        Ok(())
+    }
 }
 
 /// The tasks of a service, in as much detail as its reconciliation needs.
