@@ -61,6 +61,10 @@ impl Shared {
         caller: &Caller,
         mut request: IssueNodeCertificateRequest,
     ) -> Result<IssueNodeCertificateResponse, Status> {
+        // The renewals of a removed node arrive without a token, and do not count as guessing.
+        if request.token.is_empty() {
+            return Err(admission_status(AdmissionError::InvalidToken, ""));
+        }
         let address = caller.remote_addr.map(|address| address.ip());
         if !self.rate_limiter.lock().is_allowed(address, Instant::now()) {
             return Err(Status::resource_exhausted(

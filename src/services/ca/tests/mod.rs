@@ -431,6 +431,17 @@ async fn rotated_token_is_rejected_immediately() {
 }
 
 #[tokio::test]
+async fn requests_without_a_token_do_not_count_as_guesses() {
+    let authority = CaFixture::running().await;
+    let csr = new_csr();
+    for _ in 0..=rate_limit::FAILURES_MAX {
+        let error = authority.issue(anonymous(), &csr, "").await.unwrap_err();
+        assert_eq!(error.code(), Code::InvalidArgument);
+    }
+    authority.join(WORKER_TOKEN).await;
+}
+
+#[tokio::test]
 async fn token_guessing_is_rate_limited() {
     let authority = CaFixture::running().await;
     let csr = new_csr();
