@@ -20,7 +20,7 @@ use crate::storage::log::{LogError, Overlay, RaftLog};
 use crate::storage::quarantine::{self, Kind};
 use crate::storage::recovery::ReadOnlyStores;
 use crate::storage::safety::{FlagState, OneShotFlag};
-use crate::storage::state_dir::{StateDir, StateDirError};
+use crate::storage::state_dir::{FILE_MODE, StateDir, StateDirError, create_dir, write_atomic};
 
 /// The timeout for probing `--join-addr` at the startup of an already joined node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,6 +51,11 @@ pub enum PreflightError {
          run `swarmd leave` first, or start without --join-addr and --join-token"
     )]
     OtherCluster { addr: String, cluster_id: String },
+    #[error(
+        "cannot create a cluster: this node was removed from its cluster and has not joined again; \
+         give --join-addr and a current --join-token, or run `swarmd leave --force` first"
+    )]
+    JoinPending,
     #[error(
         "cannot check this node's removal against its raft data (use --rejoin to join as a new \
          node anyway): {0}"
@@ -125,6 +130,8 @@ pub async fn check_join_flags(
                 node_id = credentials.node_id(),
                 "node was removed from the cluster; joining as a new node"
             );
+            create_dir(&dir.safety())?;
+            write_atomic(&dir.join_pending(), b"", FILE_MODE)?;
             // A locked node's task records are quarantined too (`Kind::Node`): the new identity
             // lacks the unlock key that opens them.
             let locked = security.key_file().kek().key().is_some();

@@ -22,7 +22,7 @@ use crate::api::roles::Role;
 use crate::identity::enroll::renewal::Renewer;
 use crate::identity::enroll::start::{StartError, StartOptions, has_certificate, load_or_create};
 use crate::identity::keys::quarantined::QuarantinedKeys;
-use crate::identity::{JoinToken, SecurityConfig};
+use crate::identity::{JoinToken, SecurityConfig, files};
 use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::state_dir::{StateDir, create_dir};
@@ -60,6 +60,7 @@ impl Node {
             .run_until_cancelled(checked_identity(&config, &state_dir))
             .await
             .ok_or(NodeError::Interrupted)??;
+        files::remove(&state_dir.join_pending()).map_err(StartError::File)?;
         let worker_key = open_worker_key(&state_dir, &security)?;
         QuarantinedKeys::keep_encrypted(&state_dir, security.key_file());
         let remotes = known_managers(&config, &state_dir, is_new_identity)?;
@@ -260,6 +261,9 @@ async fn checked_identity(
         {
             let dir = config.state_dir.clone();
             return Err(PreflightError::NoIdentity { flag, dir }.into());
+        }
+        if config.join_addr.is_none() && state_dir.join_pending().exists() {
+            return Err(PreflightError::JoinPending.into());
         }
         return Ok((load_identity(config, state_dir).await?, true));
     }

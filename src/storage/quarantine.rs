@@ -141,6 +141,7 @@ pub fn erase_node(dir: &StateDir) -> Result<(), StateDirError> {
         dir.state_json(),
         dir.certificates(),
         dir.node_json(),
+        dir.join_pending(),
         dir.safety(),
     ] {
         erase(&path)?;

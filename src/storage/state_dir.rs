@@ -209,6 +209,11 @@ impl StateDir {
         self.path.join("quarantine")
     }
 
+    /// Returns the file that exists while a removed node has yet to obtain its new identity.
+    pub(crate) fn join_pending(&self) -> PathBuf {
+        self.safety().join("join-pending")
+    }
+
     /// Returns the directory of the [safety state](super::safety).
     pub fn safety(&self) -> PathBuf {
         self.path.join("safety")

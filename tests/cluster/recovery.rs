@@ -235,6 +235,30 @@ async fn one_known_address_is_enough_after_all_managers_move() {
 }
 
 #[test]
+fn removed_node_with_an_outdated_token_creates_no_cluster() {
+    let manager = Swarmd::start(NO_EXECUTOR);
+    let mut removed = join(&manager, "worker");
+    removed.kill();
+    let manager_id = id_of(&manager);
+    let ids = manager.ctl(&["node", "ls", "-q"]);
+    let id = ids.lines().find(|id| *id != manager_id).unwrap();
+    manager.ctl(&["node", "rm", "--force", id]);
+    manager.ctl(&["cluster", "update", "--rotate-join-token", "worker"]);
+    // The check for a removal gives up quickly, so a loaded machine may need several starts.
+    wait_for("the removal is detected", TIMEOUT, || {
+        removed.spawn();
+        removed.wait_any_line(&["join token not used", "joining failed"]);
+        removed.kill();
+        quarantined(&removed).pop().ok_or_else(String::new)
+    });
+
+    set_flags(&mut removed, &[]);
+    assert_contains(&start_error(&mut removed), "has not joined again");
+    assert!(crate::leave::leave(&removed, &["--force"]).status.success());
+    removed.restart();
+}
+
+#[test]
 fn removed_manager_reports_its_removal_and_joins_with_a_token() {
     let mut nodes = start_managers(3);
     let mut removed = nodes.remove(2);

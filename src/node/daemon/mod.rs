@@ -38,7 +38,7 @@ use crate::api::types::node_spec::Availability;
 use crate::docker_api::lifecycle::{Command, Lifecycle, Outcome, Reply};
 use crate::docker_api::proxy::{self, Engine};
 use crate::docker_api::{Api, Error, Listener, LocalNode, NodeState};
-use crate::identity::UnlockKey;
+use crate::identity::{UnlockKey, files};
 use crate::runtime::blocking;
 use crate::storage::quarantine;
 use crate::storage::recovery::OPEN_BYTES_MIN;
@@ -273,7 +273,10 @@ impl Daemon {
                 if let Some(pairing) = &self.pairing {
                     pairing.check_inactive().await.map_err(unavailable)?;
                 }
-                launch.init(node, cluster)
+                let launch = launch.init(node, cluster)?;
+                // Unlike a start without flags, this is an explicit request for a new cluster.
+                files::remove(&self.state_dir.join_pending()).map_err(unavailable)?;
+                Ok(launch)
             }
             Command::Join {
                 node,
