@@ -5,6 +5,8 @@
 //! its tasks, which may take a minute, and finally erases its state. If it crashes before erasing,
 //! it can be restarted and leave again.
 //!
+//! A forced leave also tries the demotion, to spare the quorum, but proceeds if it fails.
+//!
 //! The node object stays in the cluster, marked down, until an operator removes it.
 
 use std::path::{Path, PathBuf};
@@ -32,6 +34,8 @@ use crate::storage::state_dir::StateDir;
 
 /// Name of the socket in the state directory.
 const SOCKET: &str = "node.sock";
+/// The time the leader has to accept a demotion. Without a quorum, a forced leave takes this long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Status updates also change the node's version, so a demotion may need retries.
 const DEMOTION_ATTEMPTS: u32 = 10;
@@ -85,8 +89,10 @@ pub(super) async fn demote(
             Role::Manager => Err(LeaveError::NotRunning),
         };
     };
-    request_demotion(channel, credentials.node_id())
+    let request = request_demotion(channel, credentials.node_id());
+    tokio::time::timeout(REQUEST_TIMEOUT, request)
         .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response from a leader")))
         .map_err(|status| LeaveError::Demotion(status.message().to_owned()))?;
     let mut running = running.clone();
     let mut credential_updates = security.subscribe();

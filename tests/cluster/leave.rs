@@ -1,5 +1,6 @@
 //! Leaving a cluster.
 
+use crate::harness::group::Group;
 use crate::harness::members::{NO_EXECUTOR, create_config, start_managers, wait_applied};
 use crate::harness::swarmd::Swarmd;
 use crate::harness::{TIMEOUT, wait_for, wait_for_file};
@@ -93,6 +94,17 @@ fn the_last_manager_leaves_only_by_force() {
         }
     });
     assert_eq!(remaining_files(&manager), ["quarantine"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_leave_keeps_the_quorum_of_a_healthy_pair() {
+    let mut group = Group::start_with_slow_elections(2).await;
+    let leader = group.wait_converged().await;
+    let follower = &mut group.nodes[1 - leader];
+    let output = leave(follower, &["--force"]);
+    assert!(output.status.success(), "{output:?}");
+    follower.wait_exit();
+    create_config(&group.nodes[leader], "after").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -123,7 +123,7 @@ fn force_new_cluster_is_checked_and_repeatable() {
         return;
     }
     const FORCE: &str = "docker swarm init --force-new-cluster";
-    let [first, second, third] = [(); 3].map(|()| inactive_node());
+    let [first, mut second, third] = [(); 3].map(|()| inactive_node());
     sh(
         &first,
         "docker swarm init; echo x | docker secret create kept -",
@@ -140,7 +140,9 @@ fn force_new_cluster_is_checked_and_repeatable() {
     wait_output(&third, COUNT_MANAGERS, "3");
     sh(&third, "docker swarm leave --force");
     for _ in 0..2 {
-        sh(&second, "docker swarm leave --force");
+        second.kill();
+        std::fs::remove_dir_all(second.state_dir()).unwrap();
+        spawn(&mut second);
         sh(&first, FORCE);
         wait_output(&first, COUNT_MANAGERS, "1");
         join(&second, &first, "manager");

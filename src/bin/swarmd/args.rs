@@ -81,8 +81,8 @@ pub enum Command {
         /// State directory of the node
         #[arg(short = 'd', long, default_value = "/var/lib/swarmd")]
         state_dir: PathBuf,
-        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager's
-        /// state is moved to the quarantine directory
+        /// Leave even if the cluster would lose its quorum or tasks cannot be removed. A manager that
+        /// cannot be demoted moves its state to the quarantine directory
         #[arg(short, long)]
         force: bool,
     },

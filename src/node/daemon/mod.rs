@@ -573,7 +573,12 @@ impl Daemon {
         while let Some((command, reply)) = self.next_command().await {
             let is_manager = node.security().current().role() == Role::Manager;
             let error = match command {
-                Command::Leave { force: true } => return StopReason::Leave { force: true, reply },
+                Command::Leave { force: true } => {
+                    if let Err(error) = node.demote().await {
+                        tracing::warn!(%error, "leaving without a demotion");
+                    }
+                    return StopReason::Leave { force: true, reply };
+                }
                 Command::Leave { force } => match self.prepare_leave(node).await {
                     Ok(()) => return StopReason::Leave { force, reply },
                     Err(error) => unavailable(error),
